@@ -44,12 +44,13 @@ from outbox_core.tasks.batches import in_batches
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import collected
+from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.step_numbers import OverlapError
 from outbox_core.tasks.stored_steps import StoredStepLog
-from outbox_core.tasks.task import around_body, current_attempt, outbox_of, running_attempts
+from outbox_core.tasks.task import around_body, outbox_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

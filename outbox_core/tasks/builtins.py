@@ -57,6 +57,7 @@ from outbox_core.tasks.backend import EXACT_ERROR
 from outbox_core.tasks.batches import STORE_CALLS, held_calls
 from outbox_core.tasks.calls import ChordResults, inherited_headers
 from outbox_core.tasks.canvas import PUBLISH
+from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.merged import COPY_RESULT
 from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.relay import row_set_aside, store_set_aside
@@ -71,12 +72,12 @@ from outbox_core.tasks.sql_rows import RELAY, STORE_CHUNK
 from outbox_core.tasks.step_calls import RESUME, end_call
 from outbox_core.tasks.step_errors import decode_error
 from outbox_core.tasks.step_values import decode_value
-from outbox_core.tasks.task import DurableTask, current_attempt
+from outbox_core.tasks.task import DurableTask
 
 if TYPE_CHECKING:
     from outbox_core.effects.chords import Chord, Part, Shape
     from outbox_core.store import TenantStore
-    from outbox_core.tasks.attempt import Attempt
+    from outbox_core.tasks.current import CurrentAttempt
 
 MAP = "outbox.map"
 STARMAP = "outbox.starmap"
@@ -103,9 +104,9 @@ class _OwnTask(DurableTask):
         return super().__call__(*args, **kwargs)
 
     @property
-    def attempt(self) -> Attempt:
+    def attempt(self) -> CurrentAttempt:
         """The current run."""
-        return cast("Attempt", current_attempt.get())
+        return cast("CurrentAttempt", current_attempt.get())
 
 
 def register_builtins(app: Any) -> None:

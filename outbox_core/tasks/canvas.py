@@ -6,7 +6,7 @@ Celery's own code builds the calls. They are collected here, and then stored in 
 from __future__ import annotations
 
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
@@ -17,13 +17,14 @@ from outbox_core.common.ids import as_id
 from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.calls import build_call
+from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
 from outbox_core.tasks.placing import place_of_message, without_members_places
 from outbox_core.tasks.publish_errors import failing_as_publish
 from outbox_core.tasks.routing import expected_route
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.signatures import first_durable, task_of
 from outbox_core.tasks.sql_rows import is_sql_session
-from outbox_core.tasks.task import current_attempt, current_canvas, is_durable, remote_task
+from outbox_core.tasks.task import is_durable, remote_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -33,60 +34,37 @@ if TYPE_CHECKING:
 PUBLISH = "outbox.publish"
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
-    """The call of an ordinary task, and the function that publishes it."""
+def _send(canvas: Canvas, session: object, *, follows: bool) -> None:
+    """Store the calls. The ordinary ones are published now or, if they must wait for a commit, by a stored task."""
+    has_chord = any(call.chord_write for call in canvas.calls)
+    if follows or has_chord or transaction_of(session) is not None:
+        store_calls(
+            canvas.app,
+            [*without_members_places(canvas.calls), *(_relayed(canvas, one) for one in canvas.messages)],
+            session,
+        )
+        return
+    for message in canvas.messages:
+        dump_body((message.args, message.kwargs), _serializer(canvas, message))
+    store_calls(canvas.app, canvas.calls, session)
+    for message in canvas.messages:
+        message.publish(message.name, message.args, message.kwargs, **message.options)
 
-    name: str
-    args: Any
-    kwargs: Any
-    options: dict[str, Any]
-    publish: Callable[..., Any]
+
+def _relayed(canvas: Canvas, message: Message) -> NewTask:
+    options = {name: value for name, value in message.options.items() if name not in {"task_type", "result_cls"}}
+    for name in {"queue", "exchange"} & options.keys():
+        options[name] = getattr(options[name], "name", options[name])
+    kwargs = {"name": message.name, "kwargs": message.kwargs, "options": options}
+    own_options = {"queue": canvas.queue_name, "serializer": _serializer(canvas, message), "ignore_result": True}
+    if "argsrepr" in options or "kwargsrepr" in options:
+        own_options |= {"argsrepr": "(...)", "kwargsrepr": repr({"name": message.name})}
+    call = build_call(canvas.app.tasks[PUBLISH], current_tenant.get(), message.args, kwargs, own_options)
+    return replace(call, place=place_of_message(canvas.app, message.name, message.options))
 
 
-@dataclass
-class Canvas:
-    """The calls that are being collected. The outbox's own tasks for them run in the stored `queue`."""
-
-    app: Any
-    queue: str
-    calls: list[NewTask] = field(default_factory=list)
-    messages: list[Message] = field(default_factory=list)
-    subscribes: bool = True
-    """Whether the result backend is asked to notify this process of the results."""
-    size: int = 0
-    """The length of the calls' messages."""
-
-    @property
-    def queue_name(self) -> str:
-        """The queue's name on the broker."""
-        return str(self.queue or self.app.conf.task_default_queue)
-
-    def send(self, session: object, *, follows: bool) -> None:
-        """Store the calls. The ordinary ones are published now or, if they must wait for a commit, by a stored task."""
-        has_chord = any(call.chord_write for call in self.calls)
-        if follows or has_chord or transaction_of(session) is not None:
-            store_calls(self.app, [*without_members_places(self.calls), *map(self._relayed, self.messages)], session)
-            return
-        for message in self.messages:
-            dump_body((message.args, message.kwargs), self._serializer(message))
-        store_calls(self.app, self.calls, session)
-        for message in self.messages:
-            message.publish(message.name, message.args, message.kwargs, **message.options)
-
-    def _relayed(self, message: Message) -> NewTask:
-        options = {name: value for name, value in message.options.items() if name not in {"task_type", "result_cls"}}
-        for name in {"queue", "exchange"} & options.keys():
-            options[name] = getattr(options[name], "name", options[name])
-        kwargs = {"name": message.name, "kwargs": message.kwargs, "options": options}
-        own_options = {"queue": self.queue_name, "serializer": self._serializer(message), "ignore_result": True}
-        if "argsrepr" in options or "kwargsrepr" in options:
-            own_options |= {"argsrepr": "(...)", "kwargsrepr": repr({"name": message.name})}
-        call = build_call(self.app.tasks[PUBLISH], current_tenant.get(), message.args, kwargs, own_options)
-        return replace(call, place=place_of_message(self.app, message.name, message.options))
-
-    def _serializer(self, message: Message) -> str:
-        return str(message.options.get("serializer") or self.app.conf.task_serializer)
+def _serializer(canvas: Canvas, message: Message) -> str:
+    return str(message.options.get("serializer") or canvas.app.conf.task_serializer)
 
 
 def canvas_of(app: Any) -> Canvas | None:
@@ -123,7 +101,7 @@ def collected(app: Any, queue: str, session: object = None, *, follows: bool = F
     canvas = Canvas(app, queue, subscribes=not follows and not is_sql_session(transaction_of(session)))
     with assigned(current_canvas, canvas):
         yield
-    canvas.send(session, follows=follows)
+    _send(canvas, session, follows=follows)
 
 
 @cache

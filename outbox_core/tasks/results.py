@@ -28,15 +28,15 @@ from outbox_core.effects.running import current_tenant
 from outbox_core.effects.states import State
 from outbox_core.effects.unique import receipt_key
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
+from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.merged import read_receipts
 from outbox_core.tasks.serialization import read_fields
-from outbox_core.tasks.task import current_attempt
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.store import ResultStore, StoredValue
-    from outbox_core.tasks.attempt import Attempt
+    from outbox_core.tasks.current import CurrentAttempt
 
     Meta = dict[str, Any]
     Row = Mapping[str, Any]
@@ -131,7 +131,7 @@ class OutboxBackend(KeyValueStoreBackend):
             super()._store_result(task_id, result, state, traceback, request, **options)
         return result
 
-    def _store_own(self, attempt: Attempt, meta: Meta) -> None:
+    def _store_own(self, attempt: CurrentAttempt, meta: Meta) -> None:
         """Keep a result for the outcome. Progress is not written to the effect, which could abort its transaction."""
         run = attempt.run
         is_returned = attempt.is_ending and meta["status"] == states.SUCCESS

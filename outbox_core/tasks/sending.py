@@ -17,7 +17,8 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.backend import extend_backend
 from outbox_core.tasks.builtins import ACCUMULATE, MAP, STARMAP, register_builtins
 from outbox_core.tasks.calls import build_call, check_follow_ons
-from outbox_core.tasks.canvas import Message, canvas_of, extend_canvas, store_calls
+from outbox_core.tasks.canvas import canvas_of, extend_canvas, store_calls
+from outbox_core.tasks.current import Message, current_attempt
 from outbox_core.tasks.deferring import note_call
 from outbox_core.tasks.notices import send_sent_event
 from outbox_core.tasks.own_tasks import on_finalize
@@ -29,14 +30,14 @@ from outbox_core.tasks.send_hook import divert_send_task, publisher
 from outbox_core.tasks.signatures import FOLLOW_ON_OPTIONS, with_tenant
 from outbox_core.tasks.states import is_built_in
 from outbox_core.tasks.steps import extend_tasks
-from outbox_core.tasks.task import calling_task, current_attempt, is_durable, outbox_of, remote_task
+from outbox_core.tasks.task import calling_task, is_durable, outbox_of, remote_task
 from outbox_core.tasks.unique import UNIQUE_OPTIONS, expect_merge, refuse_unique
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.effects.model import NewTask
-    from outbox_core.tasks.canvas import Canvas
+    from outbox_core.tasks.current import Canvas
     from outbox_core.tasks.task import DurableTask
 
 _POSITIONAL = ("countdown", "eta", "task_id")

@@ -21,6 +21,7 @@ from outbox_core.effects.running import acting_for, assigned, current_tenant, cu
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.tasks import framework
+from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.deferring import watch_for_deferral
 from outbox_core.tasks.unique import UNIQUE_OPTIONS, UniqueOptions
 
@@ -28,16 +29,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.tasks.api import TaskMethods
-    from outbox_core.tasks.attempt import Attempt
-    from outbox_core.tasks.canvas import Canvas
+    from outbox_core.tasks.current import CurrentAttempt
 
 _T = TypeVar("_T")
 
-current_attempt: ContextVar[Attempt | None] = ContextVar("outbox_attempt", default=None)
-running_attempts: set[Attempt] = set()
-"""The runs in all threads of this process."""
-
-current_canvas: ContextVar[Canvas | None] = ContextVar("outbox_canvas", default=None)
 
 around_body: ContextVar[tuple[Task, Callable[[Callable[[], Any]], Any]] | None] = ContextVar("around", default=None)
 """The claimed task that is about to start, and the function that runs its body."""
@@ -172,7 +167,7 @@ class DurableTask(Task):
         replace = partial(super().replace, sig)
         return replace() if attempt is None else attempt.replace(replace)
 
-    def _own_attempt(self) -> Attempt | None:
+    def _own_attempt(self) -> CurrentAttempt | None:
         attempt = current_attempt.get()
         if attempt is None or attempt.task is not self or self.request.id != attempt.run.effect.event_id:
             return None

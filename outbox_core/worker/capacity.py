@@ -7,18 +7,19 @@ SLICE_TIME if it has a backlog. It releases what has not started after SLICE_TIM
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import broker_queue
-from outbox_core.worker.loop import POLL_S, Rate
+from outbox_core.worker.loop import POLL_S
+from outbox_core.worker.pacing import Rate
 
 if TYPE_CHECKING:
     from collections.abc import Container
 
     from outbox_core.common.limits import Limits
+    from outbox_core.common.system import Clock
     from outbox_core.effects.held import HeldJobs
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.pool import Pool
 
 _BACKLOG_SHARE = 0.4
 _RECENT_S = 0.5
@@ -33,11 +34,12 @@ class Capacity:
     While other workers are free, the worker claims nothing that would wait behind its ordinary tasks.
     """
 
-    def __init__(self, limits: Limits, held: HeldJobs, pool: PoolFeeder) -> None:
+    def __init__(self, clock: Clock, limits: Limits, held: HeldJobs, pool: Pool) -> None:
+        self._clock = clock
         self._limits = limits
         self._held = held
         self._pool = pool
-        self._finished = Rate(_RECENT_S, limits.claim_batch)
+        self._finished = Rate(clock, _RECENT_S, limits.claim_batch)
         self._busy_since: float | None = None
         self._full = False
         self.job_s = POLL_S
@@ -101,7 +103,7 @@ class Capacity:
 
     def is_full(self, *, has_work: bool) -> bool:
         """Return whether no process has been free for a while. That lasts until one has nothing to do."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         if self._pool.spare() > self._held.unfinished:
             self._busy_since = None
             self._full = self._full and has_work

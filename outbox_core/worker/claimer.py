@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from collections import OrderedDict
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -25,9 +24,10 @@ from outbox_core.effects.pauses import holds_tenant
 from outbox_core.worker.capacity import Capacity
 from outbox_core.worker.due import DueWork, Timers
 from outbox_core.worker.jobs import accept_claim
-from outbox_core.worker.loop import POLL_S, Loop, Spacing
+from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.members import queue_topic
 from outbox_core.worker.overflow import Overflow
+from outbox_core.worker.pacing import Spacing
 from outbox_core.worker.poller import HORIZON
 
 if TYPE_CHECKING:
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.due import Turn
-    from outbox_core.worker.feeder import PoolFeeder
     from outbox_core.worker.members import Members
     from outbox_core.worker.poller import Poller
+    from outbox_core.worker.pool import Pool
     from outbox_core.worker.settler import Settler
 
 
@@ -70,7 +70,7 @@ class Claimer:
         finder: WorkFinder,
         runtime: Runtime,
         held: HeldJobs,
-        pool: PoolFeeder,
+        pool: Pool,
         members: Members,
         poller: Poller,
         settler: Settler,
@@ -84,10 +84,10 @@ class Claimer:
         self._poller = poller
         self._settler = settler
         self.due = DueWork()
-        self.capacity = Capacity(runtime.limits, held, pool)
-        self.spacing = Spacing()
-        self._timers = Timers()
-        self._overflow = Overflow(finder.announcing, members, self.due)
+        self.capacity = Capacity(runtime.clock, runtime.limits, held, pool)
+        self.spacing = Spacing(runtime)
+        self._timers = Timers(runtime.clock)
+        self._overflow = Overflow(runtime.clock, finder.announcing, members, self.due)
         self._claiming = threading.Lock()
         self._claimed: OrderedDict[str, None] = OrderedDict()
         self._found_by_poll = False
@@ -210,12 +210,12 @@ class Claimer:
             wanted,
             worker=runtime.worker,
             lease=runtime.limits.effect_lease,
-            crowded=time.monotonic() < self._crowded_until,
+            crowded=self._runtime.clock.monotonic() < self._crowded_until,
             queue=queue,
             suspects=not self._held.has_suspect(),
         )
         if claim.lost:
-            self._crowded_until = time.monotonic() + POLL_S
+            self._crowded_until = self._runtime.clock.monotonic() + POLL_S
         self.capacity.backlog = claim.more
         if claim.more or claim.dead_lettered:
             served = dict.fromkeys(effect.tenant_id for effect in claim.effects)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.leases import LeaseStore
     from outbox_core.runtime import Runtime
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.pool import Pool
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -30,7 +30,7 @@ class Cutoff:
     The worker records beforehand that it does so, because another worker reclaims the effect while it is still cut off.
     """
 
-    def __init__(self, leases: LeaseStore, runtime: Runtime, held: HeldJobs, pool: PoolFeeder) -> None:
+    def __init__(self, leases: LeaseStore, runtime: Runtime, held: HeldJobs, pool: Pool) -> None:
         self._leases = leases
         self._runtime = runtime
         self._held = held

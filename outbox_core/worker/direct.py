@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Undrained
     from outbox_core.worker.claimer import Claimer
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.pool import Pool
 
 
 class DirectClaims:
@@ -32,7 +32,7 @@ class DirectClaims:
     If the worker dies after the insert, the effect is reclaimed as after any other claim.
     """
 
-    def __init__(self, claimer: Claimer, held: HeldJobs, runtime: Runtime, pool: PoolFeeder) -> None:
+    def __init__(self, claimer: Claimer, held: HeldJobs, runtime: Runtime, pool: Pool) -> None:
         self._claimer = claimer
         self._held = held
         self._runtime = runtime

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.pool import Pool
 
 
 _log = logging.getLogger("outbox.dispatcher")
@@ -42,7 +42,7 @@ class Dispatcher:
     """Claims effects for a pool, renews their leases and stores their outcomes. It also drains events."""
 
     def __init__(
-        self, store: Store, finder: WorkFinder, runtime: Runtime, pool: PoolFeeder, *, watch: bool, drain_in_pool: bool
+        self, store: Store, finder: WorkFinder, runtime: Runtime, pool: Pool, *, watch: bool, drain_in_pool: bool
     ) -> None:
         self._runtime = runtime
         self.held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -12,8 +11,9 @@ from outbox_core.events.drain import Step, drain_group
 from outbox_core.handlers import registry
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.stores.mongo.polling import SAMPLE
-from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
+from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.members import EVENTS
+from outbox_core.worker.pacing import Spacing, TenantQueue
 from outbox_core.worker.pool_process import PoolCall
 from outbox_core.worker.ticks import hint_undrained
 from outbox_core.worker.watcher import Watcher
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.announcing import Announcing
     from outbox_core.stores.mongo.polling import Polled
     from outbox_core.worker.direct import DirectClaims
-    from outbox_core.worker.feeder import PoolFeeder
     from outbox_core.worker.members import Members
+    from outbox_core.worker.pool import Pool
 
 _YIELD_S = 0.5
 """How long a tenant is left to the worker that moved its cursor first."""
@@ -50,7 +50,7 @@ class Drainer:
         store: Store,
         announcing: Announcing,
         runtime: Runtime,
-        pool: PoolFeeder,
+        pool: Pool,
         members: Members,
         direct: DirectClaims,
         poll_now: Callable[[], None],
@@ -66,7 +66,7 @@ class Drainer:
         self._poll_now = poll_now
         self._watch = watch
         self._in_pool = in_pool
-        self._tenants = TenantQueue()
+        self._tenants = TenantQueue(runtime)
         self._yielded: dict[str, float] = {}
         self._stuck_until: dict[str, float] = {}
         self._search = False
@@ -81,7 +81,7 @@ class Drainer:
             on_insert=lambda inserted: self.announce(inserted.tenant_id),
             on_missed=self._search_now,
             is_busy=lambda: bool(self._tenants),
-            spacing=Spacing(threshold_per_s=_FREQUENT_PER_SECOND),
+            spacing=Spacing(runtime, threshold_per_s=_FREQUENT_PER_SECOND),
         )
         members.offer(self._topics)
         members.on_change.append(self.watcher.wake)
@@ -106,7 +106,7 @@ class Drainer:
         if not self._is_on_duty():
             return
         watched = bool(self._members.listeners(EVENTS))
-        now = time.monotonic()
+        now = self._runtime.clock.monotonic()
         for tenant_id, neglected in polled.undrained.items():
             stuck = now < self._stuck_until.get(tenant_id, 0.0)
             paused = Scope(PauseKind.TENANT, tenant_id) in polled.pauses
@@ -127,7 +127,7 @@ class Drainer:
         if self._pool_steps is not None:
             self._continue(self._pool_steps)
             self._pool_steps = None
-        now = time.monotonic()
+        now = self._runtime.clock.monotonic()
         if self._search:
             self._search = False
             hint_undrained(self._store, self._runtime)
@@ -159,7 +159,7 @@ class Drainer:
 
     def _continue(self, steps: Mapping[str, Step]) -> None:
         """Queue the tenants that have a backlog. One that waits for events continues with its next insert or poll."""
-        now = time.monotonic()
+        now = self._runtime.clock.monotonic()
         self._stuck_until = {tenant_id: until for tenant_id, until in self._stuck_until.items() if until > now}
         for tenant_id, step in steps.items():
             if step is Step.ADVANCED:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import heapq
 import math
 import threading
-import time
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -16,7 +15,8 @@ from outbox_core.effects.flow import broker_queue
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable
 
-    from outbox_core.worker.feeder import Duties
+    from outbox_core.common.system import Clock
+    from outbox_core.worker.pool import Duties
 
     Tenants = dict[str, set[str] | None]
     """The ids of each tenant's due effects, or None if it may have others."""
@@ -104,14 +104,15 @@ class DueWork:
 class Timers:
     """The stored queues and tenants whose effects come due soon. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
         self._heap: list[tuple[float, str, str]] = []
         self._known: dict[Hashable, float] = {}
         self._lock = threading.Lock()
 
     def add(self, queue: str, tenant_id: str, delay_s: float, due: Hashable = None) -> None:
         """Set a timer, unless the tenant has one in this queue for the same `due`."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         with self._lock:
             if due is not None:
                 if (queue, tenant_id, due) in self._known:
@@ -121,7 +122,7 @@ class Timers:
 
     def take(self) -> list[tuple[str, str]]:
         """Remove and return the stored queues and tenants of the timers that have ended."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         ended = []
         with self._lock:
             while self._heap and self._heap[0][0] <= now:
@@ -133,4 +134,4 @@ class Timers:
     def wait_s(self) -> float:
         """Return the time until the next timer ends."""
         with self._lock:
-            return self._heap[0][0] - time.monotonic() if self._heap else math.inf
+            return self._heap[0][0] - self._clock.monotonic() if self._heap else math.inf

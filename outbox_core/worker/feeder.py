@@ -7,7 +7,6 @@ import socket
 import time
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from celery.concurrency import prefork, solo
@@ -20,6 +19,7 @@ from outbox_core.errors import UnreachableError
 from outbox_core.tasks.selection import durable_names
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Loop
+from outbox_core.worker.pool import Duties
 from outbox_core.worker.pool_check import PoolCheck
 from outbox_core.worker.prefork import PreforkPool
 from outbox_core.worker.receiving import Receiver
@@ -46,21 +46,8 @@ def is_requested(shutdown: object) -> bool:
     return shutdown is not None and shutdown is not False
 
 
-@dataclass(frozen=True, slots=True)
-class Duties:
-    """What a worker does at the moment.
-
-    `queues` are those whose effects it claims; "" is the default one. If `in_order`, an earlier queue goes first.
-    """
-
-    queues: Sequence[str] = ()
-    in_order: bool = False
-    drains: bool = False
-    consumers: bool = False
-
-
 class PoolFeeder:
-    """The dispatcher's view of the pool. Any thread may call it, and only `unconsumed` blocks.
+    """The `Pool` of a Celery worker.
 
     The prefork pool may be called only from the thread of the worker's event loop, so other threads queue their work
     and wake that loop through a socket. A worker without an event loop, such as gevent's, gets a thread for this.

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.held import HeldJobs
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.pool import Pool
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -29,7 +29,7 @@ class Leases:
     """Each activity has its own thread, so that no other write can delay a renewal."""
 
     def __init__(
-        self, store: Store, runtime: Runtime, held: HeldJobs, pool: PoolFeeder, on_reclaimed: Callable[[], None]
+        self, store: Store, runtime: Runtime, held: HeldJobs, pool: Pool, on_reclaimed: Callable[[], None]
     ) -> None:
         self._held = held
         self._pool = pool

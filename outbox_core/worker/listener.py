@@ -9,7 +9,7 @@ from zlib import crc32
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker.beat import TICKS_SUFFIX
-from outbox_core.worker.loop import POLL_S, Spacing
+from outbox_core.worker.loop import POLL_S
 from outbox_core.worker.members import queue_topic
 from outbox_core.worker.watcher import Watcher
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.announcing import Announcing, Inserted, QueueShares
     from outbox_core.stores.mongo.polling import Polled, Waiting
     from outbox_core.worker.claimer import Claimer
-    from outbox_core.worker.feeder import PoolFeeder
     from outbox_core.worker.members import Members
     from outbox_core.worker.poller import Poller
+    from outbox_core.worker.pool import Pool
     from outbox_core.worker.unblocker import Unblocker
 
 
@@ -53,7 +53,7 @@ class QueueListener:
     def __init__(
         self,
         announcing: Announcing,
-        pool: PoolFeeder,
+        pool: Pool,
         members: Members,
         poller: Poller,
         claimer: Claimer,
@@ -74,7 +74,7 @@ class QueueListener:
             on_insert=self._note_insert,
             on_missed=poller.poll_now,
             is_busy=lambda: bool(claimer.due),
-            spacing=Spacing(claimer.spacing),
+            spacing=claimer.spacing.follower(),
         )
         members.offer(self._topics)
         members.on_change.append(self.watcher.wake)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -12,6 +11,7 @@ from outbox_core.errors import OutboxError
 from outbox_core.worker.members import queue_topic
 
 if TYPE_CHECKING:
+    from outbox_core.common.system import Clock
     from outbox_core.stores.mongo.announcing import Announcing
     from outbox_core.worker.due import DueWork
     from outbox_core.worker.members import Members
@@ -29,7 +29,8 @@ _MAX_IN_A_ROW = 6
 class Overflow:
     """Each announcement makes every listener poll, so they are limited to a few a second."""
 
-    def __init__(self, announcing: Announcing, members: Members, due: DueWork) -> None:
+    def __init__(self, clock: Clock, announcing: Announcing, members: Members, due: DueWork) -> None:
+        self._clock = clock
         self._announcing = announcing
         self._members = members
         self._due = due
@@ -39,7 +40,7 @@ class Overflow:
 
     def note(self, queue: str) -> None:
         """Note that only this worker knows of a due effect in a stored queue. Any thread may call this."""
-        self._unserved_since.setdefault(queue, time.monotonic())
+        self._unserved_since.setdefault(queue, self._clock.monotonic())
 
     def note_caught_up(self) -> None:
         """Note that the worker has claimed everything that it knows of."""
@@ -52,7 +53,7 @@ class Overflow:
         """Announce the queues that have waited long enough, and return the seconds until that is to be done again."""
         if not self._unserved_since or self._in_a_row >= _MAX_IN_A_ROW:
             return math.inf
-        now = time.monotonic()
+        now = self._clock.monotonic()
         patience_s = _QUICK_WAIT_S if job_s < _QUICK_JOB_S else _WAIT_S
         waiting = dict(self._unserved_since)
         wait_s = max(min(waiting.values()) + patience_s, self._announced_at + _GAP_S) - now

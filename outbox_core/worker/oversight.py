@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import WorkerReport, WorkerStore
     from outbox_core.runtime import Runtime
     from outbox_core.stores.mongo.finding import WorkFinder
-    from outbox_core.worker.feeder import PoolFeeder
     from outbox_core.worker.members import Members
+    from outbox_core.worker.pool import Pool
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -41,7 +41,7 @@ class Oversight:
         finder: WorkFinder,
         runtime: Runtime,
         held: HeldJobs,
-        pool: PoolFeeder,
+        pool: Pool,
         members: Members,
     ) -> None:
         self._workers = workers

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -18,8 +17,8 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.polling import Polled, Polling, Waiting
-    from outbox_core.worker.feeder import PoolFeeder
     from outbox_core.worker.members import Members
+    from outbox_core.worker.pool import Pool
 
 HORIZON = timedelta(seconds=1.25 * POLL_S)
 """A poll reports the effects that come due before the next one has ended."""
@@ -43,7 +42,7 @@ class Poller:
     add to an overload by competing for every effect.
     """
 
-    def __init__(self, store: Store, polling: Polling, runtime: Runtime, pool: PoolFeeder, members: Members) -> None:
+    def __init__(self, store: Store, polling: Polling, runtime: Runtime, pool: Pool, members: Members) -> None:
         self._store = store
         self._polling = polling
         self._runtime = runtime
@@ -73,7 +72,7 @@ class Poller:
 
     def poll_within(self, seconds: float) -> None:
         """Bring the next poll forward."""
-        at = time.monotonic() + seconds
+        at = self._runtime.clock.monotonic() + seconds
         if at < self._poll_at:
             self._poll_at = at
             self.loop.wake()
@@ -102,7 +101,7 @@ class Poller:
         """Poll if it is time, and return the seconds until the next step."""
         if self._pool.is_stopping():
             return POLL_S
-        now = time.monotonic()
+        now = self._runtime.clock.monotonic()
         wait_s = max(self._poll_at, self._polled_at + _MIN_GAP_S) - now
         if wait_s > 0:
             return wait_s
@@ -127,10 +126,10 @@ class Poller:
         self.on_waiting(unpaused.waiting, thorough)
         for callback in self.on_polled:
             callback(unpaused)
-        started = time.monotonic()
+        started = self._runtime.clock.monotonic()
         if polled.cut_at is not None and started >= self._search_at:
             self.on_waiting(self._unpaused(self._polling.poll_rest(polled, queues, HORIZON)), thorough)
-            used_s = time.monotonic() - started
+            used_s = self._runtime.clock.monotonic() - started
             # A search that waited for an election or a new connection says nothing about the next one.
             self._search_at = started + min(_BACKLOG_COST * used_s, self._runtime.limits.sweep_tick.total_seconds())
 

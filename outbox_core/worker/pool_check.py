@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.effects.held import HeldJobs
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.host import RequestHost
     from outbox_core.worker.prefork import PreforkPool
     from outbox_core.worker.request import OutboxRequest
 
@@ -42,7 +42,7 @@ class PoolCheck:
     A waiting job needs no check, because it is released unless it starts in time.
     """
 
-    def __init__(self, feeder: PoolFeeder, held: HeldJobs | None, prefork: PreforkPool | None) -> None:
+    def __init__(self, feeder: RequestHost, held: HeldJobs | None, prefork: PreforkPool | None) -> None:
         self._feeder = feeder
         self._held = held
         self._prefork = prefork

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.outbox import Outbox
     from outbox_core.tasks.handler import AppTasks, Handler
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.host import RequestHost
     from outbox_core.worker.pool_process import PoolCall
 
 _logger = logging.getLogger("celery.worker.strategy")
@@ -39,7 +39,7 @@ _logger = logging.getLogger("celery.worker.strategy")
 class Receiver:
     """Builds and announces requests in the worker's main process."""
 
-    def __init__(self, feeder: PoolFeeder, outbox: Outbox, tasks: AppTasks) -> None:
+    def __init__(self, feeder: RequestHost, outbox: Outbox, tasks: AppTasks) -> None:
         self._feeder = feeder
         self._outbox = outbox
         self._tasks = tasks

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import random
 from collections import defaultdict
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -65,7 +64,7 @@ class Recovery:
                 self._step_at = runtime.clock.monotonic() + self._gap_s
             if not self._writes:
                 # Workers that started together must not all reclaim the same leases at the same moment.
-                idle_s = self._idle_s * random.uniform(0.85, 0.95)  # noqa: S311 - not used for security
+                idle_s = self._idle_s * (0.65 + runtime.entropy.jitter() / 4)  # From 0.85 to 0.95 times.
                 self._step_at = runtime.clock.monotonic() + idle_s
         return max(0.0, self._step_at - runtime.clock.monotonic())
 

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.relay import Relay
 from outbox_core.worker.beat import TICKS_SUFFIX
-from outbox_core.worker.loop import POLL_S, Loop, Spacing
+from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.members import RELAY
+from outbox_core.worker.pacing import Spacing
 
 if TYPE_CHECKING:
     from outbox_core.worker.api import WorkerMethods
     from outbox_core.worker.dispatcher import Dispatcher
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.pool import Pool
 
 _BLOCKED_S = 5.0
 _LOOK_S = 0.03
@@ -33,12 +34,12 @@ class Relaying:
     A sender does not notify, because its commit would then wait for those of all other senders.
     """
 
-    def __init__(self, outbox: WorkerMethods, pool: PoolFeeder, dispatcher: Dispatcher) -> None:
+    def __init__(self, outbox: WorkerMethods, pool: Pool, dispatcher: Dispatcher) -> None:
         self._outbox = outbox
         self._pool = pool
         self._relay = Relay(outbox.postgres.calls, outbox.store, dispatcher.inserting_runtime)
         self._members = dispatcher.members
-        self._spacing = Spacing()
+        self._spacing = Spacing(outbox.runtime)
         self._usable = False
         self._is_prompt = False
         self._look_s: deque[float] = deque([0.0], maxlen=3)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome, Settlement
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.host import RequestHost
     from outbox_core.worker.pool_process import PoolCall
 
 _logger = logging.getLogger("celery.worker.request")
@@ -69,11 +69,11 @@ class OutboxRequest(Request):
     _already_cancelled = False
     _already_revoked = False
 
-    feeder: PoolFeeder
+    feeder: RequestHost
     work: Any
 
     @classmethod
-    def build(cls, feeder: PoolFeeder, work: Job | PoolCall, task: Any, fields: dict[str, Any]) -> Any:
+    def build(cls, feeder: RequestHost, work: Job | PoolCall, task: Any, fields: dict[str, Any]) -> Any:
         """Create a request from the fields of `Task.request`, as Celery's strategy does from a message."""
         delivery_info = fields.get("delivery_info", {})
         properties = {

@@ -15,7 +15,8 @@ from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker.dispatcher import Dispatcher
-from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
+from outbox_core.worker.loop import POLL_S, Loop
+from outbox_core.worker.pacing import Spacing, TenantQueue
 from outbox_core.worker.pool_process import PoolCall
 from outbox_core.worker.relaying import Relaying
 from outbox_core.worker.watcher import Watcher
@@ -28,8 +29,8 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.stores.mongo.polling import Polled
     from outbox_core.worker.api import WorkerMethods
-    from outbox_core.worker.feeder import PoolFeeder
     from outbox_core.worker.members import Members
+    from outbox_core.worker.pool import Pool
 
 
 _OVERDUE_SHARE = 0.4
@@ -50,7 +51,7 @@ class WorkerService:
     """
 
     def __init__(
-        self, create_outbox: Callable[[WorkerService], WorkerMethods], pool: PoolFeeder, *, drain_in_pool: bool
+        self, create_outbox: Callable[[WorkerService], WorkerMethods], pool: Pool, *, drain_in_pool: bool
     ) -> None:
         self.outbox = outbox = create_outbox(self)
         self.pool = pool
@@ -111,7 +112,7 @@ class WorkerService:
             on_insert=lambda inserted: self._polls.wake(inserted.tenant_id),
             on_missed=lambda: self.ticker.receive("consumers_tick"),
             is_busy=lambda: False,
-            spacing=Spacing(),
+            spacing=Spacing(outbox.runtime),
         )
         members.offer(lambda: [topic] if is_wanted() and not watcher.refused else [])
         members.on_change.append(watcher.wake)
@@ -196,7 +197,7 @@ class _Tick:
 class Ticker:
     """Ticks never wait for a pool process. The stored time of each removes duplicates between workers and beats."""
 
-    def __init__(self, outbox: WorkerMethods, pool: PoolFeeder) -> None:
+    def __init__(self, outbox: WorkerMethods, pool: Pool) -> None:
         self._outbox = outbox
         self._pool = pool
         limits = outbox.settings.limits
@@ -262,10 +263,10 @@ class Ticker:
 class ConsumerPolls:
     """Keeps at most one poll of each consumer in this worker's pool."""
 
-    def __init__(self, outbox: WorkerMethods, pool: PoolFeeder) -> None:
+    def __init__(self, outbox: WorkerMethods, pool: Pool) -> None:
         self._outbox = outbox
         self._pool = pool
-        self._woken = TenantQueue()
+        self._woken = TenantQueue(outbox.runtime)
         self._lock = threading.RLock()
         self._again: dict[tuple[str, str], bool] = {}
         self.loop = Loop("waking consumers", self._step)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.settling import Finished
     from outbox_core.runtime import Runtime
-    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.pool import Pool
 
 _IDLE_S = 60.0
 _RELAXED_INTERVALS = 4
@@ -28,7 +28,7 @@ _CRASH_WAIT_S = 0.5
 class Settler:
     """Leaves a gap between writes, so that outcomes share them. Its length depends on what waits for them (E50)."""
 
-    def __init__(self, held: HeldJobs, runtime: Runtime, pool: PoolFeeder) -> None:
+    def __init__(self, held: HeldJobs, runtime: Runtime, pool: Pool) -> None:
         self._held = held
         self._runtime = runtime
         self._pool = pool

@@ -5,26 +5,27 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.hints import unblock
-from outbox_core.worker.loop import POLL_S, Loop, TenantQueue
+from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.members import queue_topic
+from outbox_core.worker.pacing import TenantQueue
 
 if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.polling import Polled
-    from outbox_core.worker.feeder import PoolFeeder
     from outbox_core.worker.members import Members
+    from outbox_core.worker.pool import Pool
 
 
 class Unblocker:
     """Serves the tenants of the blocked effects that are announced to this worker, or that no worker has handled."""
 
-    def __init__(self, store: Store, runtime: Runtime, pool: PoolFeeder, members: Members) -> None:
+    def __init__(self, store: Store, runtime: Runtime, pool: Pool, members: Members) -> None:
         self._store = store
         self._runtime = runtime
         self._pool = pool
         self._members = members
-        self._tenants = TenantQueue()
+        self._tenants = TenantQueue(runtime)
         self.loop = Loop("unblocking ordered effects", self._step)
 
     def add(self, tenant_id: str) -> None:

@@ -9,12 +9,13 @@ import logging
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxError
-from outbox_core.worker.loop import POLL_S, Loop, Spacing
+from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
 
     from outbox_core.stores.mongo.announcing import Inserted, Watched
+    from outbox_core.worker.pacing import Spacing
 
 _log = logging.getLogger("outbox.dispatcher")
 

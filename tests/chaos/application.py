@@ -8,7 +8,7 @@ from celery import Celery
 from celery.exceptions import TimeLimitExceeded
 
 from outbox_core import DurableTask, install
-from outbox_core.tasks.task import current_attempt
+from outbox_core.tasks.current import current_attempt
 from tests.chaos.journal import TRANSACTIONAL_LIMIT, first_time, note
 from tests.chaos.tasks import COMMITTED, TENANT
 from tests.chaos.unique import note_run

@@ -13,7 +13,7 @@ from celery.exceptions import Ignore
 
 from outbox_core import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.effects import steps as limits
-from outbox_core.tasks.task import current_attempt
+from outbox_core.tasks.current import current_attempt
 from tests.tasks.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T12")

@@ -23,9 +23,9 @@ from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.finding import WorkFinder
 from outbox_core.worker.dispatcher import Dispatcher
-from outbox_core.worker.feeder import Duties
 from outbox_core.worker.jobs import run_effect
 from outbox_core.worker.members import queue_topic
+from outbox_core.worker.pool import Duties
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import subscription
 from tests.harness.workers import report
@@ -194,10 +194,10 @@ def test_a_pool_of_ordinary_tasks_leaves_work_to_a_free_worker_that_takes_it(mon
 
 def test_a_full_worker_tells_the_others_a_few_times_and_then_leaves_it_to_their_polls(mongo_harness, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: elapsed_s)
-    monkeypatch.setattr("outbox_core.worker.overflow.time", clock)
     monkeypatch.setattr("outbox_core.stores.mongo.announcing._OVERFLOW_WRITE_S", 10)
     mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")]))
     worker, announced_at = Worker(mongo_harness, 0), {}
+    monkeypatch.setattr(worker.claimer._overflow, "_clock", clock)
     for number in range(40):
         elapsed_s = number / 16
         worker.send(call(f"t{number}"))

@@ -14,10 +14,9 @@ from outbox_core.effects.running import acting_for, assigned
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.calls import build_call
-from outbox_core.tasks.canvas import Canvas
+from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.handler import AppTasks
 from outbox_core.tasks.sending import extend_sending
-from outbox_core.tasks.task import current_canvas
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Play, shared_claims

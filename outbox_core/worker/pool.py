@@ -1,0 +1,65 @@
+"""What the dispatcher needs from a worker's pool."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.effects.job import Job
+    from outbox_core.effects.workers import WorkerReport
+    from outbox_core.worker.pool_process import PoolCall
+
+
+@dataclass(frozen=True, slots=True)
+class Duties:
+    """What a worker does at the moment.
+
+    `queues` are those whose effects it claims; "" is the default one. If `in_order`, an earlier queue goes first.
+    """
+
+    queues: Sequence[str] = ()
+    in_order: bool = False
+    drains: bool = False
+    consumers: bool = False
+
+
+class Pool(Protocol):
+    """The processes that run a worker's jobs. Any thread may call it, and only `unconsumed` blocks.
+
+    With `has_limits`, it can end a run.
+    """
+
+    has_limits: bool
+
+    def duties(self) -> Duties:
+        """Return what the worker does, given the queues that it consumes now."""
+
+    def describe(self, worker_id: str) -> WorkerReport:
+        """Return what the worker reports about itself."""
+
+    def is_stopping(self) -> bool:
+        """Return whether the worker was asked to stop."""
+
+    def share(self) -> int:
+        """Return how many processes the dispatcher may use."""
+
+    def spare(self) -> int:
+        """Return the processes that ordinary tasks leave free."""
+
+    def submit(self, work: Sequence[Job | PoolCall]) -> None:
+        """Queue work. A job starts only if `HeldJobs.start` allows it, and its result goes to `Dispatcher.finish`."""
+
+    def note_released(self) -> None:
+        """Note that jobs waited too long for a process, and were released."""
+
+    def cancel(self, job: Job) -> None:
+        """End the run of a job without using an attempt, if the pool can."""
+
+    def terminate(self, job: Job) -> None:
+        """End and revoke a running job, if the pool can."""
+
+    def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
+        """Return the queues that no worker consumes."""
