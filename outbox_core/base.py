@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
-    from outbox_core.tasks.sql_rows import SqlCalls
-    from outbox_core.tasks.waiting_rows import WaitingRows
+    from outbox_core.tasks.sql.rows import SqlCalls
+    from outbox_core.tasks.sql.waiting_rows import WaitingRows
 
 _T = TypeVar("_T")
 

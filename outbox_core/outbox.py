@@ -17,7 +17,7 @@ from outbox_core.operations.tasks.api import TaskOperatorMethods
 from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, load_settings
 from outbox_core.tasks.api import TaskMethods
-from outbox_core.tasks.signalling import SignalMethods
+from outbox_core.tasks.steps.signalling import SignalMethods
 from outbox_core.worker.api import WorkerMethods
 
 if TYPE_CHECKING:

@@ -308,7 +308,7 @@ def _results_in_memory(app: Any) -> Iterator[None]:  # noqa: ANN401 - a Celery a
     from celery.app import trace  # noqa: PLC0415 - tests of bots need no Celery
     from celery.backends.cache import CacheBackend  # noqa: PLC0415 - as above
 
-    from outbox_core.tasks.backend import extend_backend  # noqa: PLC0415 - as above
+    from outbox_core.tasks.canvas.backend import extend_backend  # noqa: PLC0415 - as above
     from outbox_core.tasks.results import OutboxBackend  # noqa: PLC0415 - as above
 
     trace._install_stack_protection()  # noqa: SLF001 - as in a worker; a task otherwise gets a copy of its request

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import ConfigurationError, OutboxError
 from outbox_core.tasks import framework
-from outbox_core.tasks.relay import store_rows
-from outbox_core.tasks.sql_rows import SqlRow
+from outbox_core.tasks.sql.relay import store_rows
+from outbox_core.tasks.sql.rows import SqlRow
 from outbox_core.wiring import open_postgres
 
 if TYPE_CHECKING:

@@ -21,9 +21,9 @@ from outbox_core.lifecycle.placement import Placement
 from outbox_core.runtime import RunScope, Runtime, no_scope
 from outbox_core.settings import Settings, secrets_of
 from outbox_core.tasks import framework
-from outbox_core.tasks.sql_rows import is_sql_session
-from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
-from outbox_core.tasks.waiting_rows import WaitingRows
+from outbox_core.tasks.sql.rows import is_sql_session
+from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
+from outbox_core.tasks.sql.waiting_rows import WaitingRows
 from outbox_core.telemetry.context import Spans
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.retention import EventRetention
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.registry import Tasks
-    from outbox_core.tasks.sql_rows import SqlCalls, TestCalls
+    from outbox_core.tasks.sql.rows import SqlCalls, TestCalls
     from outbox_core.telemetry.stored_meters import StoredMeters
 
 

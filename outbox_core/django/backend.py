@@ -19,9 +19,9 @@ from outbox_core.django.tasks_api import BaseTaskBackend, TaskResultDoesNotExist
 from outbox_core.effects.chunks import is_large
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks import framework
-from outbox_core.tasks.calls import RANK
+from outbox_core.tasks.sending.calls import RANK
 from outbox_core.tasks.serialization import decode_message, decode_outline
-from outbox_core.tasks.sql_rows import SqlSignal, decode_row, texts_about
+from outbox_core.tasks.sql.rows import SqlSignal, decode_row, texts_about
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from celery import shared_task
 from django.utils import timezone
 
 from outbox_core.django.tasks_api import base, normalize_json, signals
-from outbox_core.tasks.backend import extend_backend
+from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.task import DurableTask

@@ -17,7 +17,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import append_events, append_in_session, check_event, new_event
 from outbox_core.events.model import NewEvent
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.tasks.sql_rows import is_sql_session
+from outbox_core.tasks.sql.rows import is_sql_session
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

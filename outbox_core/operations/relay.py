@@ -10,7 +10,7 @@ from outbox_core.operations.explain.history import span
 from outbox_core.telemetry.metrics import RelayBacklog
 
 if TYPE_CHECKING:
-    from outbox_core.tasks.sql_rows import SqlCalls
+    from outbox_core.tasks.sql.rows import SqlCalls
 
 LATE = timedelta(seconds=10)
 

@@ -27,12 +27,12 @@ from outbox_core.effects.running import assigned, current_transaction
 from outbox_core.errors import InvalidInputError, OutboxError, TransientError
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
 from outbox_core.tasks import framework
-from outbox_core.tasks.merged import followed
-from outbox_core.tasks.sql_rows import encode_calls, is_sql_session, texts_about, texts_of_keys
-from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
-from outbox_core.tasks.stopping import revoke_tasks
-from outbox_core.tasks.uncommitted import note_uncommitted
-from outbox_core.tasks.unique import resolve_results
+from outbox_core.tasks.running.stopping import revoke_tasks
+from outbox_core.tasks.sending.uncommitted import note_uncommitted
+from outbox_core.tasks.sending.unique import resolve_results
+from outbox_core.tasks.sql.merged import followed
+from outbox_core.tasks.sql.rows import encode_calls, is_sql_session, texts_about, texts_of_keys
+from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -53,25 +53,25 @@ from outbox_core.effects.running import assigned
 from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.steps import DELIVER, Signal
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
-from outbox_core.tasks.backend import EXACT_ERROR
-from outbox_core.tasks.batches import STORE_CALLS, held_calls
-from outbox_core.tasks.calls import ChordResults, inherited_headers
-from outbox_core.tasks.canvas import PUBLISH
+from outbox_core.tasks.canvas.backend import EXACT_ERROR
+from outbox_core.tasks.canvas.batches import STORE_CALLS, held_calls
+from outbox_core.tasks.canvas.collecting import PUBLISH
+from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
+from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, walk
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.merged import COPY_RESULT
 from outbox_core.tasks.own_tasks import own_class
-from outbox_core.tasks.relay import row_set_aside, store_set_aside
-from outbox_core.tasks.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.running import UNKNOWN
+from outbox_core.tasks.running.claimed import UNKNOWN
 from outbox_core.tasks.send_hook import publisher
+from outbox_core.tasks.sending.calls import ChordResults, inherited_headers
 from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.signalling import deliver_signal
-from outbox_core.tasks.signatures import chord_mark, first_durable, walk
-from outbox_core.tasks.sql_rows import RELAY, STORE_CHUNK
-from outbox_core.tasks.step_calls import RESUME, end_call
-from outbox_core.tasks.step_errors import decode_error
-from outbox_core.tasks.step_values import decode_value
+from outbox_core.tasks.sql.merged import COPY_RESULT
+from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
+from outbox_core.tasks.sql.rows import RELAY, STORE_CHUNK
+from outbox_core.tasks.steps.calls import RESUME, end_call
+from outbox_core.tasks.steps.errors import decode_error
+from outbox_core.tasks.steps.signalling import deliver_signal
+from outbox_core.tasks.steps.values import decode_value
 from outbox_core.tasks.task import DurableTask
 
 if TYPE_CHECKING:

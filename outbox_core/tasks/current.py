@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.model import NewTask
-    from outbox_core.tasks.running import ClaimedTask
+    from outbox_core.tasks.running.claimed import ClaimedTask
 
 
 @dataclass(frozen=True, slots=True)

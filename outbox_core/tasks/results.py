@@ -29,8 +29,8 @@ from outbox_core.effects.states import State
 from outbox_core.effects.unique import receipt_key
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.merged import read_receipts
 from outbox_core.tasks.serialization import read_fields
+from outbox_core.tasks.sql.merged import read_receipts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -22,8 +22,8 @@ from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.tasks import framework
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.deferring import watch_for_deferral
-from outbox_core.tasks.unique import UNIQUE_OPTIONS, UniqueOptions
+from outbox_core.tasks.sending.deferring import watch_for_deferral
+from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
 
 if TYPE_CHECKING:
     from collections.abc import Callable

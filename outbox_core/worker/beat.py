@@ -17,7 +17,7 @@ from kombu.entity import Exchange, Queue
 from outbox_core.common.ids import is_id
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.own_tasks import own_class
-from outbox_core.tasks.routing import own_router
+from outbox_core.tasks.sending.routing import own_router
 from outbox_core.worker.broker import waiting_in
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from celery.worker.control import Panel
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.display import read_message
-from outbox_core.tasks.notices import STORED
+from outbox_core.tasks.sending.notices import STORED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

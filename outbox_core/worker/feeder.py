@@ -16,7 +16,7 @@ from outbox_core.common.ids import task_bot_id
 from outbox_core.effects.job import Job
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
-from outbox_core.tasks.selection import durable_names
+from outbox_core.tasks.sending.selection import durable_names
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.pool import Duties

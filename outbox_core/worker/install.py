@@ -23,9 +23,9 @@ from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
-from outbox_core.tasks.handler import AppTasks
 from outbox_core.tasks.own_tasks import on_finalize
-from outbox_core.tasks.selection import (
+from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.sending.selection import (
     durable_names,
     parse_patterns,
     patterns_of,
@@ -33,7 +33,7 @@ from outbox_core.tasks.selection import (
     unused_patterns,
     with_own_strategy,
 )
-from outbox_core.tasks.sending import extend_sending
+from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.worker.beat import register_tasks, tick_queue, ticks
 from outbox_core.worker.broker import consumed_queues, missing_settings
 from outbox_core.worker.scope import task_scope
@@ -340,9 +340,9 @@ def _report_ready() -> None:
 def _extend_control(app: Any) -> None:
     """Set the class by name if possible. Celery then imports it, which scans all installed packages, on first use."""
     if app.control_cls == "celery.app.control:Control" and "control" not in vars(app):
-        app.control_cls = "outbox_core.tasks.revoking:DurableControl"
+        app.control_cls = "outbox_core.tasks.running.revoking:DurableControl"
     else:
-        from outbox_core.tasks.revoking import extend_control
+        from outbox_core.tasks.running.revoking import extend_control
 
         extend_control(app)
 

@@ -26,7 +26,7 @@ from outbox_core.events.launching import (
     run_launch,
 )
 from outbox_core.events.subscriptions import BOARD_MODE
-from outbox_core.tasks.running import check_task, run_task
+from outbox_core.tasks.running.claimed import check_task, run_task
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

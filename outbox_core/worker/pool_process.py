@@ -17,7 +17,7 @@ from billiard.common import TERM_SIGNAL
 from outbox_core.effects.running import assigned
 from outbox_core.errors import OutboxError
 from outbox_core.events.drain import drain_group
-from outbox_core.tasks.handler import Exchange, current_exchange
+from outbox_core.tasks.running.handler import Exchange, current_exchange
 from outbox_core.worker.jobs import run_effect
 
 if TYPE_CHECKING:

@@ -19,9 +19,9 @@ from outbox_core.effects.outcomes import Dropped, DropReason
 from outbox_core.effects.running import acting_for, failure_from_exception
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.launching import EventJob, bot_of
-from outbox_core.tasks.attempt import Attempt, time_limits
-from outbox_core.tasks.handler import unreadable
-from outbox_core.tasks.running import ClaimedTask, handler_of
+from outbox_core.tasks.running.attempt import Attempt, time_limits
+from outbox_core.tasks.running.claimed import ClaimedTask, handler_of
+from outbox_core.tasks.running.handler import unreadable
 from outbox_core.worker.request import CallRequest, EffectRequest, request_class
 from outbox_core.worker.scope import handler_task
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.outbox import Outbox
-    from outbox_core.tasks.handler import AppTasks, Handler
+    from outbox_core.tasks.running.handler import AppTasks, Handler
     from outbox_core.worker.host import RequestHost
     from outbox_core.worker.pool_process import PoolCall
 

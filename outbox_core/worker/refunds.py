@@ -11,7 +11,7 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.settling import by_claim
 from outbox_core.errors import TransientError
-from outbox_core.tasks.running import drop_reason, is_stored_call_expired
+from outbox_core.tasks.running.claimed import drop_reason, is_stored_call_expired
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.errors import AccessDeniedError
-from outbox_core.tasks.relay import Relay
+from outbox_core.tasks.sql.relay import Relay
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.members import RELAY

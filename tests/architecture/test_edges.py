@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
-    "outbox_core/tasks/relay.py": (2, "a damaged row becomes a dead letter, whatever error it causes"),
+    "outbox_core/tasks/sql/relay.py": (2, "a damaged row becomes a dead letter, whatever error it causes"),
     "outbox_core/stores/postgres/notifications.py": (1, "a failing callback must not end the shared thread"),
     "outbox_core/events/launching.py": (3, "a bot, a transactional bot, and a bot's ordering_key function"),
     "outbox_core/boards/projectors.py": (1, "a projector"),
@@ -45,13 +45,16 @@ NAMED_EDGES = {
     "outbox_core/common/payload.py": (1, "converting a bot's result: the bot has succeeded"),
     "outbox_core/dev/celery_programs.py": (1, "importing the application: the command ends with one line"),
     "outbox_core/effects/event_loop.py": (1, "a coroutine's error is passed to the thread that waits for it"),
-    "outbox_core/tasks/handler.py": (5, "a task's routers, decoders and result backend"),
-    "outbox_core/tasks/revoking.py": (1, "each result backend has its own errors"),
-    "outbox_core/tasks/step_errors.py": (4, "the properties and methods of an exception's parts"),
-    "outbox_core/tasks/attempt.py": (3, "a task's handlers, and a body that raises after a step has ended its run"),
-    "outbox_core/tasks/backend.py": (3, "each result backend has its own errors"),
+    "outbox_core/tasks/running/handler.py": (5, "a task's routers, decoders and result backend"),
+    "outbox_core/tasks/running/revoking.py": (1, "each result backend has its own errors"),
+    "outbox_core/tasks/steps/errors.py": (4, "the properties and methods of an exception's parts"),
+    "outbox_core/tasks/running/attempt.py": (
+        3,
+        "a task's handlers, and a body that raises after a step has ended its run",
+    ),
+    "outbox_core/tasks/canvas/backend.py": (3, "each result backend has its own errors"),
     "outbox_core/tasks/builtins.py": (2, "the router and base class of a chord's body, and the result backend"),
-    "outbox_core/tasks/notices.py": (2, "each broker transport has its own errors"),
+    "outbox_core/tasks/sending/notices.py": (2, "each broker transport has its own errors"),
     "outbox_core/worker/beat.py": (1, "a look into a queue: beat sends as it would without one"),
     "outbox_core/flower/base.py": (1, "an operator's action: its page shows the error"),
     "outbox_core/worker/health.py": (1, "any broker error makes the process not ready"),

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from outbox_core.tasks.relay import Relay
+from outbox_core.tasks.sql.relay import Relay
 
 
 class CrashError(Exception):

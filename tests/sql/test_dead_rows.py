@@ -13,9 +13,9 @@ from outbox_core.errors import (
     UnclearCommitError,
     UnreachableError,
 )
-from outbox_core.tasks import relay
 from outbox_core.tasks.display import for_display
-from outbox_core.tasks.sql_rows import SqlRow
+from outbox_core.tasks.sql import relay
+from outbox_core.tasks.sql.rows import SqlRow
 from tests.sql.relaying import committed, failed
 
 pytestmark = pytest.mark.promise("T15")

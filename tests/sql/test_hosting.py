@@ -21,7 +21,7 @@ import psycopg2
 from celery import Celery
 from outbox_core import TransientError, install
 from outbox_core.settings import Settings
-from outbox_core.tasks.relay import Relay
+from outbox_core.tasks.sql.relay import Relay
 
 postgres_url, mongo_url, name = sys.argv[1:]
 app = Celery(broker="memory://")

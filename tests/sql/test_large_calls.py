@@ -6,9 +6,9 @@ from datetime import timedelta
 import pytest
 from celery import chord
 
-from outbox_core.tasks import sql_rows
 from outbox_core.tasks.api import enqueue_tasks
-from outbox_core.tasks.sql_rows import decode_row
+from outbox_core.tasks.sql import rows as sql_rows
+from outbox_core.tasks.sql.rows import decode_row
 from tests.tasks.test_large_calls import BIG, MIB
 
 pytestmark = pytest.mark.promise("T19")

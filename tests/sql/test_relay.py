@@ -12,8 +12,8 @@ from celery.exceptions import ChordError
 from outbox_core import DurableTask, install
 from outbox_core.errors import ConfigurationError, EffectNotFoundError, UnreachableError
 from outbox_core.settings import Settings
-from outbox_core.tasks import relay
-from outbox_core.tasks.relay import Relay
+from outbox_core.tasks.sql import relay
+from outbox_core.tasks.sql.relay import Relay
 from tests.sql.relaying import committed, crash_after_storing, failed, listener, run_once
 
 pytestmark = pytest.mark.promise("T15")

@@ -11,7 +11,7 @@ from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.places import Place
 from outbox_core.effects.steps import Signal
 from outbox_core.errors import DefinitiveError
-from outbox_core.tasks.sql_rows import SqlSignal, decode_row, encode_calls
+from outbox_core.tasks.sql.rows import SqlSignal, decode_row, encode_calls
 
 NOW = timedelta(0)
 PLAIN = NewTask(tenant_id="acme", task_id="t", bot_id="add", message="{}", relayed=True)

@@ -9,7 +9,7 @@ from celery import Celery
 
 from outbox_core import DurableTask, InvalidInputError, StepTimeoutError, install
 from outbox_core.settings import Settings
-from outbox_core.tasks.sql_rows import texts_about
+from outbox_core.tasks.sql.rows import texts_about
 from tests.acceptance.stack import refusing_port
 from tests.tasks.flows import Flows
 

@@ -16,9 +16,10 @@ from outbox_core.effects.chunks import Chunk
 from outbox_core.effects.flow import broker_queue, large_queue, limited_queue
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.store import MemoryStore
-from outbox_core.tasks import batches, calls
-from outbox_core.tasks.batches import STORE_CALLS
+from outbox_core.tasks.canvas import batches
+from outbox_core.tasks.canvas.batches import STORE_CALLS
 from outbox_core.tasks.display import for_display
+from outbox_core.tasks.sending import calls
 from outbox_core.worker.ticks import repair_undrained
 from tests.tasks.flows import Flows
 from tests.tasks.test_canvas import OPERATOR

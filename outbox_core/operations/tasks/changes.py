@@ -28,8 +28,8 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import PageSettler, with_retries
 from outbox_core.tasks.display import read_message
+from outbox_core.tasks.running.stopping import revoke_tasks
 from outbox_core.tasks.states import TaskState
-from outbox_core.tasks.stopping import revoke_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, is_event_id, is_id, split_key
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
-from outbox_core.tasks.merged import followed
+from outbox_core.tasks.sql.merged import followed
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -13,7 +13,7 @@ from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.errors import InvalidInputError, UnreachableError
 from outbox_core.stores.postgres.database import summary
 from outbox_core.stores.postgres.driver import Status
-from outbox_core.tasks.sql_sessions import unscoped
+from outbox_core.tasks.sql.sessions import unscoped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -11,7 +11,7 @@ from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.postgres.driver import errors
 from outbox_core.stores.postgres.schema import table_access
 from outbox_core.stores.postgres.sessions import CallersConnections
-from outbox_core.tasks.sql_rows import Backlog, SqlRow
+from outbox_core.tasks.sql.rows import Backlog, SqlRow
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -18,7 +18,7 @@ from outbox_core.errors import (
 from outbox_core.stores.postgres.callers import FAILED, MUST_AWAIT, async_caller_of, caller_of
 from outbox_core.stores.postgres.database import identifier, quoted, sqlstate, summary
 from outbox_core.stores.postgres.deferred import Deferred, deferred_for
-from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
+from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence

@@ -28,7 +28,7 @@ from outbox_core.lifecycle.events import CARD_DELETED, EVENT_TYPES, PriorStatus,
 from outbox_core.stores.postgres.callers import caller_of
 from outbox_core.stores.postgres.database import quoted, translated
 from outbox_core.stores.postgres.stream import APPEND, event_of
-from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
+from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -8,8 +8,8 @@ from outbox_core import DurableTask, Outbox
 from outbox_core.effects.flow import Flow
 from outbox_core.events.schedules import Schedule
 from outbox_core.events.scheduling import fire_schedules
-from outbox_core.tasks.calls import build_call
-from outbox_core.tasks.handler import AppTasks
+from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.sending.calls import build_call
 from tests.effects.world import first_letter, run_queues
 from tests.simulation.crash.plays import THING, Play, logged, nothing, rules, says
 from tests.simulation.play import run_turn

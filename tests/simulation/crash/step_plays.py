@@ -20,10 +20,10 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.builtins import register_builtins
-from outbox_core.tasks.handler import AppTasks
-from outbox_core.tasks.sending import extend_sending
-from outbox_core.tasks.signalling import SignalMethods
-from outbox_core.tasks.waiting_rows import WaitingRows
+from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.sending.send import extend_sending
+from outbox_core.tasks.sql.waiting_rows import WaitingRows
+from outbox_core.tasks.steps.signalling import SignalMethods
 from tests.simulation.crash.plays import CLAIM, Play, shared_claims
 
 FLOW = "flow"

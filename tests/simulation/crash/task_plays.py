@@ -13,10 +13,10 @@ from outbox_core.effects.flow import NO_FLOW, large_queue
 from outbox_core.effects.running import acting_for, assigned
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.tasks.api import enqueue_tasks
-from outbox_core.tasks.calls import build_call
 from outbox_core.tasks.current import Canvas, current_canvas
-from outbox_core.tasks.handler import AppTasks
-from outbox_core.tasks.sending import extend_sending
+from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.sending.calls import build_call
+from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Play, shared_claims

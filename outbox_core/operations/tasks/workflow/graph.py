@@ -10,7 +10,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordState, end_task_id
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.operations.tasks.workflow.model import MAX_NODES, NOT_STORED
-from outbox_core.tasks.plans import endings, id_in, inside, listed, options_of
+from outbox_core.tasks.canvas.plans import endings, id_in, inside, listed, options_of
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.places import Place
     from outbox_core.operations.tasks.workflow.model import Kind
     from outbox_core.operations.tasks.workflow.reading import Records
-    from outbox_core.tasks.plans import Signature
+    from outbox_core.tasks.canvas.plans import Signature
 
 LINK = "link"
 ERROR_LINK = "error link"

@@ -18,8 +18,8 @@ from outbox_core.effects.places import Place, root_key, stored_place
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
+from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
 from outbox_core.tasks.display import read_message
-from outbox_core.tasks.plans import follow_ons, id_in, listed, membership, options_of, unfold
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -26,10 +26,10 @@ from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import InvalidInputError, TransientError
-from outbox_core.tasks.attempt import Attempt, describe_ignored
-from outbox_core.tasks.calls import RESULTS_OF, build_call, custom_headers
-from outbox_core.tasks.publishing import argument_reprs, protocol_headers
-from outbox_core.tasks.running import drop_reason, has_expired
+from outbox_core.tasks.running.attempt import Attempt, describe_ignored
+from outbox_core.tasks.running.claimed import drop_reason, has_expired
+from outbox_core.tasks.sending.calls import RESULTS_OF, build_call, custom_headers
+from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
 from outbox_core.tasks.task import is_durable
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
-    from outbox_core.tasks.running import ClaimedTask
+    from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 
 

@@ -31,10 +31,10 @@ from outbox_core.effects.steps import (
 from outbox_core.errors import ClaimLostError, InvalidInputError, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks import framework
-from outbox_core.tasks.call_retries import restart_call
-from outbox_core.tasks.signalling import undelivered_signals
-from outbox_core.tasks.step_calls import is_empty, start_call
-from outbox_core.tasks.step_log import StepLog, Suspension
+from outbox_core.tasks.steps.call_retries import restart_call
+from outbox_core.tasks.steps.calls import is_empty, start_call
+from outbox_core.tasks.steps.log import StepLog, Suspension
+from outbox_core.tasks.steps.signalling import undelivered_signals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.tasks.running import ClaimedTask
+    from outbox_core.tasks.running.claimed import ClaimedTask
 
 _T = TypeVar("_T")
 

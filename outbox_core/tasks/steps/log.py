@@ -14,9 +14,9 @@ from outbox_core.effects.steps import MAX_STEPS, Step, StepKind, require_name, r
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.api import current_batch
-from outbox_core.tasks.step_errors import decode_error, encode_error
-from outbox_core.tasks.step_numbers import OverlapError, StepNumbers
-from outbox_core.tasks.step_values import decode_value, encode_value
+from outbox_core.tasks.steps.errors import decode_error, encode_error
+from outbox_core.tasks.steps.numbers import OverlapError, StepNumbers
+from outbox_core.tasks.steps.values import decode_value, encode_value
 from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.effects.outcomes import DropReason
-from outbox_core.tasks.notices import announce_revoked
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.sending.notices import announce_revoked
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -16,14 +16,14 @@ from celery.local import Proxy
 from outbox_core.common.ids import as_id
 from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.api import transaction_of
-from outbox_core.tasks.calls import build_call
+from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
+from outbox_core.tasks.canvas.signatures import first_durable, task_of
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
-from outbox_core.tasks.placing import place_of_message, without_members_places
-from outbox_core.tasks.publish_errors import failing_as_publish
-from outbox_core.tasks.routing import expected_route
+from outbox_core.tasks.sending.calls import build_call
+from outbox_core.tasks.sending.publish_errors import failing_as_publish
+from outbox_core.tasks.sending.routing import expected_route
 from outbox_core.tasks.serialization import dump_body
-from outbox_core.tasks.signatures import first_durable, task_of
-from outbox_core.tasks.sql_rows import is_sql_session
+from outbox_core.tasks.sql.rows import is_sql_session
 from outbox_core.tasks.task import is_durable, remote_task
 
 if TYPE_CHECKING:

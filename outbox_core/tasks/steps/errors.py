@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from outbox_core.common.redaction import REDACTED, redact_value
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.serialization import encode_message
-from outbox_core.tasks.step_values import decode_value
+from outbox_core.tasks.steps.values import decode_value
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

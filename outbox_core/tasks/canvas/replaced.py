@@ -8,7 +8,7 @@ from outbox_core.common.ids import split_key
 from outbox_core.effects.ending import continuing, is_continued, replacing_tasks, was_stopped
 from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.states import State
-from outbox_core.tasks.signatures import walk
+from outbox_core.tasks.canvas.signatures import walk
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

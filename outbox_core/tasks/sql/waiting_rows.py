@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.runtime import Runtime
-    from outbox_core.tasks.sql_rows import SqlCalls
+    from outbox_core.tasks.sql.rows import SqlCalls
 
 _PAUSE_S = 5.0
 """After a failure, PostgreSQL is not asked for this long, so that an outage does not delay every call."""

@@ -39,17 +39,17 @@ from outbox_core.errors import (
     UnclearCommitError,
 )
 from outbox_core.tasks import framework
-from outbox_core.tasks.backend import extend_backend
-from outbox_core.tasks.batches import in_batches
 from outbox_core.tasks.builtins import load_results
-from outbox_core.tasks.calls import ChordResults
-from outbox_core.tasks.canvas import collected
+from outbox_core.tasks.canvas.backend import extend_backend
+from outbox_core.tasks.canvas.batches import in_batches
+from outbox_core.tasks.canvas.collecting import collected
+from outbox_core.tasks.canvas.signatures import chord_mark
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.signatures import chord_mark
-from outbox_core.tasks.step_numbers import OverlapError
-from outbox_core.tasks.stored_steps import StoredStepLog
+from outbox_core.tasks.sending.calls import ChordResults
+from outbox_core.tasks.steps.numbers import OverlapError
+from outbox_core.tasks.steps.stored import StoredStepLog
 from outbox_core.tasks.task import around_body, outbox_of
 
 if TYPE_CHECKING:
@@ -58,8 +58,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
-    from outbox_core.tasks.handler import AppTasks
-    from outbox_core.tasks.running import ClaimedTask
+    from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.running.handler import AppTasks
     from outbox_core.tasks.task import DurableTask
 
 

@@ -14,24 +14,24 @@ from kombu.utils.uuid import uuid
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.backend import extend_backend
 from outbox_core.tasks.builtins import ACCUMULATE, MAP, STARMAP, register_builtins
-from outbox_core.tasks.calls import build_call, check_follow_ons
-from outbox_core.tasks.canvas import canvas_of, extend_canvas, store_calls
+from outbox_core.tasks.canvas.backend import extend_backend
+from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, store_calls
+from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, with_tenant
 from outbox_core.tasks.current import Message, current_attempt
-from outbox_core.tasks.deferring import note_call
-from outbox_core.tasks.notices import send_sent_event
 from outbox_core.tasks.own_tasks import on_finalize
-from outbox_core.tasks.publishing import Publication
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.routing import SeveralQueuesError
-from outbox_core.tasks.selection import is_selected, warn_once
 from outbox_core.tasks.send_hook import divert_send_task, publisher
-from outbox_core.tasks.signatures import FOLLOW_ON_OPTIONS, with_tenant
+from outbox_core.tasks.sending.calls import build_call, check_follow_ons
+from outbox_core.tasks.sending.deferring import note_call
+from outbox_core.tasks.sending.notices import send_sent_event
+from outbox_core.tasks.sending.publishing import Publication
+from outbox_core.tasks.sending.routing import SeveralQueuesError
+from outbox_core.tasks.sending.selection import is_selected, warn_once
+from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, expect_merge, refuse_unique
 from outbox_core.tasks.states import is_built_in
-from outbox_core.tasks.steps import extend_tasks
+from outbox_core.tasks.steps.api import extend_tasks
 from outbox_core.tasks.task import calling_task, is_durable, outbox_of, remote_task
-from outbox_core.tasks.unique import UNIQUE_OPTIONS, expect_merge, refuse_unique
 
 if TYPE_CHECKING:
     from collections.abc import Callable

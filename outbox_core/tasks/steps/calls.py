@@ -21,10 +21,10 @@ from outbox_core.effects.states import State
 from outbox_core.effects.steps import require_room
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.tasks.canvas import collected
-from outbox_core.tasks.signatures import HELD_KEYS, first_durable, held_keys
-from outbox_core.tasks.step_errors import encode_error
-from outbox_core.tasks.step_values import encode_call_result
+from outbox_core.tasks.canvas.collecting import collected
+from outbox_core.tasks.canvas.signatures import HELD_KEYS, first_durable, held_keys
+from outbox_core.tasks.steps.errors import encode_error
+from outbox_core.tasks.steps.values import encode_call_result
 from outbox_core.tasks.task import calling_task
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.steps import Caller, Step
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.tasks.running import ClaimedTask
+    from outbox_core.tasks.running.claimed import ClaimedTask
 
 RESUME = "outbox.resume"
 """The name of the chord's body. No task has it: the chord's end calls `end_call` instead."""

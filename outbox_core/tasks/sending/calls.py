@@ -15,15 +15,15 @@ from outbox_core.effects.chunks import LARGE, MOVED_BYTES, OUTLINED_ARGS
 from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.canvas.placing import place_of_call
+from outbox_core.tasks.canvas.signatures import chord_members, held_keys, walk
 from outbox_core.tasks.current import current_canvas
 from outbox_core.tasks.display import ENCODED
-from outbox_core.tasks.placing import place_of_call
-from outbox_core.tasks.publishing import Publication
-from outbox_core.tasks.routing import SeveralQueuesError, expected_route, routed
+from outbox_core.tasks.sending.publishing import Publication
+from outbox_core.tasks.sending.routing import SeveralQueuesError, expected_route, routed
+from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, refuse_unique
 from outbox_core.tasks.serialization import EMBEDDED, encode_call, require_shallow
-from outbox_core.tasks.signatures import chord_members, held_keys, walk
 from outbox_core.tasks.task import is_durable, outbox_of
-from outbox_core.tasks.unique import UNIQUE_OPTIONS, refuse_unique
 
 if TYPE_CHECKING:
     from outbox_core.effects.chords import Member

@@ -30,9 +30,9 @@ from outbox_core.errors import (
 )
 from outbox_core.events.transaction import open_transaction, retry_transaction
 from outbox_core.tasks.api import enqueue_tasks
-from outbox_core.tasks.merged import copying_results
-from outbox_core.tasks.signalling import send_signal
-from outbox_core.tasks.sql_rows import RELAY, STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
+from outbox_core.tasks.sql.merged import copying_results
+from outbox_core.tasks.sql.rows import RELAY, STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
+from outbox_core.tasks.steps.signalling import send_signal
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.tasks.sql_rows import SqlCalls
+    from outbox_core.tasks.sql.rows import SqlCalls
 
     Content = list[NewTask] | SqlSignal
 

@@ -13,7 +13,7 @@ from outbox_core.effects.outcomes import DropReason, TransitionValues
 from outbox_core.effects.places import stored_place
 from outbox_core.effects.reruns import Rerun, has_failed
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.step_calls import digests_of
+from outbox_core.tasks.steps.calls import digests_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import Chord
     from outbox_core.effects.steps import Step
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.tasks.running import ClaimedTask
+    from outbox_core.tasks.running.claimed import ClaimedTask
 
     Row = Mapping[str, Any]
 

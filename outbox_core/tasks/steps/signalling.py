@@ -30,8 +30,8 @@ from outbox_core.errors import (
 )
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.api import enqueue_tasks, transaction_of
-from outbox_core.tasks.merged import followed
-from outbox_core.tasks.sql_rows import SqlSignal, encode_signal, text_of_signals, texts_about
+from outbox_core.tasks.sql.merged import followed
+from outbox_core.tasks.sql.rows import SqlSignal, encode_signal, text_of_signals, texts_about
 
 if TYPE_CHECKING:
     from outbox_core.effects.steps import Recipient

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 from outbox_core.effects.chunks import KEPT, chunk_ids, packed, split, unpacked
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask
-from outbox_core.tasks.sql_rows import decode_row, encode_row
+from outbox_core.tasks.sql.rows import decode_row, encode_row
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -22,8 +22,8 @@ from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.steps import Step, StepKind
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.tasks.current import current_attempt, running_attempts
-from outbox_core.tasks.step_calls import require_durable
-from outbox_core.tasks.step_log import StepLog, Suspension, current_step
+from outbox_core.tasks.steps.calls import require_durable
+from outbox_core.tasks.steps.log import StepLog, Suspension, current_step
 from outbox_core.tasks.task import calling_task, is_durable
 
 if TYPE_CHECKING:
@@ -229,8 +229,8 @@ def _log_of(task: Any) -> StepLog:
             f"task {task.name} has steps, but it is running from a broker message; "
             "send it from an app with install(app), or with send_task(durable=True)"
         )
-    log: StepLog = attempt.steps()
-    return log
+    steps: StepLog = attempt.steps()
+    return steps
 
 
 def _log_without_task(task: Any) -> StepLog:

@@ -19,15 +19,15 @@ from outbox_core.effects.flow import large_queue
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.api import current_batch
-from outbox_core.tasks.calls import check_follow_ons, inherited_headers
-from outbox_core.tasks.canvas import canvas_of, store_calls
+from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
+from outbox_core.tasks.canvas.placing import place_of_chord
+from outbox_core.tasks.canvas.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.placing import place_of_chord
+from outbox_core.tasks.sending.calls import check_follow_ons, inherited_headers
+from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.serialization import encode_call, encode_message, without_object_ids
-from outbox_core.tasks.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
-from outbox_core.tasks.step_errors import encode_error
+from outbox_core.tasks.steps.errors import encode_error
 from outbox_core.tasks.task import calling_task, is_durable
-from outbox_core.tasks.uncommitted import require_committed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

@@ -1,0 +1,1 @@
+"""Chains, groups, chords and replacements that contain durable tasks."""

@@ -1,0 +1,1 @@
+"""From a claimed call to its outcome, through Celery's tracer."""

@@ -1,0 +1,1 @@
+"""Calls in a SQL transaction, and their relay to MongoDB."""

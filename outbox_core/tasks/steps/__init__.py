@@ -1,0 +1,1 @@
+"""Steps, sleeps, signals and calls inside a durable task."""
