@@ -87,6 +87,7 @@ lint: $(READY)
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python -m tests.architecture.structure
 
 format: $(READY)
 	$(BIN)/ruff check --fix

@@ -10,7 +10,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
-from unittest import mock
 
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.effects.states import LIVE, State
@@ -305,17 +304,17 @@ def _format_effects(effects: Iterable[Ran]) -> str:
 @contextmanager
 def _results_in_memory(app: Any) -> Iterator[None]:  # noqa: ANN401 - a Celery app
     """Give the app an empty in-memory result backend during the block, in every thread."""
-    from celery.app import trace  # noqa: PLC0415 - tests of bots need no Celery
-    from celery.backends.cache import CacheBackend  # noqa: PLC0415 - as above
+    from celery.backends.cache import CacheBackend  # noqa: PLC0415 - tests of bots need no Celery
 
+    from outbox_core.tasks import internals  # noqa: PLC0415 - as above
     from outbox_core.tasks.canvas.backend import extend_backend  # noqa: PLC0415 - as above
     from outbox_core.tasks.results import OutboxBackend  # noqa: PLC0415 - as above
 
-    trace._install_stack_protection()  # noqa: SLF001 - as in a worker; a task otherwise gets a copy of its request
+    internals.protect_request_stacks()
     if (app.backend_cls or app.conf.result_backend) == "outbox":
         backend = OutboxBackend(app)
     else:
         backend = CacheBackend(app, backend="memory")
         backend.client.cache = {}
-    with mock.patch.object(app, "_backend_cache", extend_backend(backend)):
+    with internals.using_backend(app, extend_backend(backend)):
         yield

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
-import billiard.pool
 from billiard.context import get_spawning_popen
 from celery import Celery, current_app, signals
 from kombu.entity import Queue
@@ -17,6 +16,7 @@ from outbox_core.telemetry.logs import apply_format, configure_structlog
 from outbox_core.worker.beat import ticks
 from outbox_core.worker.broker import RETRY_SETTINGS
 from outbox_core.worker.install import DutyQueues, install
+from outbox_core.worker.internals import shorten_process_exit
 from tasks import transport
 from tasks.broker import IsolatedSettings, broker_settings
 from tasks.host import Host
@@ -84,7 +84,7 @@ def _apply_log_format(logger: logging.Logger, **_kwargs: object) -> None:
 
 @signals.worker_process_init.connect
 def _shorten_exit(**_kwargs: object) -> None:
-    billiard.pool.GUARANTEE_MESSAGE_CONSUMPTION_RETRY_LIMIT = _RESULT_WAIT_TENTHS
+    shorten_process_exit(_RESULT_WAIT_TENTHS)
 
 
 transport.register()

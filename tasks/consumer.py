@@ -18,6 +18,7 @@ from celery.worker.consumer import Consumer as UpstreamConsumer
 
 from outbox_core.common.ids import is_id
 from outbox_core.tasks.task import is_durable
+from outbox_core.worker.internals import forget_decoded_body
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -87,7 +88,7 @@ def reduce_to_essentials(message: Any, tasks: Mapping[str, Any]) -> None:  # noq
     message.body = json.dumps([[], kwargs, {}]).encode()
     message.content_type = "application/json"
     message.content_encoding = "utf-8"
-    message._decoded_cache = None  # noqa: SLF001 - caches the original body
+    forget_decoded_body(message)
 
 
 _TRANSPORT_PROPERTIES = ("delivery_tag", "delivery_info", "delivery_mode", "body_encoding")

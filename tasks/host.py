@@ -7,10 +7,12 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery, _state
+from celery import Celery, current_app
 from celery.fixups import django
 
 from outbox_core.errors import ConfigurationError
+from outbox_core.tasks.internals import all_apps, default_app, unproxied
+from outbox_core.worker.internals import django_fixup
 from outbox_core.worker.scope import task_scope
 
 if TYPE_CHECKING:
@@ -36,7 +38,7 @@ class Host:
         self._worker_tasks = frozenset(self._worker_app.tasks)
         self._find_app()
         # Celery installs its Django hooks neither in a spawned process nor if the settings were named after our import.
-        if fixup := next(filter(None, self._worker_app._fixups), None) or django.fixup(self._worker_app):  # noqa: SLF001
+        if fixup := django_fixup(self._worker_app) or django.fixup(self._worker_app):
             self._django = fixup.worker_fixup.install()  # Kept, because signals hold its hooks weakly.
 
     @contextmanager
@@ -61,9 +63,9 @@ class Host:
 
     def _find_app(self) -> Celery | None:
         """Prefer the current app, which is the one created last, as `shared_task` does in any other process."""
-        if len(_state._get_active_apps()) == 1:  # noqa: SLF001 - no public form
+        if len(all_apps()) == 1:
             return None
-        apps = (_state.get_current_app(), _state.default_app, *_state._get_active_apps())  # noqa: SLF001 - no public form
+        apps = (unproxied(current_app), default_app(), *all_apps())
         # Celery creates the app named "default" itself when there is no other.
         own = (app for app in apps if app is not self._worker_app and (app.set_as_current or app.main != "default"))
         self._app = next(own, None)

@@ -3,20 +3,22 @@
 If the broker dies while a worker holds unacked messages, kombu restores them through a connection whose client is
 already None, and the AttributeError crashes the worker. Raising ConnectionError makes it reconnect instead. A queue
 entry that is not a message envelope would also crash the worker, so it is dropped.
-
-The transports replace kombu's aliases, because naming a transport class in the settings breaks Flower's broker pages.
 """
 
 from __future__ import annotations
 
 import logging
 import ssl
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import redis
-from kombu.transport import TRANSPORT_ALIASES
 from kombu.transport import redis as upstream
 from kombu.transport.virtual import Message as UpstreamMessage
+
+from outbox_core.worker.internals import RedisChannelHooks, replace_transports
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 _logger = logging.getLogger(__name__)
 
@@ -31,25 +33,22 @@ class Message(UpstreamMessage):
         super().__init__(payload, channel, **options)  # type: ignore[no-untyped-call]  # kombu's
 
 
-class _ResilientChannelMixin:
+class _ResilientChannelMixin(RedisChannelHooks):
     """Mixed into kombu's channels."""
 
     Message = Message  # kombu's extension point
     connection: Any
 
-    def _brpop_read(self, **options: Any) -> bool:  # noqa: ANN401 - kombu's own
+    def read_entry(self, read: Callable[[], bool]) -> bool:
         try:
-            read: bool = super()._brpop_read(**options)  # type: ignore[misc]
+            return read()
         except (KeyError, TypeError, ValueError) as error:
             _logger.warning("a malformed queue entry was dropped: %s", type(error).__name__)
             return True
-        return read
 
-    def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002 - kombu's signature
+    def before_connecting(self) -> None:
         if self.connection is None or self.connection.client is None:
             raise redis.exceptions.ConnectionError("the broker's connection was closed")
-        parameters: dict[str, Any] = super()._connparams(asynchronous=asynchronous)  # type: ignore[misc]
-        return parameters
 
 
 class _TLSConnection(redis.SSLConnection):
@@ -87,6 +86,5 @@ class SentinelTransport(upstream.SentinelTransport):
 
 def register() -> None:
     """Replace kombu's Redis transports in this process. Idempotent."""
-    for alias in ("redis", "rediss"):
-        TRANSPORT_ALIASES[alias] = f"{__name__}:Transport"
-    TRANSPORT_ALIASES["sentinel"] = f"{__name__}:SentinelTransport"
+    transport = f"{__name__}:Transport"
+    replace_transports({"redis": transport, "rediss": transport, "sentinel": f"{__name__}:SentinelTransport"})

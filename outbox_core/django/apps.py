@@ -7,7 +7,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from celery import Task, _state, current_app, signals
+from celery import current_app, signals
 from django import conf as django_conf
 from django.apps import AppConfig
 from django.core import checks
@@ -20,6 +20,7 @@ from outbox_core.django.transactions import Django, detached
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import PREFIX, load_settings
 from outbox_core.tasks import framework
+from outbox_core.tasks.internals import all_apps, unproxied, wrap_replace
 from outbox_core.wiring import open_postgres
 
 _NOT_INSTALLED = (
@@ -39,7 +40,7 @@ class OutboxConfig(AppConfig):
         self._django = Django()
         self._test_database = None
         framework.register(self._django)
-        Task.replace = detached(Task.replace)  # It raises, which rolls back the block that it was called in.
+        wrap_replace(detached)  # It raises, which rolls back the block that it was called in.
         checks.register(check_outbox)
         checks.register(check_driver)
         setting_changed.connect(self._on_setting_changed)
@@ -77,7 +78,7 @@ def _register_tasks(**_: Any) -> None:
 
 
 def _installed_apps() -> list[Any]:
-    apps = [current_app._get_current_object(), *_state._get_active_apps()]  # noqa: SLF001 - Celery has no public list
+    apps = [unproxied(current_app), *all_apps()]
     return [app for app in dict.fromkeys(apps) if hasattr(app, "outbox")]
 
 

@@ -36,8 +36,8 @@ last_error_class: ContextVar[str] = ContextVar("outbox_django_error", default=""
 
 
 class _Results(OutboxBackend):
-    def _get_result_meta(self, result: Any, state: str, traceback: Any, request: Any, **options: Any) -> Any:
-        meta = super()._get_result_meta(result, state, traceback, request, **options)
+    def result_fields(self, result: Any, state: str, traceback: Any, request: Any, **options: Any) -> Any:
+        meta = super().result_fields(result, state, traceback, request, **options)
         attempt = current_attempt.get()
         if attempt is not None and attempt.raised is not None:
             meta[ERROR_CLASS] = _class_path(attempt.raised)

@@ -59,10 +59,10 @@ from outbox_core.tasks.canvas.collecting import PUBLISH
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, walk
 from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.internals import publisher
 from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.claimed import UNKNOWN
-from outbox_core.tasks.send_hook import publisher
 from outbox_core.tasks.sending.calls import ChordResults, inherited_headers
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.merged import COPY_RESULT

@@ -3,36 +3,23 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery import Task
-from celery.local import PromiseProxy
 
+from outbox_core.tasks.internals import BINDING_ATTRIBUTES
 from outbox_core.tasks.task import DurableTask
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _NO_AUTORETRY = {"autoretry_for": (), "dont_autoretry_for": (), "retry_backoff": False, "retry_kwargs": {}}
 """Celery reads these options from a task, but its class does not define them."""
-
-_INHERITED = frozenset({"_app", "abstract"})
 
 
 def own_class(app: Any, cls: type) -> type:
     """Return a subclass of `cls` and of `app.Task`. Whatever the latter overrides is restored."""
     original = DurableTask if issubclass(app.Task, DurableTask) else Task
     overridden = {name for base in app.Task.__mro__ if base not in original.__mro__ for name in vars(base)}
-    names = {name for name in overridden - _INHERITED if name == "__call__" or not name.startswith("__")}
+    names = {name for name in overridden - BINDING_ATTRIBUTES if name == "__call__" or not name.startswith("__")}
     restored = {name: inspect.getattr_static(original, name) for name in names if hasattr(original, name)}
     defaults = type("Defaults", (Task,), {**restored, **_NO_AUTORETRY})
     bases = (defaults, app.Task) if cls is Task else (cls, defaults, app.Task)
     return type(cls.__name__, bases, {"outbox_ordinary": not issubclass(cls, DurableTask)})
-
-
-def on_finalize(app: Any, register: Callable[[], object]) -> None:
-    """Register tasks when Celery registers its own, because the application may still assign `app.Task`."""
-    if app.finalized:
-        register()
-    else:
-        app._pending.append(PromiseProxy(register))  # noqa: SLF001 - as `app.task` does

@@ -13,7 +13,6 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from celery import states
-from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.exceptions import EncodeError
@@ -29,6 +28,7 @@ from outbox_core.effects.states import State
 from outbox_core.effects.unique import receipt_key
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.internals import KeyValueHooks
 from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.sql.merged import read_receipts
 
@@ -54,7 +54,7 @@ _REVOKED = frozenset({DropReason.REVOKED, DropReason.EXPIRED, CANCELLED})
 _WITHOUT_RESULT = {DropReason.IGNORED.value: states.IGNORED, DropReason.REPLACED.value: states.STARTED}
 
 
-class OutboxBackend(KeyValueStoreBackend):
+class OutboxBackend(KeyValueHooks):
     """Reports the stored state of a durable task, and keeps Celery's usual values for everything else.
 
     An id is enough to read a result. If several tenants have it, the current tenant's task is read, and `for_tenant`
@@ -112,14 +112,15 @@ class OutboxBackend(KeyValueStoreBackend):
 
     # Writing
 
-    def _store_result(
+    def write_result(
         self, task_id: Any, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
     ) -> Any:
+        """Keep a durable run's own result, and the failures that it causes, for its outcome."""
         attempt = current_attempt.get()
         task_id = as_id(task_id)
         if attempt is None or attempt.task.app is not self.app:
-            return super()._store_result(task_id, result, state, traceback, request, **options)
-        meta = {**self._get_result_meta(result, state, traceback, request), "task_id": task_id}
+            return super().write_result(task_id, result, state, traceback, request, **options)
+        meta = {**self.result_fields(result, state, traceback, request), "task_id": task_id}
         if task_id == attempt.run.effect.event_id:
             self._store_own(attempt, meta)
         elif attempt.is_ending and state in states.PROPAGATE_STATES:
@@ -128,7 +129,7 @@ class OutboxBackend(KeyValueStoreBackend):
             with attempt.following():
                 self.app.tasks[STORE_RESULT].apply_async((task_id, self._meta_text(meta)), queue=queue)
         else:
-            super()._store_result(task_id, result, state, traceback, request, **options)
+            super().write_result(task_id, result, state, traceback, request, **options)
         return result
 
     def _store_own(self, attempt: CurrentAttempt, meta: Meta) -> None:
@@ -161,15 +162,17 @@ class OutboxBackend(KeyValueStoreBackend):
         error = DefinitiveError(f"{meta['result']!r:.1000}")
         return _text(self.encode({**meta, "result": self.prepare_exception(error), "traceback": None}))
 
-    def _forget(self, task_id: Any) -> None:
+    def remove_result(self, task_id: Any) -> None:
+        """Also remove the result from its task."""
         task_id = as_id(task_id)
         if row := self._rows([task_id]).get(task_id):
             self._store.forget(row["tenant_id"], task_id)
-        super()._forget(task_id)
+        super().remove_result(task_id)
 
     # Reading
 
-    def _get_task_meta_for(self, task_id: Any) -> Meta:
+    def read_result(self, task_id: Any) -> Meta:
+        """Return the state and result of a task."""
         task_id = as_id(task_id)
         return self._read([task_id])[task_id]
 
@@ -273,9 +276,7 @@ class OutboxBackend(KeyValueStoreBackend):
 
     def wait_for_pending(self, result: Any, callback: Any = None, *, propagate: bool = True, **options: Any) -> Any:
         """Wait for a result. Unlike Celery's other polling backends, this reports progress to `on_message`."""
-        self._ensure_not_eager()
-        for _task_id, meta in self.get_many([result.id], **options):
-            result._maybe_set_cache(meta)  # noqa: SLF001 - as Celery's backends do
+        self.wait_with(result, lambda: self.get_many([result.id], **options))
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def get_many(

@@ -17,6 +17,7 @@ from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
 from outbox_core.effects.chunks import Encoded, is_large, joined, listed_chunks, split, without_moved
 from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.tasks.display import ENCODED
+from outbox_core.tasks.internals import has_kombus_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -94,7 +95,7 @@ def encode_call(
 
 
 def _stored_fields(request: Mapping[str, Any], serializer: str, what: str) -> Mapping[str, Any]:
-    return request if _is_builtin_json(serializer) else _with_encoded_body(request, serializer, what)
+    return request if serializer == "json" and has_kombus_json() else _with_encoded_body(request, serializer, what)
 
 
 def _checked_json(fields: Mapping[str, Any], what: str) -> str:
@@ -114,14 +115,6 @@ def _require_size(text: str, max_bytes: int, what: str) -> None:
             f"{what or 'the call'} is {len(text)} bytes as JSON, above OUTBOX_MAX_EVENT_BYTES ({max_bytes}); "
             "pass an id instead"
         )
-
-
-def _is_builtin_json(serializer: str) -> bool:
-    """An application may have registered its own serializer under the name json."""
-    if serializer != "json":
-        return False
-    codec = serialization.registry._encoders.get("json")  # noqa: SLF001 - no public form
-    return codec is not None and codec.encoder is celery_json.dumps
 
 
 def _with_encoded_body(request: Mapping[str, Any], serializer: str, what: str) -> dict[str, Any]:

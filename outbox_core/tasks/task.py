@@ -22,6 +22,7 @@ from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.tasks import framework
 from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.internals import body_name, pydantic_cell, thread_request
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
 
@@ -114,7 +115,7 @@ class DurableTask(Task):
         running = _async_request.get()
         if running is not None and running[0] is self:
             return running[1]
-        return self._get_request()
+        return thread_request(self)
 
     @_Default
     def transaction(self) -> OutboxTransaction:
@@ -223,8 +224,7 @@ def remote_task(app: Any, name: str) -> DurableTask:
 
 def prepare_task(task: Any) -> None:
     """Let a claimed run surround the task's body, and make an `async def` body block while it runs as a task."""
-    # Celery adds `autoretry_for` around `run`, where it must see the coroutine's exceptions.
-    name = "_orig_run" if hasattr(task, "_orig_run") else "run"
+    name = body_name(task)  # `autoretry_for` must see the coroutine's exceptions.
     function = getattr(task, name)
     if is_async(inspect.unwrap(function, stop=is_async)):
         if task.transactional:
@@ -243,11 +243,9 @@ def prepare_task(task: Any) -> None:
 
 def _await_inside_pydantic(task: DurableTask, function: Callable[..., Any]) -> None:
     """Give Celery's wrapper for `pydantic=True` the result to convert, instead of a coroutine."""
-    wrapper: Any = getattr(function, "__func__", function)
-    names = getattr(getattr(wrapper, "__code__", None), "co_freevars", ())
-    if "task_fun" not in names:
+    cell = pydantic_cell(function)
+    if cell is None:
         return
-    cell = wrapper.__closure__[names.index("task_fun")]
     inner = cell.cell_contents
 
     def awaited(*args: Any, **kwargs: Any) -> Any:
@@ -263,7 +261,7 @@ def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., 
     @wraps(function)
     def run(*args: Any, **kwargs: Any) -> Any:
         as_errback = bool(args) and isinstance(args[0], Context)
-        if task._get_request().called_directly and not as_errback:  # noqa: SLF001 - this thread's request
+        if thread_request(task).called_directly and not as_errback:
             return function(*args, **kwargs)
         with assigned(_async_request, (task, task.request)):
             result = function(*args, **kwargs)

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
-from celery.worker.control import Panel
 
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.sending.notices import STORED
+from outbox_core.worker.internals import wrap_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -35,8 +35,8 @@ _SCHEDULED_WAIT_S = 0.7
 def extend_panel() -> None:
     """Replace the commands in this process, once."""
     for name in ("revoke", "terminate"):
-        Panel.data[name] = partial(_revoke, Panel.data[name])
-    Panel.data["scheduled"] = Panel.data["dump_schedule"] = partial(_scheduled, Panel.data["scheduled"])
+        wrap_command(_revoke, name)
+    wrap_command(_scheduled, "scheduled", "dump_schedule")
 
 
 def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:

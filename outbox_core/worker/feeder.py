@@ -18,10 +18,10 @@ from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
 from outbox_core.tasks.sending.selection import durable_names
 from outbox_core.worker.beat import TICKS_SUFFIX
+from outbox_core.worker.internals import PreforkPool, flushing_events_with, semaphore_queue
 from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.pool import Duties
 from outbox_core.worker.pool_check import PoolCheck
-from outbox_core.worker.prefork import PreforkPool
 from outbox_core.worker.receiving import Receiver
 from outbox_core.worker.request import EffectRequest, OutboxRequest
 from outbox_core.worker.stopping import RunStopper
@@ -94,8 +94,7 @@ class PoolFeeder:
         if dispatcher is not None:
             self.dispatcher = dispatcher
         if self._is_async_prefork:
-            pool = self.consumer.pool._pool  # noqa: SLF001 - billiard's pool
-            self._prefork = PreforkPool(pool, self.consumer.hub, self._pool_results)
+            self._prefork = PreforkPool(self.consumer.pool, self.consumer.hub, self._pool_results)
         self._check = PoolCheck(self, dispatcher.held if dispatcher else None, self._prefork)
         self.loop.start()
         self.stopper.loop.start()
@@ -344,7 +343,7 @@ class PoolFeeder:
 
     def _execute(self, request: OutboxRequest) -> None:
         self.consumer.on_task_request(request)
-        waiting = getattr(self.consumer.controller.semaphore, "_waiting", None)
+        waiting = semaphore_queue(self.consumer.controller.semaphore)
         if request.submitted or request.ended or not waiting:
             return
         waiting.rotate(1)  # It takes the next free process, instead of waiting for every prefetched message.
@@ -415,15 +414,12 @@ class PoolFeeder:
         if not self.sends_events:
             return
         events = self.consumer.event_dispatcher
-        flush_soon = events.on_send_buffered
-        if self._is_async_prefork:
-            events.on_send_buffered = self._flush_events_later
+        flush = self._flush_events_later if self._is_async_prefork else events.on_send_buffered
         try:
-            events.send(kind, uuid=task_id, **fields)
+            with flushing_events_with(events, flush):
+                events.send(kind, uuid=task_id, **fields)
         except Exception as error:  # noqa: BLE001 - monitoring must not affect work
             _logger.debug("a task event was dropped: %r", error)
-        finally:
-            events.on_send_buffered = flush_soon
 
     def _flush_events_later(self) -> None:
         now = time.monotonic()

@@ -47,14 +47,15 @@ class HealthFile:
 
     def watch_beat(self, scheduler: Any) -> None:
         """Start reporting on beat."""
-        tick = scheduler.tick
 
-        def noted(*args: Any, **options: Any) -> Any:
+        def noted(tick: Callable[..., float | None], /, *args: Any, **options: Any) -> Any:
             self._note_loop()
             self._latest_tick_at = max(self._latest_tick_at or 0, time.time())
             return min(tick(*args, **options) or 0, _INTERVAL_S)
 
-        scheduler.tick = noted
+        from outbox_core.worker.internals import wrap_tick  # noqa: PLC0415 - a sender needs none of these
+
+        wrap_tick(scheduler, noted)
         self._start(lambda _: self._beat_problem())
 
     def _beat_problem(self) -> str:

@@ -8,13 +8,13 @@ import logging
 import os
 import sys
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial, wraps
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import billiard
-from celery import Celery, _state, bootsteps, signals
+from celery import Celery, bootsteps, signals
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.common.terminal import report_error
@@ -23,7 +23,7 @@ from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
-from outbox_core.tasks.own_tasks import on_finalize
+from outbox_core.tasks.internals import default_app, extend_flower, on_finalize
 from outbox_core.tasks.running.handler import AppTasks
 from outbox_core.tasks.sending.selection import (
     durable_names,
@@ -121,7 +121,7 @@ class Installation:
             tasks=self.tasks,
         )
         self._attach(app)
-        if app.set_as_current and _state.default_app is None:
+        if app.set_as_current and default_app() is None:
             app.set_default()  # Otherwise `shared_task` finds an unconfigured app in other threads.
         on_finalize(app, partial(register_tasks, app, self.outbox))
         extend_flower()
@@ -273,7 +273,7 @@ class Installation:
         # The solo pool sends this signal too.
         if billiard.current_process().name == "MainProcess" or _WORKER not in os.environ:
             return
-        running = _state.default_app
+        running = default_app()
         if running.main == self.app.main and not hasattr(running, "outbox"):
             select_tasks(running, patterns_of(self.app))
             self._attach(running)  # A spawned process runs an unpickled copy of the app.
@@ -345,23 +345,3 @@ def _extend_control(app: Any) -> None:
         from outbox_core.tasks.running.revoking import extend_control
 
         extend_control(app)
-
-
-def extend_flower() -> None:
-    """If this process has imported Flower, give the tab to any Flower whose app has an outbox. Idempotent.
-
-    Flower has no plug-in interface, and its configuration file belongs to the user.
-    """
-    flower = getattr(sys.modules.get("flower.app"), "Flower", None)
-    if flower is None or hasattr(flower, "outbox_tab"):
-        return
-    original = flower.__init__
-
-    @wraps(original)
-    def create(self: Any, *args: Any, **options: Any) -> None:
-        original(self, *args, **options)
-        if hasattr(self.capp, "outbox"):
-            symbol_by_name("outbox_core.flower:add_tab")(self)  # Every celery command imports Flower.
-
-    flower.__init__ = create
-    flower.outbox_tab = None

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
-import kombu.utils.functional
 from celery.worker import state
 
 if TYPE_CHECKING:
@@ -22,37 +20,6 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("outbox.dispatcher")
 
 _CHECK_S = 0.1
-
-
-def close_lost_connection(consumer: Any, handle: Callable[[Exception], None], error: Exception) -> None:
-    """Call Celery's `handle`. Closing a lost Redis connection that holds unacked messages raises AttributeError."""
-    if consumer.connection is not None:
-        consumer.connection.channel_errors += (AttributeError,)
-    handle(error)
-    consumer.connection = None  # Celery 5.6 keeps the lost one.
-
-
-def stop_consuming(stop: Callable[[Any], None], consumer: Any) -> None:
-    """Call `stop` of a step such as Gossip, which asks the worker's connection for the errors that it may ignore.
-
-    After a loss there is none, so the step is given an unopened one.
-    """
-    if consumer.connection is not None:
-        stop(consumer)
-        return
-    consumer.connection = consumer.conninfo.clone()
-    consumer.connection.channel_errors += (AttributeError,)
-    try:
-        stop(consumer)
-    finally:
-        consumer.connection = None
-
-
-def track_unless_exited(track: Callable[[Any, Any], None], process: Any, hub: Any) -> None:
-    """Call the pool's `track`, which fails for a process whose exit the pool has noticed but not yet collected."""
-    exited = hasattr(process, "_sentinel_poll") and process._sentinel_poll is None  # noqa: SLF001 - set by the pool
-    if not exited:
-        track(process, hub)
 
 
 def connect_while_serving(feeder: PoolFeeder, connect: Callable[[], Any]) -> Any:
@@ -82,11 +49,6 @@ def connect_while_serving(feeder: PoolFeeder, connect: Callable[[], Any]) -> Any
                 entry.cancel()
         consumer.timer_entries_before_start = _timers(hub)
     return connected.result()
-
-
-def yield_between_attempts() -> None:
-    """Let greenlets run while kombu waits to reconnect. It imported `sleep` before Celery patched that function."""
-    setattr(kombu.utils.functional, "sleep", time.sleep)  # noqa: B010 - kombu does not export it
 
 
 def _serve(hub: Any, connection_errors: tuple[type[Exception], ...], is_done: Callable[[], bool]) -> None:

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import WorkerLostError
 
+from outbox_core.worker.internals import semaphore_queue
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.worker.host import RequestHost
-    from outbox_core.worker.prefork import PreforkPool
+    from outbox_core.worker.internals import PreforkPool
     from outbox_core.worker.request import OutboxRequest
 
 _logger = logging.getLogger("outbox.dispatcher")
@@ -77,7 +79,7 @@ class PoolCheck:
                 if id(job) not in requested:
                     text = f"effect {job.effect.effect_id} is held but has no request; releasing it"
                     yield _Difference(job, text, partial(self._held.give_up, [job]))
-        waiting = {id(args[0]) for _, args, _ in getattr(self._semaphore, "_waiting", ())}
+        waiting = {id(args[0]) for _, args, _ in semaphore_queue(self._semaphore)}
         for request in requests:
             if not request.ended and id(request) not in waiting and (difference := self._compare(request)):
                 yield difference

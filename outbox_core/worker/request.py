@@ -29,8 +29,8 @@ from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import RAISED, Crashed, Dropped, DropReason
 from outbox_core.effects.states import DONE, DROP, SUSPEND, State
 from outbox_core.tasks.serialization import EMBEDDED, without_object_ids
+from outbox_core.worker.internals import RequestHooks, accepting_process, set_time_limits
 from outbox_core.worker.pool_process import Reply, confirm_sigterm, run_call, run_job
-from outbox_core.worker.prefork import accepting_process
 from outbox_core.worker.stopping import CANCEL_GRACE_S, TERMINATE_GRACE_S, has_crashed
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ _TERM_SIGNALS = frozenset({signal.SIGTERM, TERM_SIGNAL})
 """A sender names SIGTERM even if the worker has REMAP_SIGTERM."""
 
 
-class OutboxRequest(Request):
+class OutboxRequest(RequestHooks):
     """A request that came from the dispatcher instead of the broker.
 
     `process` is the prefork process that accepted it. The run was told to end if it is `interrupted`, and was forced
@@ -66,8 +66,6 @@ class OutboxRequest(Request):
     killed = False
     _accepted_at: float | None = None
     _overdue = False
-    _already_cancelled = False
-    _already_revoked = False
 
     feeder: RequestHost
     work: Any
@@ -136,9 +134,7 @@ class OutboxRequest(Request):
             soft_timeout=self.soft_limit_s,
             timeout=self.hard_limit_s or 0,
         )
-        if hasattr(result, "_soft_timeout"):  # The prefork pool puts the worker's defaults in place of None.
-            result._soft_timeout = self.soft_limit_s  # noqa: SLF001 - read when a process accepts the job
-            result._timeout = self.hard_limit_s  # noqa: SLF001 - as above
+        set_time_limits(result, self.soft_limit_s, self.hard_limit_s)
         return result
 
     def may_start(self) -> bool:
@@ -147,11 +143,11 @@ class OutboxRequest(Request):
 
     def is_unwanted(self) -> bool:
         """Return whether the work must never start."""
-        return self._already_cancelled
+        return self.is_cancelled
 
     def withdraw(self) -> None:
         """End a request that the pool does not have. It uses no attempt."""
-        self._already_cancelled = True
+        self.mark_cancelled()
         self.end(None, TaskRevokedError(self.id))
 
     def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
@@ -220,7 +216,7 @@ class OutboxRequest(Request):
 
     def cancel(self, pool: Any, signal: Any = None, emit_retry: bool = True) -> None:  # noqa: ARG002, FBT001, FBT002 - Celery's signature
         """End the run without revoking it. A pool that cannot end a task lets it finish. Any thread may call this."""
-        self._already_cancelled = True
+        self.mark_cancelled()
         if self.feeder.has_limits:
             self.feeder.stopper.stop(self, CANCEL_GRACE_S)
 
@@ -283,7 +279,7 @@ class EffectRequest(OutboxRequest):
             self._report(value)
         elif self._revoking and self._started:
             dispatcher.finish(job, Result(Dropped(DropReason.REVOKED)))
-            self._announce_termination()
+            self.announce_terminated(self._signum)
             self.on_failure(_exception_info(error or Terminated()))
         elif isinstance(error, TimeLimitExceeded):
             self._fail_at_time_limit(error)
@@ -309,7 +305,7 @@ class EffectRequest(OutboxRequest):
         if has_crashed(self):
             return False
         is_exit = isinstance(error, SystemExit | WorkerLostError | Terminated)
-        return self._already_cancelled or (is_exit and self.feeder.is_stopping())
+        return self.is_cancelled or (is_exit and self.feeder.is_stopping())
 
     def _report(self, reply: Reply) -> None:
         """Report the end of a run. It is not `on_success`, because Celery's worker never calls an override of that."""
@@ -366,7 +362,7 @@ class EffectRequest(OutboxRequest):
     def terminate(self, pool: Any, signal: Any = None) -> None:
         """End the run and revoke it, as `revoke(terminate=True)` asks. Any signal but SIGTERM is only sent once."""
         if not self.time_start:
-            self._terminate_on_ack = (pool, signal)
+            self.terminate_when_accepted(pool, signal)
             return
         if self.ended:
             return
@@ -377,30 +373,25 @@ class EffectRequest(OutboxRequest):
             pool.terminate_job(self.worker_pid, number)
             self._revoking = True
             self._signum = number
-        self._announce_termination()
+        self.announce_terminated(self._signum)
 
     def stop_and_revoke(self) -> None:
         """End the run, and revoke the task once it has ended. Any thread may call this."""
         self._revoking = True
         self.feeder.stopper.stop(self, TERMINATE_GRACE_S)
 
-    def _announce_termination(self) -> None:
-        if not self._already_revoked:
-            self._already_revoked = True
-            self._announce_revoked("terminated", terminated=True, signum=self._signum, expired=False)
-
     @cached_property
     def argsrepr(self) -> str:
         """The arguments as a monitor shows them, without secrets."""
-        if self._argsrepr:
-            return str(self._argsrepr)
+        if given := self.given_reprs[0]:
+            return str(given)
         args = cast("list[object]", redact_value(without_object_ids(self.args)))
         return str(saferepr(tuple(args), _MAX_REPR_CHARS))
 
     @cached_property
     def kwargsrepr(self) -> str:
         """The keyword arguments as a monitor shows them, without secrets."""
-        return str(self._kwargsrepr or _shown(without_object_ids(self.kwargs)))
+        return str(self.given_reprs[1] or _shown(without_object_ids(self.kwargs)))
 
     def info(self, safe: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002 - Celery's signature
         """Describe the request for `inspect`, with `acknowledged` as Celery would report it for a message."""

@@ -16,14 +16,11 @@ from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.broker import trim_queue
 from outbox_core.worker.control import extend_panel
 from outbox_core.worker.feeder import PoolFeeder, is_requested
-from outbox_core.worker.loop import Loop
-from outbox_core.worker.outage import (
-    close_lost_connection,
-    connect_while_serving,
-    stop_consuming,
-    track_unless_exited,
-    yield_between_attempts,
+from outbox_core.worker.internals import (
+    survive_outages,
 )
+from outbox_core.worker.loop import Loop
+from outbox_core.worker.outage import connect_while_serving
 from outbox_core.worker.service import WorkerService
 
 if TYPE_CHECKING:
@@ -57,21 +54,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         service = WorkerService(self._create_outbox, feeder, drain_in_pool=any(flow.ordering_key for flow in flows))
         self._service = consumer.outbox_service = service
         feeder.start(service.dispatcher)
-        if consumer.pool.flush is not None:
-            consumer.pool.flush = partial(feeder.flush_pool, consumer.pool.flush)
-        if consumer.hub is not None:
-            consumer.connection_for_read = partial(self._reconnect, consumer.connection_for_read)
-        pool = getattr(consumer.pool, "_pool", None)
-        if track := getattr(pool, "_track_child_process", None):
-            vars(pool)["_track_child_process"] = partial(track_unless_exited, track)
-        if consumer.pool.is_green:
-            yield_between_attempts()
-        on_lost = consumer.on_connection_error_after_connected
-        consumer.on_connection_error_after_connected = partial(close_lost_connection, consumer, on_lost)
-        for step in consumer.steps:
-            if isinstance(step, bootsteps.ConsumerStep):
-                step.stop = partial(stop_consuming, step.stop)
-                step.shutdown = partial(stop_consuming, step.shutdown)
+        survive_outages(consumer, feeder.flush_pool, self._reconnect)
         extend_panel()
         for starting in (service, self._trimmer):
             starting.start()

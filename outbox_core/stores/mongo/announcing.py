@@ -18,6 +18,7 @@ from outbox_core.effects.states import State
 from outbox_core.stores.codec.steps import WOKEN
 from outbox_core.stores.codec.transitions import DUE
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.internals import has_buffered_change
 from outbox_core.stores.mongo.polling import stored_queues
 
 if TYPE_CHECKING:
@@ -113,7 +114,7 @@ class Announcing:
                 changes = []
                 while (change := stream.try_next()) is not None:
                     changes.append(change)
-                    if not stream._cursor._has_next():  # noqa: SLF001 - another call would wait for the next batch
+                    if not has_buffered_change(stream):
                         break
                 yield [one for one in map(_inserted, changes) if is_id(one.tenant_id)]
 

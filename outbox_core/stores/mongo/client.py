@@ -8,15 +8,13 @@ from __future__ import annotations
 import logging
 import socket
 import sys
-from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from bson.codec_options import CodecOptions, DatetimeConversion
 from pymongo import MongoClient
-from pymongo.errors import AutoReconnect
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
 from pymongo.uri_parser import parse_uri, split_options
@@ -25,9 +23,10 @@ from pymongo.write_concern import WriteConcern
 from outbox_core.common.system import SystemClock
 from outbox_core.errors import ConfigurationError
 from outbox_core.stores.mongo.errors import NothingListensError, translated
+from outbox_core.stores.mongo.internals import Client
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Mapping
     from types import FrameType
 
     from pymongo.database import Database
@@ -66,36 +65,10 @@ _answered: set[tuple[str, int]] = set()
 """The default address, once it has accepted a connection from this process or its parent."""
 
 
-class _Client(MongoClient[dict[str, Any]]):
-    """Extends private methods, because the driver has no public hooks. Without them, it behaves as the driver."""
-
-    default_address: tuple[str, int] | None = None
-    _inherited: tuple[object, ...] = ()
-
-    def _get_topology(self) -> Any:  # noqa: ANN401 - a private class of the driver
-        """Called before each server selection."""
-        if self.default_address is not None and self.default_address not in _answered:
-            _require_listener(self.default_address)
-        return super()._get_topology()
-
-    @contextmanager
-    def _checkout(self, server: Any, session: Any) -> Iterator[Any]:  # type: ignore[override]  # noqa: ANN401 - as above
-        """Drop the connections that were opened while a member was starting. The driver never gives them sessions."""
-        with super()._checkout(server, session) as connection:
-            if server.description.is_writable and not getattr(connection, "supports_sessions", True):
-                raise AutoReconnect("the connection was opened before the server was ready")
-            yield connection
-
-    def _after_fork(self) -> None:
-        """Keep the parent's topology alive: gevent's monkey patch fails on the dead weak proxies to it."""
-        self._inherited = (*self._inherited, self._topology)
-        super()._after_fork()
-
-
 def _require_listener(address: tuple[str, int]) -> None:
     """Raise NothingListensError if connections are refused for a second. Leave other faults to the driver."""
     deadline = _clock.monotonic() + _DEFAULT_WAIT_S
-    while True:
+    while address not in _answered:
         try:
             socket.create_connection(address, _DEFAULT_WAIT_S).close()
         except ConnectionRefusedError:
@@ -125,7 +98,7 @@ def connect(
     try:
         with translated():
             given = _known_options(url)
-            client = _Client(
+            client = Client(
                 url,
                 connect=False,  # Most pool processes never send a command.
                 timeoutMS=timeout_ms,
@@ -137,7 +110,7 @@ def connect(
     except (ValueError, OSError, ConfigurationError) as error:  # An invalid port, option or TLS file.
         raise ConfigurationError(f"OUTBOX_MONGO_URL: {' '.join(str(error).split())}") from None
     if is_default:
-        client.default_address = parse_uri(url)["nodelist"][0]
+        client.before_selecting = partial(_require_listener, parse_uri(url)["nodelist"][0])
     _warn_if_ignored(client.get_default_database(db_name).name, db_name)
     return database_of(client, db_name)
 

@@ -24,6 +24,7 @@ from pymongo.write_concern import WriteConcern
 from outbox_core.common.process import PerProcess
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.stores.mongo.errors import REFUSALS, translated
+from outbox_core.stores.mongo.internals import options_of, set_write_concern
 from outbox_core.stores.mongo.same_cluster import require_same_cluster
 
 if TYPE_CHECKING:
@@ -125,7 +126,7 @@ def _default_write_concern(client: MongoClient[Any]) -> Mapping[str, Any] | None
 def _set_majority(options: TransactionOptions) -> None:
     """Make a transaction commit to a majority. Its options are its own, and the driver reads them at commit."""
     majority = WriteConcern("majority")
-    options._write_concern = majority  # noqa: SLF001 - PyMongo has no public API for this
+    set_write_concern(options, majority)
     if options.write_concern != majority:
         raise ConfigurationError(
             f"session: this version of pymongo cannot change a transaction's write concern; start it with {_MAJORITY}"
@@ -133,12 +134,8 @@ def _set_majority(options: TransactionOptions) -> None:
 
 
 def transaction_options(session: ClientSession) -> TransactionOptions:
-    """Return the options of the session's transaction, including client defaults.
-
-    PyMongo has no public API for this. This is the only function that reads its private attributes.
-    """
-    transaction = getattr(unwrapped(session), "_transaction", None)
-    options = getattr(transaction, "opts", None)
+    """Return the options of the session's transaction, including client defaults."""
+    options = options_of(unwrapped(session))
     if not isinstance(options, TransactionOptions | AsyncTransactionOptions):
         raise ConfigurationError(
             "session: this version of pymongo does not expose a transaction's write concern; append with "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -23,6 +24,7 @@ from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
 from outbox_core.tasks.canvas.placing import place_of_chord
 from outbox_core.tasks.canvas.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
 from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
 from outbox_core.tasks.sending.calls import check_follow_ons, inherited_headers
 from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.serialization import encode_call, encode_message, without_object_ids
@@ -31,14 +33,11 @@ from outbox_core.tasks.task import calling_task, is_durable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
-
-    from celery.backends.base import Backend
+    from contextlib import AbstractContextManager
 
     from outbox_core.effects.chords import ChordWrite, Shape
     from outbox_core.effects.chunks import Encoded
     from outbox_core.effects.model import NewTask
-else:
-    Backend = object
 
 EXACT_ERROR = "outbox_error"
 """The key of a failed part that keeps the exception's class and attributes, which Celery's form can lose."""
@@ -46,7 +45,7 @@ EXACT_ERROR = "outbox_error"
 _logger = logging.getLogger("outbox.run")
 
 
-class DurableBackend(Backend):
+class DurableBackend(FailureHooks):
     """Mixed into the backend's class. Everything that concerns only ordinary tasks goes to that class unchanged."""
 
     own_apply_chord: Callable[..., Any] | None = None
@@ -102,7 +101,7 @@ class DurableBackend(Backend):
         for result in results:
             if hasattr(result, "results"):
                 self._subscribe(result.results)
-            elif not getattr(result, "_cache", True):
+            elif is_awaited(result):
                 self.add_pending_result(result, weak=True)
 
     def ensure_chords_allowed(self) -> None:
@@ -177,24 +176,22 @@ class DurableBackend(Backend):
         store_calls(self.app, calls)
         return bool(members)
 
-    def _fail_chain(self, chain: Any, exc: BaseException, *args: Any, **options: Any) -> None:
-        if not self.fail_members(chain, exc):
-            super()._fail_chain(chain, exc, *args, **options)
+    def fail_chain(self, fail: Callable[[], None], chain: Any, error: BaseException) -> None:
+        """Also fail the stored chords that wait for the rest of the chain."""
+        if not self.fail_members(chain, error):
+            fail()
             return
         try:
-            super()._fail_chain(chain, exc, *args, **options)
+            fail()
         except NotImplementedError:
             pass  # It reads the members' states, and there is no backend.
         except Exception:
             _logger.exception("the result backend failed")
 
-    def _call_task_errbacks(self, request: Any, exc: BaseException, traceback: Any) -> None:
+    def calling_error_links(self) -> AbstractContextManager[None]:
+        """Keep a durable task's error links for its outcome."""
         attempt = current_attempt.get()
-        if attempt is None:
-            super()._call_task_errbacks(request, exc, traceback)
-            return
-        with attempt.following():
-            super()._call_task_errbacks(request, exc, traceback)
+        return nullcontext() if attempt is None else attempt.following()
 
     def _failed_part(self, mark: ChordMark, task_id: str, body: Any, error: BaseException) -> Part:
         try:
@@ -236,7 +233,7 @@ def _shape(results: Iterable[Any]) -> Shape:
 def extend_backend(backend: Any) -> Any:
     """Mix DurableBackend into a backend, and return it."""
     if not isinstance(backend, DurableBackend):
-        backend.__class__ = _durable_class(backend.__class__)
+        change_class(backend, _durable_class(backend.__class__))
         backend.own_apply_chord = vars(backend).pop("apply_chord", None)
     return backend
 

@@ -10,8 +10,7 @@ from dataclasses import replace
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
-from celery.canvas import _chain, _chord, group
-from celery.local import Proxy
+from celery.canvas import group
 
 from outbox_core.common.ids import as_id
 from outbox_core.effects.running import acting_for, assigned, current_tenant
@@ -19,6 +18,7 @@ from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
 from outbox_core.tasks.canvas.signatures import first_durable, task_of
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
+from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
 from outbox_core.tasks.sending.routing import expected_route
@@ -107,17 +107,13 @@ def collected(app: Any, queue: str, session: object = None, *, follows: bool = F
 @cache
 def extend_canvas() -> None:
     """Make Celery's chains, groups and chords collect their calls if they contain a durable task."""
-    _chain.run = _collecting(_on_a_copy(_chain.run))
-    group.apply_async = _collecting(group.apply_async)
-    _chord.apply_async = _collecting(_chord.apply_async)
+    wrap_canvas(_collecting, _on_a_copy)
 
 
 def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def apply(signature: Any, /, *args: Any, **options: Any) -> Any:
-        app = signature.app
-        if isinstance(app, Proxy):  # An unpickled signature, or one made from a name, has `current_app`.
-            app = app._get_current_object()  # noqa: SLF001 - no public form
+        app = unproxied(signature.app)
         if not hasattr(app, "outbox") or (canvas_of(app) and options.get("session") is None):
             return original(signature, *args, **options)
         durable = first_durable(app, [signature, *(options.get("chain") or ())])
@@ -140,7 +136,7 @@ def _queue_of(app: Any, signature: Any) -> str:
     task = task_of(app, signature)
     if not is_durable(task):
         task = remote_task(app, signature["task"])
-    options = {**task._get_exec_options(), **signature["options"]}  # noqa: SLF001 - as apply_async does
+    options = {**default_options(task), **signature["options"]}
     return str(expected_route(task, signature, options)["queue"])
 
 

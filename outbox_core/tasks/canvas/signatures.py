@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celery.utils.functional import _regen, maybe_list
+from celery.utils.functional import maybe_list
 
 from outbox_core.effects.chords import Member
+from outbox_core.tasks.internals import is_unread_generator
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def walk(signatures: Any) -> Iterator[Any]:
 
     Of a generator that has not been consumed, only the first item is read.
     """
-    if isinstance(signatures, _regen) and not getattr(signatures, "_regen__done", True):
+    if is_unread_generator(signatures):
         signatures = next(iter(signatures), None)
     for signature in _as_list(signatures):
         yield signature

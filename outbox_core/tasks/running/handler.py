@@ -26,6 +26,7 @@ from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.tasks.internals import default_options
 from outbox_core.tasks.running.attempt import Attempt, describe_ignored
 from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.sending.calls import RESULTS_OF, build_call, custom_headers
@@ -119,7 +120,7 @@ class Handler:
 
     def call(self, tenant_id: str, task_id: str, kwargs: Mapping[str, Any]) -> NewTask:
         """Build the call for a subscription. Raises InvalidInputError if it cannot be stored."""
-        options = {**self.task._get_exec_options(), "task_id": task_id}  # noqa: SLF001 - as apply_async does
+        options = {**default_options(self.task), "task_id": task_id}
         try:
             return build_call(self.task, tenant_id, (), kwargs, options)
         except Exception as error:

@@ -10,6 +10,7 @@ from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.effects.outcomes import DropReason
+from outbox_core.tasks.internals import change_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.sending.notices import announce_revoked
 
@@ -64,4 +65,4 @@ def extend_control(app: Any) -> None:
     if not issubclass(own, DurableControl):
         app.control_cls = DurableControl if own is Control else type(own.__name__, (DurableControl, own), {})
     if "control" in vars(app):
-        app.control.__class__ = symbol_by_name(app.control_cls)
+        change_class(app.control, symbol_by_name(app.control_cls))

@@ -10,6 +10,7 @@ from celery.utils.saferepr import saferepr
 
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.flow import broker_queue
+from outbox_core.tasks.internals import sent_events
 from outbox_core.tasks.serialization import read_headers, without_object_ids
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ def send_sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any, op
     retry = app.conf.task_publish_retry if options.get("retry") is None else options["retry"]
     policy = {**app.conf.task_publish_retry_policy, **(options.get("retry_policy") or {})}
     try:
-        dispatcher = app.amqp._event_dispatcher  # noqa: SLF001 - the one that ordinary calls use
+        dispatcher = sent_events(app)
         with app.producer_or_acquire(options.get("producer")) as producer:
             producer.connection.ensure_connection(max_retries=0)  # Publishing would wait for the broker.
             dispatcher.publish("task-sent", event, producer, retry=retry, retry_policy=policy)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from celery import Task
 
 from outbox_core.errors import ConfigurationError
+from outbox_core.tasks.internals import change_class, registered_tasks
 from outbox_core.tasks.task import DurableTask, is_durable, prepare_task
 
 if TYPE_CHECKING:
@@ -42,10 +43,10 @@ def select_tasks(app: Any, patterns: Sequence[str]) -> None:
     """Apply patterns to the app's present and future tasks, without finalizing it."""
     if not patterns:
         return
-    registry = app._tasks  # noqa: SLF001 - `tasks` would finalize the app
+    registry = registered_tasks(app)
     if not isinstance(registry, _SelectingRegistry):
         cls = type(registry)
-        registry.__class__ = type(cls.__name__, (_SelectingRegistry, cls), {})
+        change_class(registry, type(cls.__name__, (_SelectingRegistry, cls), {}))
     registry.durable_patterns = list(dict.fromkeys([*registry.durable_patterns, *patterns]))
     for name, task in list(registry.items()):
         registry[name] = task
@@ -53,7 +54,7 @@ def select_tasks(app: Any, patterns: Sequence[str]) -> None:
 
 def patterns_of(app: Any) -> Sequence[str]:
     """Return the patterns that were given for an app."""
-    return getattr(app._tasks, "durable_patterns", ())  # noqa: SLF001 - as above
+    return getattr(registered_tasks(app), "durable_patterns", ())
 
 
 def is_selected(app: Any, name: str) -> bool:
@@ -84,7 +85,7 @@ def _make_durable(task: Any) -> None:
         warn_once(f"task {task.name} stays ordinary, because its own Strategy needs messages from the broker")
         return
     attributes = {"__module__": cls.__module__, "__doc__": cls.__doc__, "outbox_selected": True}
-    task.__class__ = type(cls.__name__, (cls, DurableTask), attributes)
+    change_class(task, type(cls.__name__, (cls, DurableTask), attributes))
     prepare_task(task)
     if "request_stack" in vars(cls):  # Celery has bound it already.
         task.bind(task.app)

@@ -7,7 +7,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.backends.base import DisabledBackend
-from celery.result import AsyncResult
 from celery.utils.nodenames import anon_nodename
 from kombu.utils.uuid import uuid
 
@@ -19,9 +18,15 @@ from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, store_calls
 from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, with_tenant
 from outbox_core.tasks.current import Message, current_attempt
-from outbox_core.tasks.own_tasks import on_finalize
+from outbox_core.tasks.internals import (
+    add_attributes,
+    default_options,
+    divert_send_task,
+    on_finalize,
+    publisher,
+    wrap_backends,
+)
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.send_hook import divert_send_task, publisher
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
 from outbox_core.tasks.sending.notices import send_sent_event
@@ -30,7 +35,7 @@ from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected, warn_once
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, expect_merge, refuse_unique
 from outbox_core.tasks.states import is_built_in
-from outbox_core.tasks.steps.api import extend_tasks
+from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.task import calling_task, is_durable, outbox_of, remote_task
 
 if TYPE_CHECKING:
@@ -48,13 +53,9 @@ _MAPS = {"celery.map": MAP, "celery.starmap": STARMAP}
 def extend_sending(app: Any) -> None:
     """Make an app store the calls of its durable tasks, and the chains, groups and chords that contain any."""
     divert_send_task(app, partial(send_task, app, publisher(app)))
-    create_backend = app._get_backend  # noqa: SLF001 - Celery's only hook for the backends of all threads
-    app._get_backend = lambda: extend_backend(create_backend())  # noqa: SLF001 - as above
-    if app._backend is not None:  # noqa: SLF001 - `backend` would create it, and load the configuration
-        extend_backend(app.backend)
+    wrap_backends(app, extend_backend)
     extend_canvas()
-    extend_tasks()
-    AsyncResult.duplicate = None  # For the results that Celery itself creates, as in a canvas or an eager call.
+    add_attributes(StepAttribute())
     on_finalize(app, partial(register_builtins, app))
 
 
@@ -82,7 +83,7 @@ def send_task(
     options = {**dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
     if task is None and canvas is not None:
         return _defer(canvas, Message(name, args, kwargs, options, publish))
-    defaults = {} if "task_type" in options else task._get_exec_options()  # noqa: SLF001 - as apply_async does
+    defaults = {} if "task_type" in options else default_options(task)
     try:
         return _store(task, args, kwargs, {**defaults, **options})
     except SeveralQueuesError as error:

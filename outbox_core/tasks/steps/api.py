@@ -12,7 +12,6 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 from weakref import ref
 
-from celery.app.task import Task
 from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import join_key
@@ -265,7 +264,7 @@ class _NoStepsError(ConfigurationError, AttributeError):
     """Also an AttributeError, so that tools can inspect a task's attributes."""
 
 
-class _StepAttribute:
+class StepAttribute:
     """The attribute `step` of every task. An application's own attribute of that name hides it."""
 
     def __get__(self, task: Any, owner: type | None = None) -> Any:
@@ -274,8 +273,3 @@ class _StepAttribute:
         if not is_durable(task):
             raise _NoStepsError(f"task {task.name} has no steps, because it is not durable; give it base=DurableTask")
         return _steps_of(task)
-
-
-def extend_tasks() -> None:
-    """Give Celery's tasks the attribute `step`."""
-    Task.step = _StepAttribute()

@@ -1,22 +1,28 @@
-"""What Celery's prefork pool is running, and how its jobs and results outlive the broker's connection.
+"""Every patch and private name of Celery, kombu and billiard that a worker needs.
 
-Celery expects the broker to redeliver whatever the pool drops. Nothing redelivers the dispatcher's work.
+Each applies to all supported versions unless it names some. Check them when a new version is released.
 """
-
-# ruff: noqa: SLF001 - the pool has no public interface to its jobs and pipes
 
 from __future__ import annotations
 
 import logging
 import signal
+import time
+from contextlib import contextmanager
 from functools import partial
 from inspect import isgenerator
 from typing import TYPE_CHECKING, Any
 
+import billiard.pool
+import kombu.utils.functional
 from billiard.pool import ACK, READY
+from celery import bootsteps
+from celery.worker.control import Panel
+from celery.worker.request import Request
+from kombu.transport import TRANSPORT_ALIASES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
 _logger = logging.getLogger("outbox.dispatcher")
 
@@ -24,12 +30,15 @@ _logger = logging.getLogger("outbox.dispatcher")
 class PreforkPool:
     """Wraps the pool of a worker that has an event loop, and may be used only there.
 
+    Celery expects the broker to redeliver whatever the pool drops, but nothing redelivers the dispatcher's work. The
+    pool has no public interface to its jobs and pipes.
+
     A `result` is the pool's record of one job, and `own_results` returns those of the dispatcher's requests. What a
     process is running is taken from its own messages, not from those records.
     """
 
-    def __init__(self, pool: Any, hub: Any, own_results: Callable[[], Sequence[Any]]) -> None:
-        self._pool = pool
+    def __init__(self, task_pool: Any, hub: Any, own_results: Callable[[], Sequence[Any]]) -> None:
+        self._pool = pool = task_pool._pool
         self._hub = hub
         self._own_results = own_results
         self._job_by_pid: dict[int, int] = {}
@@ -173,3 +182,170 @@ def accepting_process(pool: Any, result: Any, pid: int) -> Any:
     if process is not None and process.pid == pid:
         return process
     return pool._pool._process_by_pid(pid)[0]
+
+
+def set_time_limits(result: Any, soft_s: float | None, hard_s: float | None) -> None:
+    """Set a job's limits before a process accepts it. The prefork pool puts the worker's defaults in place of None."""
+    if hasattr(result, "_soft_timeout"):
+        result._soft_timeout = soft_s
+        result._timeout = hard_s
+
+
+def semaphore_queue(semaphore: Any) -> Any:
+    """Return the deque of the calls that wait for the worker's semaphore, or an empty tuple if it has none."""
+    return getattr(semaphore, "_waiting", ())
+
+
+def shorten_process_exit(tenths: int) -> None:
+    """Limit how long an exiting pool process waits for its results to be read."""
+    billiard.pool.GUARANTEE_MESSAGE_CONSUMPTION_RETRY_LIMIT = tenths
+
+
+class RequestHooks(Request):
+    """Gives public names to the state that Celery's request keeps about its termination."""
+
+    _already_cancelled = False  # Celery 5.5 lacks it.
+    _already_revoked = False
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the run was told to end without being revoked."""
+        return self._already_cancelled
+
+    def mark_cancelled(self) -> None:
+        """Record that."""
+        self._already_cancelled = True
+
+    def terminate_when_accepted(self, pool: Any, signal: Any) -> None:
+        """Make Celery call `terminate` once a process has accepted the request."""
+        self._terminate_on_ack = (pool, signal)
+
+    def announce_terminated(self, signum: int) -> None:
+        """Send the event and the signal, and store the result, of a terminated task, once."""
+        if not self._already_revoked:
+            self._already_revoked = True
+            self._announce_revoked("terminated", terminated=True, signum=signum, expired=False)
+
+    @property
+    def given_reprs(self) -> tuple[Any, Any]:
+        """The sender's `argsrepr` and `kwargsrepr`, for a subclass that overrides those properties."""
+        return self._argsrepr, self._kwargsrepr
+
+
+# The consumer
+
+
+def survive_outages(consumer: Any, flush: Callable[[Any], None], reconnect: Callable[..., Any]) -> None:
+    """Keep a worker's pool and its steps working when the broker's connection is lost.
+
+    `flush` and `reconnect` are given the pool's `flush` and the consumer's `connection_for_read`, which they replace.
+    """
+    if consumer.pool.flush is not None:
+        consumer.pool.flush = partial(flush, consumer.pool.flush)
+    if consumer.hub is not None:
+        consumer.connection_for_read = partial(reconnect, consumer.connection_for_read)
+    pool = getattr(consumer.pool, "_pool", None)
+    if track := getattr(pool, "_track_child_process", None):
+        vars(pool)["_track_child_process"] = partial(_track_unless_exited, track)
+    if consumer.pool.is_green:
+        _yield_between_attempts()
+    on_lost = consumer.on_connection_error_after_connected
+    consumer.on_connection_error_after_connected = partial(_close_lost_connection, consumer, on_lost)
+    for step in consumer.steps:
+        if isinstance(step, bootsteps.ConsumerStep):
+            step.stop = partial(_stop_consuming, step.stop)
+            step.shutdown = partial(_stop_consuming, step.shutdown)
+
+
+def _close_lost_connection(consumer: Any, handle: Callable[[Exception], None], error: Exception) -> None:
+    """Call Celery's `handle`. Closing a lost Redis connection that holds unacked messages raises AttributeError."""
+    if consumer.connection is not None:
+        consumer.connection.channel_errors += (AttributeError,)
+    handle(error)
+    consumer.connection = None  # Celery 5.6 keeps the lost one.
+
+
+def _stop_consuming(stop: Callable[[Any], None], consumer: Any) -> None:
+    """Call `stop` of a step such as Gossip, which asks the worker's connection for the errors that it may ignore.
+
+    After a loss there is none, so the step is given an unopened one.
+    """
+    if consumer.connection is not None:
+        stop(consumer)
+        return
+    consumer.connection = consumer.conninfo.clone()
+    consumer.connection.channel_errors += (AttributeError,)
+    try:
+        stop(consumer)
+    finally:
+        consumer.connection = None
+
+
+def _track_unless_exited(track: Callable[[Any, Any], None], process: Any, hub: Any) -> None:
+    """Call the pool's `track`, which fails for a process whose exit the pool has noticed but not yet collected."""
+    exited = hasattr(process, "_sentinel_poll") and process._sentinel_poll is None
+    if not exited:
+        track(process, hub)
+
+
+def _yield_between_attempts() -> None:
+    """Let greenlets run while kombu waits to reconnect. It imported `sleep` before Celery patched that function."""
+    setattr(kombu.utils.functional, "sleep", time.sleep)  # noqa: B010 - kombu does not export it
+
+
+@contextmanager
+def flushing_events_with(events: Any, flush: Callable[[], None]) -> Iterator[None]:
+    """Let the events that are sent in the block call `flush`, instead of being published in the loop's next turn."""
+    original = events.on_send_buffered
+    events.on_send_buffered = flush
+    try:
+        yield
+    finally:
+        events.on_send_buffered = original
+
+
+def wrap_command(wrap: Callable[..., Any], name: str, *aliases: str) -> None:
+    """Replace a remote control command by `wrap`, whose first argument is the original."""
+    Panel.data.update(dict.fromkeys((name, *aliases), partial(wrap, Panel.data[name])))
+
+
+def wrap_tick(scheduler: Any, wrap: Callable[..., Any]) -> None:
+    """Replace the `tick` of beat's scheduler in the same way. Beat sends no signal while it runs."""
+    scheduler.tick = partial(wrap, scheduler.tick)
+
+
+def django_fixup(app: Any) -> Any:
+    """Return the Django fixup that Celery has installed for an app, or None."""
+    return next(filter(None, app._fixups), None)
+
+
+# The ready-made app's transport
+
+
+def forget_decoded_body(message: Any) -> None:
+    """Make a message decode its body again."""
+    message._decoded_cache = None
+
+
+class RedisChannelHooks:
+    """Mixed into kombu's Redis channels. It gives public names to two of their methods."""
+
+    def read_entry(self, read: Callable[[], bool]) -> bool:
+        """Call `read`, which delivers the next entry of a queue."""
+        raise NotImplementedError
+
+    def before_connecting(self) -> None:
+        """Prepare to open a connection."""
+        raise NotImplementedError
+
+    def _brpop_read(self, **options: Any) -> bool:
+        return self.read_entry(partial(super()._brpop_read, **options))  # type: ignore[misc]
+
+    def _connparams(self, *args: Any, **options: Any) -> Any:
+        self.before_connecting()
+        return super()._connparams(*args, **options)  # type: ignore[misc]
+
+
+def replace_transports(classes: dict[str, str]) -> None:
+    """Give URL schemes other transports. Naming a transport class in the settings breaks Flower's broker pages."""
+    TRANSPORT_ALIASES.update(classes)

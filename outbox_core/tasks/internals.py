@@ -1,0 +1,291 @@
+"""Every patch and private name of Celery and kombu that sending a task and reading its result need.
+
+Each applies to all supported versions unless it names some. Check them when a new version is released.
+"""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import sys
+from functools import cache, partial, wraps
+from types import FunctionType
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery, Task, _state
+from celery.app import base
+from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import _chain, _chord, group
+from celery.local import PromiseProxy, Proxy
+from celery.result import AsyncResult
+from celery.utils.functional import _regen
+from celery.utils.imports import symbol_by_name
+from kombu import serialization
+from kombu.utils import json
+
+from outbox_core.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from contextlib import AbstractContextManager
+
+    from celery.backends.base import Backend
+else:
+    Backend = object
+
+
+# Sending
+
+BINDING_ATTRIBUTES = frozenset({"_app", "abstract"})
+"""The attributes that tie a task class to its app."""
+
+
+def divert_send_task(app: Any, send: Callable[..., Any]) -> None:
+    """Call `send` with the arguments that reach Celery's `send_task` for this app, beneath every override and patch.
+
+    Applications and libraries override `send_task`, or wrap it on the class or the app, before or after `install`. Each
+    of those ends by calling Celery's function, and has its own reference to it. So that function's code is replaced.
+    For an app without an outbox, it runs a copy of the original.
+    """
+    _divert()
+    app.outbox_send_task = send
+
+
+def publisher(app: Any) -> Callable[..., Any]:
+    """Return Celery's own `send_task` for an app."""
+    return partial(_divert(), app)
+
+
+def _send_task(self: Any, /, *args: Any, **options: Any) -> Any:
+    """This code runs with the globals of Celery's module."""
+    return self.outbox_send_task(*args, **options)
+
+
+@cache
+def _divert() -> FunctionType:
+    function = _celerys_function()
+    original = FunctionType(function.__code__, function.__globals__, function.__name__, function.__defaults__)
+    original.__kwdefaults__ = function.__kwdefaults__
+    Celery.outbox_send_task = original
+    vars(function)["__signature__"] = inspect.signature(original)
+    function.__code__ = _send_task.__code__
+    function.__defaults__ = None
+    return original
+
+
+def _celerys_function() -> FunctionType:
+    """A patch that does not set `__wrapped__` hides the function, which still refers to its module's globals."""
+    function = inspect.unwrap(Celery.send_task)
+    if _is_celerys(function):
+        return function  # type: ignore[no-any-return]
+    for function in gc.get_referrers(vars(base)):
+        if _is_celerys(function):
+            return function  # type: ignore[no-any-return]
+    raise ConfigurationError("Celery.send_task has been replaced; call install(app) before the code that does that")
+
+
+def _is_celerys(function: object) -> bool:
+    is_own = type(function) is FunctionType and function.__globals__ is vars(base)
+    return is_own and function.__code__.co_qualname == "Celery.send_task"  # type: ignore[attr-defined]
+
+
+def on_finalize(app: Any, register: Callable[[], object]) -> None:
+    """Register tasks when Celery registers its own, because the application may still assign `app.Task`."""
+    if app.finalized:
+        register()
+    else:
+        app._pending.append(PromiseProxy(register))
+
+
+def extend_flower() -> None:
+    """If this process has imported Flower, give the tab to any Flower whose app has an outbox. Idempotent.
+
+    Flower has no plug-in interface, and its configuration file belongs to the user.
+    """
+    flower = getattr(sys.modules.get("flower.app"), "Flower", None)
+    if flower is None or hasattr(flower, "outbox_tab"):
+        return
+    original = flower.__init__
+
+    @wraps(original)
+    def create(self: Any, *args: Any, **options: Any) -> None:
+        original(self, *args, **options)
+        if hasattr(self.capp, "outbox"):
+            symbol_by_name("outbox_core.flower:add_tab")(self)  # Every celery command imports Flower.
+
+    flower.__init__ = create
+    flower.outbox_tab = None
+
+
+def default_options(task: Any) -> dict[str, Any]:
+    """Return the options that `apply_async` takes from a task."""
+    return dict(task._get_exec_options())
+
+
+def sent_events(app: Any) -> Any:
+    """Return the dispatcher through which ordinary calls send `task-sent`."""
+    return app.amqp._event_dispatcher
+
+
+def has_kombus_json() -> bool:
+    """Return False if an application has registered its own serializer under the name json."""
+    codec = serialization.registry._encoders.get("json")
+    return codec is not None and codec.encoder is json.dumps
+
+
+def wrap_canvas(wrap: Callable[[Any], Any], wrap_chain: Callable[[Any], Any]) -> None:
+    """Wrap the methods that send chains, groups and chords. Celery has no hook around a whole canvas."""
+    _chain.run = wrap(wrap_chain(_chain.run))
+    group.apply_async = wrap(group.apply_async)
+    _chord.apply_async = wrap(_chord.apply_async)
+
+
+def is_unread_generator(signatures: object) -> bool:
+    """Return whether these are a group's members, from a generator that has not been consumed."""
+    return isinstance(signatures, _regen) and not getattr(signatures, "_regen__done", True)
+
+
+# Apps
+
+
+def unproxied(app: Any) -> Any:
+    """Return the app behind `current_app`, which an unpickled signature has, or one that was made from a name."""
+    return app._get_current_object() if isinstance(app, Proxy) else app
+
+
+def all_apps() -> list[Any]:
+    """Return the apps of this process. Celery has no public list."""
+    return list(_state._get_active_apps())
+
+
+def default_app() -> Any:
+    """Return the app of the threads that have no current one, or None."""
+    return _state.default_app
+
+
+def registered_tasks(app: Any) -> Any:
+    """Return an app's task registry. `app.tasks` would finalize the app."""
+    return app._tasks
+
+
+def change_class(instance: object, cls: type) -> None:
+    """Give a task, registry, backend or control that Celery has created already a subclass of its class."""
+    instance.__class__ = cls
+
+
+# Tasks
+
+
+def add_attributes(step: object) -> None:
+    """Give every task `step`, and `duplicate` to the results that Celery itself creates, as in a canvas."""
+    Task.step = step
+    AsyncResult.duplicate = None
+
+
+def wrap_replace(wrap: Callable[[Any], Any]) -> None:
+    """Wrap `replace` of every task, including ordinary ones."""
+    Task.replace = wrap(Task.replace)
+
+
+def thread_request(task: Any) -> Any:
+    """Return the request that Celery keeps for a task in this thread."""
+    return task._get_request()
+
+
+def body_name(task: Any) -> str:
+    """Return the attribute with a task's own function. Celery adds `autoretry_for` around `run`."""
+    return "_orig_run" if hasattr(task, "_orig_run") else "run"
+
+
+def pydantic_cell(function: Callable[..., Any]) -> Any:
+    """Return the cell in which Celery's wrapper for `pydantic=True` keeps the task's function, or None."""
+    wrapper: Any = getattr(function, "__func__", function)
+    names = getattr(getattr(wrapper, "__code__", None), "co_freevars", ())
+    return wrapper.__closure__[names.index("task_fun")] if "task_fun" in names else None
+
+
+def protect_request_stacks() -> None:
+    """Do as a worker does. Otherwise a task that overrides `__call__` gets a copy of its request."""
+    from celery.app import trace  # noqa: PLC0415 - a sender does not need the tracer
+
+    trace._install_stack_protection()
+
+
+# Results
+
+
+def wrap_backends(app: Any, wrap: Callable[[Any], Any]) -> None:
+    """Pass an app's backends through `wrap`, in all threads. Reading `app.backend` would load the configuration."""
+    create = app._get_backend
+    app._get_backend = lambda: wrap(create())
+    if app._backend is not None:
+        wrap(app.backend)
+
+
+def using_backend(app: Any, backend: Any) -> AbstractContextManager[Any]:
+    """Give an app another backend during a block, in all threads."""
+    from unittest import mock  # noqa: PLC0415 - only tests do this
+
+    return mock.patch.object(app, "_backend_cache", backend)
+
+
+def is_awaited(result: Any) -> bool:
+    """Return whether a result is one whose value this process does not have yet."""
+    return not getattr(result, "_cache", True)
+
+
+class FailureHooks(Backend):
+    """Gives public names to the methods through which any backend passes on a failure."""
+
+    def fail_chain(self, fail: Callable[[], None], chain: Any, error: BaseException) -> None:
+        """Call `fail`, which stores the error for the rest of a chain."""
+        raise NotImplementedError
+
+    def calling_error_links(self) -> AbstractContextManager[None]:
+        """Return the context in which error links are called."""
+        raise NotImplementedError
+
+    def _fail_chain(self, chain: Any, exc: BaseException, *args: Any, **options: Any) -> None:
+        self.fail_chain(partial(super()._fail_chain, chain, exc, *args, **options), chain, exc)
+
+    def _call_task_errbacks(self, request: Any, exc: BaseException, traceback: Any) -> None:
+        with self.calling_error_links():
+            super()._call_task_errbacks(request, exc, traceback)
+
+
+class KeyValueHooks(KeyValueStoreBackend):
+    """Gives public names to the methods that Celery's own key-value backends override."""
+
+    def write_result(self, task_id: Any, result: Any, state: str, *args: Any, **options: Any) -> Any:
+        """Store a result under its key."""
+        return super()._store_result(task_id, result, state, *args, **options)
+
+    def read_result(self, task_id: Any) -> Any:
+        """Return a task's state and result."""
+        raise NotImplementedError
+
+    def remove_result(self, task_id: Any) -> None:
+        """Remove a result's key."""
+        super()._forget(task_id)
+
+    def result_fields(self, result: Any, state: str, traceback: Any, request: Any, **options: Any) -> Any:
+        """Return what is stored for a result."""
+        return super()._get_result_meta(result, state, traceback, request, **options)
+
+    def wait_with(self, result: Any, metas: Callable[[], Iterable[tuple[Any, Any]]]) -> None:
+        """Give an AsyncResult its value, as Celery's backends do."""
+        self._ensure_not_eager()
+        for _task_id, meta in metas():
+            result._maybe_set_cache(meta)
+
+    def _store_result(self, *args: Any, **options: Any) -> Any:
+        return self.write_result(*args, **options)
+
+    def _get_task_meta_for(self, task_id: Any) -> Any:
+        return self.read_result(task_id)
+
+    def _forget(self, task_id: Any) -> None:
+        self.remove_result(task_id)
+
+    def _get_result_meta(self, *args: Any, **options: Any) -> Any:
+        return self.result_fields(*args, **options)

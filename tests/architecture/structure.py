@@ -1,0 +1,135 @@
+"""Check the import cycles of the source, and its use of other libraries' internals. `make lint` runs this."""
+
+import ast
+import importlib
+import importlib.util
+import re
+import sys
+from functools import cache
+from pathlib import Path
+
+import grimp
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = ("outbox_core", "tasks")
+LIBRARIES = ("celery", "kombu", "billiard", "pymongo", "bson")
+INTERNALS = ("outbox_core.tasks.internals", "outbox_core.worker.internals", "outbox_core.stores.mongo.internals")
+MAX_CYCLE = 3
+NAMED_TUPLE = {"_replace", "_asdict", "_fields"}
+
+
+def cycles(imports):
+    """Return the groups of modules that import each other, directly or not."""
+    reached = {}
+    for start in imports:
+        seen, stack = set(), [start]
+        while stack:
+            new = imports[stack.pop()] - seen
+            seen |= new
+            stack += new
+        reached[start] = seen
+    groups = {frozenset(one for one in seen if start in reached[one]) for start, seen in reached.items()}
+    return sorted(sorted(group) for group in groups if len(group) > 1)
+
+
+def cycle_faults(imports):
+    for cycle in cycles(imports):
+        if len({module.rpartition(".")[0] for module in cycle}) > 1:
+            yield f"an import cycle spans several packages: {', '.join(cycle)}"
+        elif len(cycle) > MAX_CYCLE:
+            yield f"an import cycle has more than {MAX_CYCLE} files: {', '.join(cycle)}"
+
+
+def source_imports():
+    """Include imports for types and inside functions. The package and `_compat` load their names lazily."""
+    graph = grimp.build_graph(*PACKAGES, cache_dir=None)
+    modules = {one for one in graph.modules if one != "outbox_core" and not one.startswith("outbox_core._compat")}
+    return {module: graph.find_modules_directly_imported_by(module) & modules for module in modules}
+
+
+@cache
+def library_names():
+    """Return the private names that the libraries define or use."""
+    folders = [Path(importlib.util.find_spec(name).origin).parent for name in LIBRARIES]
+    texts = (file.read_text("utf-8") for folder in folders for file in folder.rglob("*.py"))
+    return {name for text in texts for name in re.findall(r"(?:\.|def |class )(_[a-z]\w*)", text)} - NAMED_TUPLE
+
+
+def defined_names(tree):
+    """Return the names of a module's functions, and of the attributes that its classes set."""
+    names = set()
+    for node in ast.walk(tree):
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.AnnAssign(target=ast.Name(name)):
+                names.add(name)
+            case ast.Attribute(ast.Name("self"), name, ast.Store()):
+                names.add(name)
+    return names
+
+
+def internals_used(tree, own_names):
+    """Yield the line and a description of each private name and patch of a library in a module."""
+    imported = {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and node.module.split(".")[0] in {*LIBRARIES, "outbox_core"}:
+            imported |= {one.asname or one.name: (node.module, one.name) for one in node.names}
+        elif isinstance(node, ast.Import):
+            imported |= {name: (name, "") for one in node.names if (name := one.name.split(".")[0]) in LIBRARIES}
+    libraries = {name for name, (module, _) in imported.items() if module.split(".")[0] in LIBRARIES}
+    foreign = library_names() - own_names
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(attr=name) if name in foreign:
+                yield node.lineno, name
+            case ast.Call(ast.Name("getattr" | "hasattr" | "setattr"), [_, ast.Constant(name), *_]) if name in foreign:
+                yield node.lineno, name
+            case ast.alias(name) if name in libraries and name.startswith("_"):
+                yield node.lineno, name
+            case ast.Assign(targets, value):
+                yield from ((node.lineno, "a patch") for one in targets if _is_patch(one, value, libraries))
+            case ast.ClassDef(bases=bases, body=body):
+                inherited = _inherited_names(bases, imported)
+                yield from ((one.lineno, one.name) for one in body if getattr(one, "name", "") in inherited)
+
+
+def _is_patch(target, value, libraries):
+    """A patch assigns to a library's object, or replaces an attribute by a wrapper around itself."""
+    root = target
+    while isinstance(root, ast.Attribute | ast.Subscript):
+        root = root.value
+    if root is target:
+        return False
+    is_partial = isinstance(value, ast.Call) and ast.unparse(value.func) == "partial"
+    wraps_itself = is_partial and ast.unparse(target) in map(ast.unparse, value.args)
+    return wraps_itself or getattr(root, "id", "") in libraries
+
+
+def _inherited_names(bases, imported):
+    names = set()
+    for base in bases:
+        first, *rest = ast.unparse(base).split(".")
+        module, name = imported.get(first, ("", ""))
+        if module in INTERNALS or module.split(".")[0] in LIBRARIES:
+            names.update(dir(_resolved(module, [name, *rest])))
+    return names & library_names()
+
+
+def _resolved(module, names):
+    value = importlib.import_module(module)
+    for name in filter(None, names):
+        value = getattr(value, name, None) or importlib.import_module(f"{value.__name__}.{name}")
+    return value
+
+
+def internals_faults():
+    files = [file.relative_to(ROOT) for package in PACKAGES for file in sorted((ROOT / package).rglob("*.py"))]
+    others = [file for file in files if ".".join(file.with_suffix("").parts) not in INTERNALS]
+    trees = {file: ast.parse((ROOT / file).read_text("utf-8")) for file in others}
+    own_names = set().union(*map(defined_names, trees.values()))
+    for file, tree in trees.items():
+        for line, what in sorted(set(internals_used(tree, own_names))):
+            yield f"{file}:{line}: {what} belongs in one of {', '.join(INTERNALS)}"
+
+
+if __name__ == "__main__":
+    sys.exit("\n".join([*cycle_faults(source_imports()), *internals_faults()]) or 0)

@@ -1,0 +1,44 @@
+"""The checks that `make lint` makes of the structure find what they are meant to."""
+
+import ast
+
+import pytest
+
+from tests.architecture.structure import cycle_faults, internals_used
+
+
+def ring(*modules):
+    return {module: {following} for module, following in zip(modules, (*modules[1:], modules[0]), strict=True)}
+
+
+@pytest.mark.parametrize(
+    ("imports", "says"),
+    [(ring("a.x", "b.y"), "several packages"), (ring("a.w", "a.x", "a.y", "a.z"), "more than 3 files")],
+)
+def test_a_wide_or_long_cycle_is_reported(imports, says):
+    (fault,) = cycle_faults(imports)
+    assert says in fault
+
+
+def test_a_short_cycle_in_one_package_is_allowed():
+    assert not list(cycle_faults({**ring("a.x", "a.y", "a.z"), "b.user": {"a.x"}}))
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "task._get_exec_options()",
+        "getattr(semaphore, '_waiting', ())",
+        "from celery import _state",
+        "from celery import Task\nTask.replace = None",
+        "import billiard.pool\nbilliard.pool.LIMIT = 1",
+        "pool.flush = partial(keep, pool.flush)",
+        "from celery.backends.base import Backend\nclass Own(Backend):\n    def _fail_chain(self): ...",
+    ],
+)
+def test_a_private_name_or_patch_is_reported(code):
+    assert len(list(internals_used(ast.parse(code), set()))) == 1
+
+
+def test_the_sources_own_private_names_are_allowed():
+    assert not list(internals_used(ast.parse("self._pool.start()\nrow._replace(age=0)"), {"_pool"}))
