@@ -178,7 +178,7 @@ class OutboxBackend(KeyValueHooks):
 
     def task_result_exists(self, task_id: Any) -> bool:
         """Return whether a task has a state other than PENDING."""
-        return bool(self._get_task_meta_for(task_id)["status"] != states.PENDING)
+        return bool(self.read_result(task_id)["status"] != states.PENDING)
 
     def _read(self, task_ids: Sequence[str]) -> dict[str, Meta]:
         rows = self._rows(task_ids)

@@ -15,7 +15,7 @@ PACKAGES = ("outbox_core", "tasks")
 LIBRARIES = ("celery", "kombu", "billiard", "pymongo", "bson")
 INTERNALS = ("outbox_core.tasks.internals", "outbox_core.worker.internals", "outbox_core.stores.mongo.internals")
 MAX_CYCLE = 3
-NAMED_TUPLE = {"_replace", "_asdict", "_fields"}
+PYTHONS_OWN = {"_replace", "_asdict", "_fields", "_exit", "_bootstrap"}
 
 
 def cycles(imports):
@@ -52,7 +52,7 @@ def library_names():
     """Return the private names that the libraries define or use."""
     folders = [Path(importlib.util.find_spec(name).origin).parent for name in LIBRARIES]
     texts = (file.read_text("utf-8") for folder in folders for file in folder.rglob("*.py"))
-    return {name for text in texts for name in re.findall(r"(?:\.|def |class )(_[a-z]\w*)", text)} - NAMED_TUPLE
+    return {name for text in texts for name in re.findall(r"(?:\.|def |class )(_[a-z]\w*)", text)} - PYTHONS_OWN
 
 
 def defined_names(tree):

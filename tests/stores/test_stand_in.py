@@ -1,0 +1,92 @@
+"""The in-memory stand-in answers as MongoDB does, and refuses what it does not implement."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from pymongo.errors import OperationFailure
+
+from outbox_core.stores.mongo.errors import is_contention
+
+DAY = datetime(2030, 1, 2, tzinfo=UTC)
+VALUES = [None, 0, 2, 2.5, "", "a", "b", True, DAY, [], ["a", 2], {"k": 1}]
+DOCUMENTS = [{"_id": "missing"}, *({"_id": f"v{at:02}", "v": value} for at, value in enumerate(VALUES))]
+CONDITIONS = [
+    *VALUES,
+    *({name: value} for name in ("$gt", "$lte", "$ne") for value in (None, 2, "a", DAY)),
+    {"$in": ["a", None]},
+    {"$in": ["a", "b"]},
+    {"$nin": ["a", 0]},
+    {"$not": {"$gt": ""}},
+    {"$exists": True},
+    {"$type": "date"},
+    {"$regex": "^a"},
+]
+EXPRESSIONS = [
+    *({name: ["$v", value]} for name in ("$eq", "$gt", "$lte", "$max", "$min") for value in (None, 2, "a", DAY)),
+    {"$cond": ["$v", "yes", "$$REMOVE"]},
+    {"$ifNull": ["$v", "none"]},
+    {"$in": ["$v", [None, 2, "a"]]},
+    {"$type": "$v"},
+    {"$isNumber": "$v"},
+    {"$convert": {"input": "$v", "to": "long", "onError": -1, "onNull": -2}},
+    {"nested": "$v.k"},
+]
+
+
+@pytest.fixture
+def collections(twin, mongo_harness):
+    both = [harness.store.database["values"] for harness in (twin, mongo_harness)]
+    for collection in both:
+        collection.insert_many(DOCUMENTS)
+    yield both
+    both[1].drop()
+
+
+def test_filters_match_the_same_documents(collections):
+    for condition in CONDITIONS:
+        in_memory, on_mongo = (list(one.find({"v": condition}).sort("_id")) for one in collections)
+        assert in_memory == on_mongo, condition
+
+
+def test_expressions_have_the_same_values(collections):
+    for expression in EXPRESSIONS:
+        pipeline = [{"$sort": {"_id": 1}}, {"$project": {"value": {"$ifNull": [expression, "$$REMOVE"]}}}]
+        in_memory, on_mongo = (list(one.aggregate(pipeline)) for one in collections)
+        assert in_memory == on_mongo, expression
+
+
+def test_a_transaction_cannot_overwrite_what_has_changed_since_its_snapshot(collections):
+    for collection in collections:
+        with collection.database.client.start_session() as session:
+            session.start_transaction()
+            assert collection.find_one({"_id": "v01"}, session=session)["v"] == 0
+            collection.update_one({"_id": "v01"}, {"$inc": {"v": 1}})
+            with pytest.raises(OperationFailure) as caught:
+                collection.update_one({"_id": "v01"}, {"$inc": {"v": 1}}, session=session)
+        assert is_contention(caught.value)
+
+
+def test_only_the_documents_in_a_ttl_index_expire(twin):
+    for state in ("done", "pending"):
+        twin.put_raw("trigger_effects", {"_id": state, "state": state, "done_at": twin.now()})
+    twin.advance(timedelta(days=8))
+    twin.expire_now()
+    assert [effect["_id"] for effect in twin.raw("trigger_effects")] == ["pending"]
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda values: list(values.find({"v": {"$size": 1}})),
+        lambda values: list(values.find({"$where": "true"})),
+        lambda values: values.aggregate([{"$unwind": "$v"}]),
+        lambda values: values.aggregate([{"$set": {"v": {"$toUpper": "$v"}}}]),
+        lambda values: values.update_many({}, {"$addToSet": {"v": 1}}),
+        lambda values: values.database.command("collStats"),
+    ],
+)
+def test_what_is_not_implemented_raises(twin, use):
+    values = twin.store.database["values"]
+    values.insert_one({"_id": "one", "v": "a"})
+    with pytest.raises(NotImplementedError):
+        use(values)
