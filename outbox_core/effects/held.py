@@ -85,6 +85,16 @@ class HeldJobs:
         """The number of outcomes that wait for `write_outcomes`."""
         return len(self._finished)
 
+    def is_behind(self) -> bool:
+        """Return whether outcomes are stored more slowly than jobs finish. Their leases are no longer renewed."""
+        limits = self._runtime.limits
+        if len(self._ended) < limits.claim_batch:
+            return False
+        with self._lock:
+            unwritten = [job for job, finished in self._ended.items() if finished and not finished.written]
+        recently = self._runtime.clock.monotonic() - limits.slice_time.total_seconds()
+        return len(unwritten) >= limits.claim_batch and unwritten[0].started_at < recently
+
     def has_suspect(self) -> bool:
         """Return whether an unfinished job has had its lease expire twice."""
         with self._lock:

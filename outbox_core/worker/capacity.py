@@ -2,7 +2,8 @@
 
 It claims for the processes that ordinary tasks leave free or, if no other worker can take its work, for at least half
 of its pool. While jobs are quick, it also claims those that should start within CLAIM_AHEAD, or within 0.4 of
-SLICE_TIME if it has a backlog. It releases what has not started after SLICE_TIME.
+SLICE_TIME if it has a backlog. It releases what has not started after SLICE_TIME. It claims nothing while it is behind
+with storing outcomes.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class Capacity:
         processes = self._processes()
         ahead = self._ahead(processes)
         unfinished = self._held.unfinished
-        if unfinished > processes + ahead // 2:
+        if unfinished > processes + ahead // 2 or self._held.is_behind():
             return 0
         return min(processes + ahead - unfinished, self._limits.claim_batch)
 
