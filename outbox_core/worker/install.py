@@ -49,7 +49,7 @@ _logger = logging.getLogger("tasks.worker")
 _WORKER = "_OUTBOX_WORKER"
 """The variable that passes a worker's name and time limits to its pool processes, which may be spawned."""
 
-_WORKER_MODULES = ("worker.step", "tasks.revoking", "lifecycle.poll", "lifecycle.ticks")
+_WORKER_MODULES = ("worker.step", "tasks.running.revoking", "lifecycle.poll", "lifecycle.ticks")
 """Imported before a worker starts threads. A process forked during an import in another thread could hang."""
 
 

@@ -35,8 +35,12 @@ class Session:
         return self
 
     def __exit__(self, *_error: object) -> None:
+        self.kill()
+        self.in_transaction = False
+
+    def kill(self) -> None:
+        """Abort the transaction, as a server does when it has been open for too long."""
         with self.client.storage.lock:
-            self.in_transaction = False
             if self._transaction is not None:
                 self._transaction.abort()
 

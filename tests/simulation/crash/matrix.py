@@ -189,7 +189,7 @@ class TwinStage:
 
     def abort(self, transaction: Transaction) -> None:
         """End an open transaction, as a server does that has not heard of it for long."""
-        transaction.undo()
+        transaction.session.kill()
 
 
 class MongoStage:
