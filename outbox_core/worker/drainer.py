@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.events.drain import Step, drain_group
-from outbox_core.handlers import registry
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.stores.mongo.polling import SAMPLE
 from outbox_core.worker.loop import POLL_S, Loop
@@ -72,7 +71,7 @@ class Drainer:
         self._search = False
         self._running_in_pool = False
         self._pool_steps: Mapping[str, Step] | None = None
-        self._expects_events = any(registry)
+        self._expects_events = any(runtime.bots)
         self.loop = Loop("draining events", self.step)
         self.watcher = Watcher(
             Watched.EVENTS,

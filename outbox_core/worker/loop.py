@@ -42,16 +42,6 @@ class Loop:
         if not self._woken.is_set():
             self._woken.set()
 
-    @property
-    def is_woken(self) -> bool:
-        """Whether the next step is due before its time."""
-        return self._woken.is_set()
-
-    def step(self) -> float:
-        """Run one step in the calling thread, and return the seconds until the next one."""
-        self._woken.clear()
-        return self._step()
-
     def stop(self) -> None:
         """End the thread after its current step."""
         self._stopped.set()
@@ -68,8 +58,9 @@ class Loop:
 
     def _run(self) -> None:
         while not self._stopped.is_set():
+            self._woken.clear()
             try:
-                wait_s = self.step()
+                wait_s = self._step()
             except Exception as error:  # noqa: BLE001 - the worker depends on this thread
                 self._report(error)
                 self._stopped.wait(_RETRY_S)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
@@ -200,6 +199,7 @@ class Ticker:
     def __init__(self, outbox: WorkerMethods, pool: Pool) -> None:
         self._outbox = outbox
         self._pool = pool
+        self._clock = outbox.runtime.clock
         limits = outbox.settings.limits
         self._ticks = {
             "drain_tick": _Tick(outbox.drain_tick, limits.drain_tick, "drain"),
@@ -248,10 +248,10 @@ class Ticker:
             with suppress(OutboxError):
                 self._outbox.prune_more(*self._passes.popleft())
             return 0.0
-        return min(tick.check_at for tick in self._ticks.values()) - time.monotonic()
+        return min(tick.check_at for tick in self._ticks.values()) - self._clock.monotonic()
 
     def _is_due(self, tick: _Tick) -> bool:
-        now = time.monotonic()
+        now = self._clock.monotonic()
         received, tick.received = tick.received, False
         if not received and now < tick.check_at:
             return False

@@ -2,7 +2,6 @@
 
 import ast
 import importlib
-import importlib.util
 import re
 import sys
 from functools import cache
@@ -50,7 +49,7 @@ def source_imports():
 @cache
 def library_names():
     """Return the private names that the libraries define or use."""
-    folders = [Path(importlib.util.find_spec(name).origin).parent for name in LIBRARIES]
+    folders = [Path(importlib.import_module(name).__file__).parent for name in LIBRARIES]
     texts = (file.read_text("utf-8") for folder in folders for file in folder.rglob("*.py"))
     return {name for text in texts for name in re.findall(r"(?:\.|def |class )(_[a-z]\w*)", text)} - PYTHONS_OWN
 

@@ -28,7 +28,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/sql/relay.py": (2, "a damaged row becomes a dead letter, whatever error it causes"),
     "outbox_core/stores/postgres/notifications.py": (1, "a failing callback must not end the shared thread"),
     "outbox_core/events/launching.py": (3, "a bot, a transactional bot, and a bot's ordering_key function"),
-    "outbox_core/boards/projectors.py": (1, "a projector"),
+    "outbox_core/boards/projecting.py": (1, "a projector"),
     "outbox_core/effects/running.py": (1, "str() of an error from user code"),
     "outbox_core/events/matching.py": (2, "matching one event, and a bot's ordering_key function"),
     "outbox_core/worker/slice.py": (1, "the thread that renews leases survives a failed renewal"),
@@ -54,6 +54,7 @@ NAMED_EDGES = {
     ),
     "outbox_core/tasks/canvas/backend.py": (3, "each result backend has its own errors"),
     "outbox_core/tasks/builtins.py": (2, "the router and base class of a chord's body, and the result backend"),
+    "outbox_core/tasks/sending/routing.py": (1, "a router that reads a result which does not exist yet"),
     "outbox_core/tasks/sending/notices.py": (2, "each broker transport has its own errors"),
     "outbox_core/worker/beat.py": (1, "a look into a queue: beat sends as it would without one"),
     "outbox_core/flower/base.py": (1, "an operator's action: its page shows the error"),
@@ -73,7 +74,7 @@ NAMED_EDGES = {
 
 READ_THE_DRIVERS_ERRORS = {
     "errors.py": "the one place that says what is transient",
-    "client.py": "raises the error on which the driver drops its connections to a server",
+    "internals.py": "raises the error on which the driver drops its connections to a server",
     "inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
     "group.py": "a bulk error's count of moved cursors: a damaged one does not hold back the others",
     "effects/settling.py": "as inserts: a run record that a newer claim has written",
@@ -147,7 +148,9 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
         or (isinstance(node, ast.Import) and any(alias.name in drivers for alias in node.names))
         or (isinstance(node, ast.Attribute) and node.attr == "errors" and names_in(node) & {"pymongo", "bson"})
     }
-    assert naming == {f"outbox_core/stores/mongo/{name}" for name in READ_THE_DRIVERS_ERRORS}
+    # The stand-in for the driver raises them.
+    stand_in = {f"outbox_core/stores/memory/{name}.py" for name in ("collection", "database", "driver")}
+    assert naming == {f"outbox_core/stores/mongo/{name}" for name in READ_THE_DRIVERS_ERRORS} | stand_in
 
 
 @pytest.mark.promise("L21")

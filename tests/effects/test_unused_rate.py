@@ -120,5 +120,4 @@ def test_a_claim_reads_no_pauses_if_it_is_given_the_paused_tenants(hourly):
     store = FaultyStore(hourly.store)
     claim = Admission(store, hourly.runtime, LIMITED).claim("acme", 1, paused=["acme"])
     assert [effect.event_id for effect in claim.effects] == ["x"]
-    waiting = ["limiters.waiting"] if hourly.harness.name != "mongo" else []  # MongoDB's survey has read them.
-    assert store.calls == ["limiters.survey", *waiting, "limiters.grant", "effects.claim_due"]
+    assert store.calls == ["limiters.survey", "limiters.grant", "effects.claim_due"]

@@ -26,7 +26,6 @@ DAY = timedelta(days=1)
 @pytest.fixture
 def world(mongo_harness, monkeypatch):
     monkeypatch.setattr("outbox_core.stores.mongo.events.JOURNAL_ITEMS", 1)
-    monkeypatch.setattr("outbox_core.stores.mongo.subscriptions._clock", mongo_harness.clock)
     return World(mongo_harness)
 
 

@@ -127,5 +127,8 @@ class KnownBots:
             bot_id: bot if isinstance(bot, Bot) else Bot(bot_id=bot_id, function=bot) for bot_id, bot in bots.items()
         }
 
+    def __iter__(self):
+        return iter(self._bots.values())
+
     def get(self, bot_id: str) -> Bot | None:
         return self._bots.get(bot_id)

@@ -20,6 +20,7 @@ CONDITIONS = [
     {"$exists": True},
     {"$type": "date"},
     {"$regex": "^a"},
+    {"$regex": "^a\\z"},
 ]
 EXPRESSIONS = [
     *({name: ["$v", value]} for name in ("$eq", "$gt", "$lte", "$max", "$min") for value in (None, 2, "a", DAY)),
@@ -53,6 +54,13 @@ def test_expressions_have_the_same_values(collections):
         pipeline = [{"$sort": {"_id": 1}}, {"$project": {"value": {"$ifNull": [expression, "$$REMOVE"]}}}]
         in_memory, on_mongo = (list(one.aggregate(pipeline)) for one in collections)
         assert in_memory == on_mongo, expression
+
+
+def test_a_lookup_joins_by_each_item_of_an_array(collections):
+    join = {"from": "values", "localField": "v", "foreignField": "v", "as": "joined"}
+    pipeline = [{"$match": {"_id": {"$in": ["v02", "v10"]}}}, {"$lookup": join}, {"$project": {"ids": "$joined._id"}}]
+    in_memory, on_mongo = (list(one.aggregate(pipeline)) for one in collections)
+    assert in_memory == on_mongo
 
 
 def test_a_transaction_cannot_overwrite_what_has_changed_since_its_snapshot(collections):

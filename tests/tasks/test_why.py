@@ -249,4 +249,5 @@ def test_a_silent_worker_is_not_alive_gives_way_to_its_successor_and_expires(kit
     outbox.store.workers.record(report(worker_id="restarted"))
     assert [worker.worker_id for worker in outbox.workers()] == ["restarted"]
     kit.advance(timedelta(days=2))
+    kit.outbox.twin.storage.expire()
     assert outbox.workers() == []

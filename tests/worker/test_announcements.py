@@ -30,7 +30,6 @@ from outbox_core.worker.slice import run_slice
 from tests.harness.examples import subscription
 from tests.harness.workers import report
 from tests.simulation.play import append
-from tests.waiting import wait_until
 
 TASK = SimpleNamespace(flow=NO_FLOW, transactional=False, run=lambda _: Delivered())
 SECOND = timedelta(seconds=1)
@@ -65,7 +64,8 @@ class Worker:
 
     def poll(self):
         self.parts.poller.poll_within(0)
-        wait_until(lambda: self.parts.poller.step() == 0)
+        while wait_s := self.parts.poller.step():
+            self.runtime.clock.sleep(wait_s + 0.001)
 
     def send(self, *tasks):
         """Store tasks and announce them."""

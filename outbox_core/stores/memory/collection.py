@@ -134,7 +134,7 @@ class _Operation:
 
     def write(self, old: Document | None, new: Document | None) -> None:
         if old is None:
-            self._storage.expire(self._name)
+            self._storage.expire()
         self._storage.write(self._name, old, new, self._transaction)
 
     def insert(self, document: Document) -> None:
@@ -148,7 +148,7 @@ class _Operation:
         for old in found if many else found[:1]:
             new = self._updated(old, update, is_new=False)
             self.result.matched_count += 1
-            if order(new) != order(old):
+            if new != old or order(new) != order(old):  # In Python, True equals 1.
                 self.write(old, new)
                 self.result.modified_count += 1
             versions.append((old, new))
@@ -186,7 +186,7 @@ class Collection:
     def _operation(self, session: Any) -> Iterator[_Operation]:
         storage = self._storage
         with storage.lock, nullcontext() if session is None else session.operation() as transaction:
-            # Other documents expire only when their collection grows, so that a test can still read them.
+            # Other documents expire only when the database grows, so that a test can still read them.
             if any(index.time_to_live == _AT_ONCE for index in storage.indexes.get(self.name, ())):
                 storage.expire(self.name)
             try:

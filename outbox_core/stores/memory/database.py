@@ -109,12 +109,15 @@ class MemoryDatabase:
         elif holder is not None or transaction.tables[table].get(key) is not self.tables[table].get(key):
             raise aborted(f"{table}: write conflict with another transaction")
 
-    def expire(self, collection: str, *, at_once: bool = False) -> None:
-        """Remove the documents that a collection's TTL indexes have expired. Unless `at_once`, once a second."""
+    def expire(self, collection: str = "", *, at_once: bool = False) -> None:
+        """Apply the TTL indexes of one collection, or of all. Unless `at_once`, once a second."""
         now = self.clock.now()
-        if not at_once and now < self._expired_at.get(collection, now - _EXPIRY_PASS) + _EXPIRY_PASS:
-            return
-        self._expired_at[collection] = now
+        if at_once or now >= self._expired_at.get(collection, now - _EXPIRY_PASS) + _EXPIRY_PASS:
+            self._expired_at[collection] = now
+            for name in [collection] if collection else self.indexes:
+                self._expire(name, now)
+
+    def _expire(self, collection: str, now: datetime) -> None:
         for index in self.indexes.get(collection, ()):
             if index.time_to_live is not None:
                 expired = {**index.partial, index.keys[0][0]: {"$lte": now - index.time_to_live}}

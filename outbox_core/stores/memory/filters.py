@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import re
 from typing import TYPE_CHECKING, Any
 
 from bson import MinKey, Regex
@@ -109,10 +110,15 @@ def _scalar_test(name: str, operand: Any) -> Test:
 
 def _one_of(operands: list[Any]) -> Test:
     keys = {order(operand) for operand in operands}
-    patterns = [operand.try_compile() for operand in operands if isinstance(operand, Regex)]
+    patterns = [_compiled(operand) for operand in operands if isinstance(operand, Regex)]
     if not patterns:
         return lambda value: order(or_null(value)) in keys
     return lambda value: order(or_null(value)) in keys or (type(value) is str and _is_found(patterns, value))
+
+
+def _compiled(regex: Regex[str]) -> re.Pattern[str]:
+    """Python has another name for the end of a text."""
+    return re.compile(regex.pattern.replace("\\z", "\\Z"), regex.flags)
 
 
 def _is_found(patterns: list[Any], text: str) -> bool:

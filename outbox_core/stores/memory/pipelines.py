@@ -66,7 +66,8 @@ class Pipeline:
     def _lookup(self, operand: Document, document: Document) -> list[Document]:
         query = {}
         if "localField" in operand:
-            query[operand["foreignField"]] = or_null(value_at(document, operand["localField"]))
+            local = or_null(value_at(document, operand["localField"]))
+            query[operand["foreignField"]] = {"$in": local if type(local) is list else [local]}
         own = {name: evaluate(value, document, self._variables) for name, value in operand.get("let", {}).items()}
         inner = Pipeline({**self._variables, **own}, self._read)
         return inner.run(self._read(operand["from"], query), operand.get("pipeline", ()))

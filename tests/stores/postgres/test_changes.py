@@ -63,10 +63,10 @@ def test_a_qualified_name_ignores_the_search_path(pg):
 
 def test_a_deletion_on_a_used_connection_takes_two_statements(pg, monkeypatch):
     pg.insert(1)
-    connection, statements, execute = used_connection(pg), [], psycopg.Cursor.execute
-    monkeypatch.setattr(psycopg.Cursor, "execute", lambda *args, **kw: statements.append(1) or execute(*args, **kw))
+    connection, cursors, execute = used_connection(pg), [], psycopg.Cursor.execute
+    monkeypatch.setattr(psycopg.Cursor, "execute", lambda *args, **kw: cursors.append(args[0]) or execute(*args, **kw))
     assert pg.outbox.rows("acme").delete(1, connection=connection)
-    assert len(statements) == 2
+    assert sum(cursor.connection is connection for cursor in cursors) == 2  # The notifier has its own.
 
 
 @pytest.mark.parametrize(

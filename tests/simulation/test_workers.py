@@ -1,0 +1,213 @@
+"""Real dispatchers of several workers, on the in-memory database and a virtual clock. See `workers/`."""
+
+import itertools
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+
+import pytest
+
+from outbox_core.common.limits import Limits
+from tests.simulation.workers.application import TENANTS
+from tests.simulation.workers.server import Chances
+from tests.simulation.workers.simulation import simulated
+
+pytestmark = [pytest.mark.promise("T02", "T04", "T09", "E26", "E51", "F01", "F03"), pytest.mark.timeout(900)]
+
+ANNOUNCEMENTS = Chances(lost_announcement=0.2, late_announcement=0.2, doubled_announcement=0.2)
+COMMANDS = replace(ANNOUNCEMENTS, slow_command=0.02, failed_command=0.02, lost_response=0.05)
+KINDS = ("plain", "retry", "ordered", "limited", "unique", "transaction", "chain", "chord", "replace", "steps", "event")
+LEASE_S = Limits().effect_lease.total_seconds()
+
+
+def send_at_random(simulation, calls):
+    application = simulation.application
+    for _ in range(calls):
+        application.send(simulation.random.choice(list(application.calls())), simulation.random.choice(TENANTS))
+        simulation.scheduler.sleep(simulation.random.choice([0, 0, 0.05, 0.4]))
+
+
+def disturb_at_random(simulation, faults):
+    random = simulation.random
+    for _ in range(faults):
+        simulation.scheduler.run_for(random.uniform(0, 1.5))
+        busy = [worker for worker in simulation.live_workers() if worker.dispatcher.held.running()]
+        worker = random.choice(busy or simulation.live_workers())
+        seconds = random.choice([2, 1.5 * LEASE_S])
+        match random.choice(["kill", "shut down", "freeze", "cut off", "crash", "stall"]):
+            case "kill":
+                worker.kill()
+                simulation.add_worker()
+            case "shut down":
+                worker.shut_down()
+                simulation.add_worker()
+            case "freeze":
+                worker.freeze(seconds)
+            case "cut off":
+                worker.cut_off(seconds)
+            case "crash":
+                for job in worker.dispatcher.held.running()[:1]:
+                    worker.crash(job)
+            case "stall":
+                simulation.server.writes_stalled_until = simulation.scheduler.monotonic() + seconds
+
+
+def interleave(seed):
+    with simulated(seed, COMMANDS) as simulation:
+        simulation.start_workers(2 + seed % 3, drain_in_pool=seed % 4 == 3)
+        simulation.client(partial(send_at_random, simulation, 20))
+        disturb_at_random(simulation, faults=seed % 5)
+        simulation.require_rest()
+        assert simulation.application.runs
+        return [(row["_id"], row["state"], row.get("claimed_by")) for row in simulation.server.versions]
+
+
+@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(n, marks=pytest.mark.long) for n in range(10, 200))])
+def test_no_order_of_steps_and_faults_breaks_a_guarantee(seed):
+    interleave(seed)
+
+
+def test_a_seed_gives_the_same_history_again():
+    assert interleave(5) == interleave(5)
+
+
+def strike(kind, number, fault):
+    """Apply a fault at one write that the workers make for a call. Returns False if there are fewer writes."""
+    writes = itertools.count()
+    struck = []
+    with simulated(number, ANNOUNCEMENTS) as simulation:
+        scheduler = simulation.scheduler
+        workers = {worker.name: worker for worker in simulation.start_workers(2)}
+
+        def on_write(collection, when):
+            worker = workers.get(scheduler.process.name)
+            is_work = worker is not None and collection not in {"workers", "ticks"}
+            if is_work and fault.endswith(when) and next(writes) == number:
+                struck.append(worker)
+                if fault == "killed after":
+                    worker.kill()
+                else:
+                    worker.freeze(3 * LEASE_S)
+
+        simulation.server.on_write = on_write
+        simulation.client(partial(simulation.application.send, kind, TENANTS[0]))
+        simulation.run_to_rest()
+        scheduler.run_for(max(worker.process.frozen_until for worker in workers.values()) - scheduler.monotonic() + 2)
+        simulation.require_rest()
+    return bool(struck)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_worker_is_killed_at_some_writes(kind):
+    struck = [strike(kind, number, "killed after") for number in (0, 3)]
+    assert struck[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["killed after", "frozen before", "frozen after"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_worker_fails_at_each_write(kind, fault):
+    assert len(list(itertools.takewhile(partial(strike, kind, fault=fault), itertools.count()))) >= 2
+
+
+def delays_s(simulation):
+    """Return how long each claim came after its effect was due."""
+    due = {}
+    for row in simulation.server.versions:
+        if row["state"] == "pending":
+            due[row["_id"]] = row["not_before"]
+        elif row["state"] == "claimed" and row["_id"] in due:
+            yield (row["claimed_at"] - due.pop(row["_id"])).total_seconds()
+
+
+@pytest.mark.parametrize(("chances", "bound_s"), [(Chances(), 0.05), (Chances(lost_announcement=1), 1.3)])
+def test_a_lost_announcement_delays_a_task_by_one_poll(chances, bound_s):
+    with simulated(chances=chances) as simulation:
+        simulation.start_workers(3)
+        for kind in ("plain", "countdown") * 5:
+            simulation.client(partial(simulation.application.send, kind, TENANTS[0]))
+            simulation.scheduler.run_for(0.7)
+        simulation.require_rest()
+        assert len(delays := list(delays_s(simulation))) == 10
+        assert max(delays) < bound_s
+
+
+def send(simulation, *signatures, expected=3):
+    results = [signature.delay() for signature in signatures]
+    simulation.application.expected += [(result, expected) for result in results]
+
+
+def start_long_tasks(simulation, count, seconds=4 * LEASE_S):
+    simulation.client(partial(send, simulation, *[simulation.application.add.s(1, 2, seconds)] * count))
+    simulation.scheduler.run_for(2)
+    assert len(simulation.application.runs) == count
+
+
+def test_long_tasks_keep_their_claims_while_only_reads_succeed():
+    with simulated() as simulation:
+        simulation.start_workers(3)
+        start_long_tasks(simulation, 4)
+        simulation.server.writes_stalled_until = simulation.scheduler.monotonic() + 1.5 * LEASE_S
+        simulation.require_rest()
+        assert len(simulation.application.runs) == 4
+
+
+def test_an_outcome_is_stored_after_an_outage():
+    with simulated() as simulation:
+        simulation.start_workers(2)
+        start_long_tasks(simulation, 1, seconds=6)
+        simulation.server.writes_stalled_until = simulation.scheduler.monotonic() + 1.5 * LEASE_S
+        simulation.scheduler.run_for(1.5 * LEASE_S + 2)
+        assert [row["state"] for row in simulation.rows()] == ["done"]
+        simulation.require_rest()
+
+
+def test_a_run_is_ended_when_its_worker_learns_that_it_has_lost_the_claim():
+    with simulated() as simulation:
+        workers = simulation.start_workers(2)
+        start_long_tasks(simulation, 1)
+        next(worker for worker in workers if worker.running).cut_off(1.5 * LEASE_S)
+        simulation.require_rest()
+        assert [run.ended for run in simulation.application.runs] == [False, True]
+
+
+def test_a_warm_shutdown_stores_its_outcomes_and_releases_the_rest():
+    with simulated() as simulation:
+        simulation.client(partial(send, simulation, *[simulation.application.add.s(1, 2)] * 60))
+        simulation.scheduler.run_for(1)
+        leaving = simulation.add_worker()
+        simulation.scheduler.run_for(0.2)
+        assert leaving.dispatcher.held.waiting()
+        leaving.shut_down()
+        simulation.scheduler.run_for(1)
+        assert leaving.process.is_dead
+        assert {row["state"] for row in simulation.rows()} == {"done", "pending"}
+        simulation.start_workers(1)
+        simulation.require_rest()
+
+
+def test_a_crashed_task_runs_again_before_newer_ones():
+    with simulated() as simulation:
+        (worker,) = simulation.start_workers(1, concurrency=1)
+        start_long_tasks(simulation, 1, seconds=10)
+        simulation.client(partial(send, simulation, simulation.application.add.s(1, 2)))
+        simulation.scheduler.run_for(1)
+        simulation.server.writes_stalled_until = simulation.scheduler.monotonic() + 0.2
+        worker.crash(*worker.dispatcher.held.running())
+        simulation.require_rest()
+        first, second, _ = simulation.application.runs
+        assert first.effect_id == second.effect_id
+
+
+def test_a_worker_stops_claiming_while_its_outcomes_are_stored_too_slowly():
+    limits = Limits(claim_batch=10, slice_time=timedelta(seconds=1))
+    with simulated(limits=limits) as simulation:
+        (worker,) = simulation.start_workers(1)
+        writer = worker.dispatcher.held.writer
+        write = writer.write
+        writer.write = lambda finished: (simulation.scheduler.sleep(5), write(finished))
+        simulation.client(partial(send, simulation, *[simulation.application.add.s(1, 2, 0.2)] * 80))
+        simulation.scheduler.run_for(5)
+        assert 10 <= len(simulation.application.runs) < 30
+        writer.write = write
+        simulation.require_rest()
