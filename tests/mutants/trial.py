@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import compileall
 import contextlib
 import json
 import os
+import py_compile
 import shutil
 import signal
 import subprocess
@@ -67,6 +69,8 @@ class Place:
             if source.is_file():
                 target.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(source, target)
+        # Bytecode that is checked by its source's hash cannot hide a change.
+        compileall.compile_dir(self.tree, quiet=2, invalidation_mode=py_compile.PycInvalidationMode.CHECKED_HASH)
         self._plugins.mkdir()
         shutil.copy2(Path(__file__).with_name("witness.py"), self._plugins / "mutants_witness.py")
 

@@ -165,6 +165,11 @@ def refuse(_self):
     raise Reject("bad input", requeue=False)
 
 
+@task(throws=(KeyError,))
+def sold_out(_self):
+    raise KeyError("sold out")
+
+
 @task(acks_late=True)
 def requeue(self):
     note(self, f"redelivered {self.request.delivery_info['redelivered']}")

@@ -365,3 +365,15 @@ def test_calling_and_revoking_work_while_the_broker_is_down(app, outbox, echo, w
     assert outbox.tenant("default").effects.counts() == {"done:delivered": 1, "done:revoked": 1}
     assert "task-sent event was dropped" in caplog.text
     assert "the revocation is stored" in caplog.text
+
+
+def test_a_retry_keeps_the_reprs_that_hide_its_arguments(app, kit):
+    @app.task(name="charge", bind=True)
+    def charge(self, _card):
+        if not self.request.retries:
+            raise self.retry(countdown=1)
+        return self.request.argsrepr
+
+    result = charge.apply_async(("4242",), argsrepr="(card,)")
+    kit.run_to_the_end()
+    assert result.get() == "(card,)"

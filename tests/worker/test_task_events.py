@@ -25,7 +25,8 @@ def test_flower_turns_events_on_and_lists_tasks_and_bots_but_no_ticks(tmp_path, 
         shop.app.outbox.subscribe("acme", "s", "note-it")
         shop.app.outbox.append("acme", type="order", event_id="e")
         retried, failed = shop.flaky.delay(2), shop.automatic.apply_async(("key",), argsrepr="hidden")
-        expected = {"flaky": "SUCCESS", "automatic": "FAILURE", "note-it": "SUCCESS"}
+        shop.sold_out.delay()
+        expected = {"flaky": "SUCCESS", "automatic": "FAILURE", "sold_out": "FAILURE", "note-it": "SUCCESS"}
 
         def states():
             return {task["name"]: task["state"] for task in web.get("/api/tasks").json().values()}
@@ -38,5 +39,5 @@ def test_flower_turns_events_on_and_lists_tasks_and_bots_but_no_ticks(tmp_path, 
         assert ("in automatic" in tasks[failed.id]["traceback"], tasks[failed.id]["args"]) == (True, "hidden")
         assert tasks["acme|e|s"]["runtime"] > 0
         (counts,) = web.get("/workers?json=1").json()["data"]
-        assert [counts[f"task-{kind}"] for kind in ("succeeded", "failed", "retried")] == [2, 1, 2]
+        assert [counts[f"task-{kind}"] for kind in ("succeeded", "failed", "retried")] == [2, 2, 2]
         assert [web.get(path, timeout=30).status_code for path in ("/task/acme|e|s", "/outbox")] == [200, 200]
