@@ -17,7 +17,7 @@ from outbox_core.common.user_code import require_callbacks
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import observers, projectors, registry
 from outbox_core.lifecycle.listeners import ProcessListeners
-from outbox_core.lifecycle.placement import Placement
+from outbox_core.lifecycle.placement import ConsumerLocation
 from outbox_core.runtime import RunScope, Runtime, no_scope
 from outbox_core.settings import Settings, secrets_of
 from outbox_core.tasks import framework
@@ -100,7 +100,7 @@ class Wiring(OutboxBase):
         self.tasks: Tasks = tasks or {}
         self._substitute: Wiring | None = None
         self._schema_ready: set[type] = set()
-        self._placement = Placement(self._postgres_holds_consumers)
+        self._placement = ConsumerLocation(self._postgres_holds_consumers)
         self._resources = PerProcess(self._open)
 
     @cached_property
@@ -120,7 +120,7 @@ class Wiring(OutboxBase):
         """Close the connections and read the settings again on next use, unless they were given as an object."""
         if not isinstance(self._source, Settings) and vars(self).pop("_settings", None) is not None:
             self._schema_ready.clear()
-            self._placement = Placement(self._postgres_holds_consumers)
+            self._placement = ConsumerLocation(self._postgres_holds_consumers)
             self.close()
 
     @property

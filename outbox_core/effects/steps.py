@@ -40,7 +40,7 @@ class StepKind(StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Step:
+class StoredStep:
     """One step. `number` counts the uses of its name in a run, from 1.
 
     It ends with an encoded `value`, the position of the `signal` that it took, or an encoded `error`. An error is kept
@@ -106,15 +106,15 @@ class Workflow:
     taken over the id, and `replay` for each retry by an operator.
     """
 
-    steps: dict[int, Step] = field(default_factory=dict)
+    steps: dict[int, StoredStep] = field(default_factory=dict)
     signals: dict[int, Signal] = field(default_factory=dict)
     received: int = 0
-    set_aside: tuple[Step, ...] = ()
+    set_aside: tuple[StoredStep, ...] = ()
     retries_base: int = 0
     replacement: str = ""
     replay: str = ""
 
-    def still_set_aside(self) -> list[Step]:
+    def still_set_aside(self) -> list[StoredStep]:
         """Return the steps that were set aside, and have not been stored again."""
         stored = {(step.name, step.number) for step in self.steps.values()}
         return [step for step in self.set_aside if (step.name, step.number) not in stored]
@@ -173,7 +173,7 @@ class FailedSteps:
     """The positions of the steps that a run's outcome removes, and the task's `set_aside` from then on."""
 
     positions: tuple[int, ...]
-    set_aside: tuple[Step, ...]
+    set_aside: tuple[StoredStep, ...]
 
 
 class RevokedError(ClaimLostError):
@@ -192,7 +192,7 @@ def require_name(name: object, what: str) -> str:
     return name
 
 
-def require_room(step: Step, used: int) -> None:
+def require_room(step: StoredStep, used: int) -> None:
     """Raise InvalidInputError unless a step fits beside others of this total size."""
     if used + step.size > MAX_STEP_BYTES:
         raise InvalidInputError(

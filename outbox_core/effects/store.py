@@ -28,7 +28,7 @@ if TYPE_CHECKING:
         Unblocked,
     )
     from outbox_core.effects.outcomes import Settlement, TransitionValues
-    from outbox_core.effects.steps import Caller, Recipient, Signal, Step
+    from outbox_core.effects.steps import Caller, Recipient, Signal, StoredStep
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +164,7 @@ class EffectStore(EffectWriter, Protocol):
         self,
         claim: Claim,
         position: int,
-        step: Step,
+        step: StoredStep,
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
     ) -> None:
@@ -188,7 +188,13 @@ class EffectStore(EffectWriter, Protocol):
         """Read a task with its steps and signals, or return None."""
 
     def end_call(
-        self, caller: Caller, position: int, step: Step, transaction: Transaction | None = None, *, idle: bool = False
+        self,
+        caller: Caller,
+        position: int,
+        step: StoredStep,
+        transaction: Transaction | None = None,
+        *,
+        idle: bool = False,
     ) -> bool:
         """Like `deliver`, for a call that has ended. With `idle`, the task must not have run since it was read."""
 

@@ -13,7 +13,7 @@ from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.effects.dead_letters import SettleReport, delivery_of, operator_request, require_rate
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import InvalidInputError
-from outbox_core.flower.base import Job, Page
+from outbox_core.flower.base import ActionRun, Page
 from outbox_core.flower.pages import DEAD_FILTERS
 from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
@@ -130,7 +130,7 @@ class ActionPage(Page):
         request = operator_request(self.operator, self.given("why"), secrets.token_hex(8))
         if action.bound and not self.filters(action.bound):
             raise InvalidInputError(f"{action.bound}: is required, so that work after the preview is left alone")
-        job = Job(action.title, action.back, self._number("total", 0))
+        job = ActionRun(action.title, action.back, self._number("total", 0))
         self.background.start(request.operation, job, partial(action.run, job, by=request.by, why=request.why))
         return request.operation
 
@@ -159,7 +159,7 @@ class ActionPage(Page):
         letters = self.outbox.dead_letters(**filters)
         settle = getattr(letters, verb)
 
-        def run(job: Job, **request: str) -> str:
+        def run(job: ActionRun, **request: str) -> str:
             job.report = settle(**request, rate=rate, progress=partial(setattr, job, "report"), stopping=job.stopping)
             return _summary(f"{verb}ed", job.report)
 
@@ -172,7 +172,7 @@ class ActionPage(Page):
         options = {"rate": require_rate(self._number("rate", DEFAULT_RATE)), **self.filters("as_of")}
         options["from_start"] = verb == "retry" and bool(self.given("from_start"))
 
-        def run(job: Job, **request: str) -> str:
+        def run(job: ActionRun, **request: str) -> str:
             job.report = change(**request, **options, progress=partial(setattr, job, "report"), stopping=job.stopping)
             return _summary(_TASK_CHANGES[verb].done, job.report, taken="no longer in that state")
 
@@ -181,7 +181,7 @@ class ActionPage(Page):
         back = self.link("task" if "id" in filters else "tasks", **filters)
         return _Action(title, filters, back, run, partial(change, **_PREVIEW), "as_of")
 
-    def _change_one(self, verb: str, item: str, job: Job, **request: str) -> str:
+    def _change_one(self, verb: str, item: str, job: ActionRun, **request: str) -> str:
         if verb == "run":
             return self._run_now(item, **request)
         if verb == "cancel":
@@ -200,7 +200,7 @@ class ActionPage(Page):
             return "Unchanged: the task is suspended, and resumes when its sleep, wait or call ends."
         return "Unchanged: it is no longer delayed."
 
-    def _set_paused(self, verb: str, scope: Scope, _job: Job, *, by: str, why: str) -> str:
+    def _set_paused(self, verb: str, scope: Scope, _job: ActionRun, *, by: str, why: str) -> str:
         if verb == "pause":
             return "Paused." if self.outbox.pause(scope, by=by, why=why) else "Unchanged: it was already paused."
         return "Resumed." if self.outbox.resume(scope, by=by, why=why).changed else "Unchanged: it was not paused."

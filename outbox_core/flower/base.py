@@ -62,7 +62,7 @@ class _Count:
 
 
 @dataclass(slots=True)
-class Job:
+class ActionRun:
     """An operator's action. `result` is its summary, `back` the page to return to, and `total` the previewed count."""
 
     title: str
@@ -85,7 +85,7 @@ class Background:
 
     def __init__(self) -> None:
         self.pages = ThreadPoolExecutor(8, "outbox-pages")
-        self.jobs: dict[str, Job] = {}
+        self.jobs: dict[str, ActionRun] = {}
         self._counting = ThreadPoolExecutor(8, "outbox-counts")
         self._counts: dict[Hashable, _Count] = {}
         self._lock = threading.Lock()
@@ -105,7 +105,7 @@ class Background:
         usable = count.latest if wait([count.latest], wait_s).done else count.previous
         return None if usable is None else usable.result()
 
-    def start(self, job_id: str, job: Job, work: Callable[[], str]) -> None:
+    def start(self, job_id: str, job: ActionRun, work: Callable[[], str]) -> None:
         """Run a job in its own thread, and wait briefly for it. Raises InvalidInputError if too many are running."""
         with self._lock:
             finished = [key for key, other in self.jobs.items() if other.result.done()]
@@ -117,7 +117,7 @@ class Background:
         threading.Thread(target=self._run, args=(job, work), name="outbox-action").start()
         wait([job.result], _WAIT_S)
 
-    def _run(self, job: Job, work: Callable[[], str]) -> None:
+    def _run(self, job: ActionRun, work: Callable[[], str]) -> None:
         try:
             job.result.set_result(work())
         except Exception as error:  # noqa: BLE001 - shown on the job's page

@@ -13,7 +13,7 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import EffectNotFoundError, LetterNotFoundError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
-from outbox_core.flower.task_pages import TaskPage
+from outbox_core.flower.task_pages import TaskDetailPage
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -82,7 +82,7 @@ class EffectsPage(Page):
         return {**variables, "rows": page.rows, "page": page}
 
 
-class EffectPage(TaskPage):
+class EffectDetailPage(TaskDetailPage):
     """One effect, from its event to its last attempt. The effect of a task is shown as that task."""
 
     template = "effect"
@@ -92,8 +92,8 @@ class EffectPage(TaskPage):
         effect_id = self.given("id")
         match split_key(effect_id):
             case [tenant, kind, task_id] if kind == TASKS:
-                self.template = TaskPage.template
-                self.section = TaskPage.section
+                self.template = TaskDetailPage.template
+                self.section = TaskDetailPage.section
                 return self.task_variables(task_id, tenant)
         effect: dict[str, Any] = {}
         with suppress(EffectNotFoundError):  # Its run record may remain.

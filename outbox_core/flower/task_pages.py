@@ -168,7 +168,7 @@ class TasksPage(_TaskViewPage):
         return similar_names(name, names)
 
 
-class TaskPage(_TaskViewPage):
+class TaskDetailPage(_TaskViewPage):
     """One task and the workflow around it. The task itself may not be stored yet."""
 
     template = "task"

@@ -16,7 +16,7 @@ _RETRY_S = 30.0
 _log = logging.getLogger("outbox.lifecycle")
 
 
-class Placement:
+class ConsumerLocation:
     """Keeps PostgreSQL's first answer to whether it holds the consumers. Forked processes inherit it."""
 
     def __init__(self, ask: Callable[[], bool]) -> None:

@@ -108,7 +108,7 @@ class OperatorMethods(Wiring):
         `since` and `until` bound that time inclusively. A page can be short; continue with `after=page.next_after`.
         """
         from outbox_core.operations.dead_letters import dead_filter
-        from outbox_core.operations.listing import Timeline
+        from outbox_core.operations.listing import StateRange
 
         valid = dead_filter(bot=bot, since=since, until=until)
         if state not in tuple(State):
@@ -118,7 +118,7 @@ class OperatorMethods(Wiring):
         if limit not in range(1, _MAX_PAGE + 1):
             raise InvalidInputError(f"limit: {limit!r:.40} must be a whole number from 1 to {_MAX_PAGE}")
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
-        return Timeline(self.store, State(state), valid.since, valid.until).page(tenant_id, bot, str(after), limit)
+        return StateRange(self.store, State(state), valid.since, valid.until).page(tenant_id, bot, str(after), limit)
 
     def find_effects(self, any_id: Id, tenant: Id | None = None) -> Sequence[Mapping[str, Any]]:
         """Return up to 100 effects with this effect id, event id or task id."""

@@ -140,7 +140,7 @@ def event_id_of(tenant_id: str, entry: LogEntry) -> str:
     return ""
 
 
-class Timeline:
+class StateRange:
     """One read of the effects in a state, optionally within an inclusive time range."""
 
     def __init__(self, store: Store, state: State, since: datetime | None, until: datetime | None) -> None:

@@ -141,6 +141,8 @@ class OtelSpans(Spans):
 
         def start() -> tuple[Span, Token[Context]]:
             span = self._provider().get_tracer(NAME).start_span(name, parent, kind, attributes, links)
+            if not span.get_span_context().is_valid:  # Without a provider, older versions of the API drop the parent.
+                span = trace.NonRecordingSpan(trace.get_current_span(parent).get_span_context())
             return span, contexts.attach(trace.set_span_in_context(span))
 
         started = _suppress_errors(start)

@@ -57,7 +57,7 @@ def test_a_page_reads_few_keys(mongo_harness, state):
     mongo_harness.database["trigger_effects"].insert_many(rows_with_ties(mongo_harness.now(), state, 3_000))
     found = []
     with profiled(mongo_harness.database, found):
-        assert len(timeline.Timeline(mongo_harness.store, state, None, None).page(None, None, "", 10).rows) == 10
+        assert len(timeline.StateRange(mongo_harness.store, state, None, None).page(None, None, "", 10).rows) == 10
     assert sum(one.get("keysExamined", 0) for one in found) < 100
 
 

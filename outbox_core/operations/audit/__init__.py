@@ -16,7 +16,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.store import Cursor
 from outbox_core.events.subscriptions import Subscription
-from outbox_core.operations.audit.checks import EffectAuditor, LogAuditor, Page
+from outbox_core.operations.audit.checks import EffectAuditor, LogAuditor, LogRange
 from outbox_core.operations.audit.report import MAX_FINDINGS, AuditReport, Fault, Finding, Repair
 from outbox_core.operations.replay import with_retries
 
@@ -147,7 +147,7 @@ class _Audit:
                 text=f"the sequence counter ({head.last_seq}) is below the cursor ({self._cursor.seq})",
             )
 
-    def _page(self, after: int) -> Page:
+    def _page(self, after: int) -> LogRange:
         """Read the next page of the log with its journal entries."""
         read = self._store.log.read_after(after, _PAGE, bare=True)
         entries = [entry for entry in read if entry.seq <= self._upto]
@@ -159,7 +159,7 @@ class _Audit:
                 break
             last = after + (last - after) // 2
         within = [entry for entry in entries if entry.seq <= last]
-        return Page(first_seq=after + 1, last_seq=last, entries=within, journal=journal)
+        return LogRange(first_seq=after + 1, last_seq=last, entries=within, journal=journal)
 
     def _scan_effects(self) -> None:
         """Scan the tenant's effects for any whose event is not in the log."""

@@ -45,7 +45,7 @@ _CACHED_INDEXES = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Page:
+class LogRange:
     """A range of the log, with the journal entries that overlap it or the preceding sequence number."""
 
     first_seq: int
@@ -89,7 +89,7 @@ class LogAuditor:
         self._reported_missing: set[str] = set()
         self._expected_counts: dict[str, int | None] = {}
 
-    def check(self, page: Page) -> tuple[Sequence[Expected], Sequence[Finding]]:
+    def check(self, page: LogRange) -> tuple[Sequence[Expected], Sequence[Finding]]:
         """Return the page's expected effects and findings, using at most two reads per subscription set."""
         valid = [entry for entry in page.journal if _is_valid(entry)]
         overlapping = [entry for entry in valid if entry.last_seq >= page.first_seq]
@@ -109,12 +109,12 @@ class LogAuditor:
         findings += self._miscounted(page, overlapping)
         return expected, findings
 
-    def _invalid_entries(self, page: Page) -> Iterator[Finding]:
+    def _invalid_entries(self, page: LogRange) -> Iterator[Finding]:
         for entry in page.journal:
             if page.first_seq <= entry.last_seq <= page.last_seq and not _is_valid(entry):
                 yield self._altered(entry, "its range, effect count or skip list is invalid")
 
-    def _missing_events(self, page: Page, overlapping: Sequence[JournalEntry]) -> Iterator[Finding]:
+    def _missing_events(self, page: LogRange, overlapping: Sequence[JournalEntry]) -> Iterator[Finding]:
         seqs = [entry.seq for entry in page.entries]
         for first, last in missing_between(page.first_seq - 1, seqs, page.last_seq):
             for entry in overlapping:
@@ -122,7 +122,7 @@ class LogAuditor:
                     self._expected_counts[entry.entry_id] = None
             yield self._finding(Fault.EVENT_MISSING, first, last, "log entries below the cursor are missing")
 
-    def _uncovered(self, page: Page, overlapping: Sequence[JournalEntry]) -> Iterator[Finding]:
+    def _uncovered(self, page: LogRange, overlapping: Sequence[JournalEntry]) -> Iterator[Finding]:
         reached = page.first_seq - 1
         for entry in sorted(overlapping, key=lambda entry: entry.first_seq):
             if entry.first_seq > reached + 1:
@@ -135,7 +135,7 @@ class LogAuditor:
         return self._finding(Fault.JOURNAL_MISSING, first, last, "no journal entry covers this drained range")
 
     def _unchained(
-        self, page: Page, valid: Sequence[JournalEntry], overlapping: Sequence[JournalEntry]
+        self, page: LogRange, valid: Sequence[JournalEntry], overlapping: Sequence[JournalEntry]
     ) -> Iterator[Finding]:
         """Check that each entry starts where its predecessor ends, or earlier after a cursor rewind.
 
@@ -270,7 +270,7 @@ class LogAuditor:
         so_far = self._expected_counts.get(entry_id, 0)
         self._expected_counts[entry_id] = None if so_far is None or effects is None else so_far + len(effects)
 
-    def _miscounted(self, page: Page, overlapping: Sequence[JournalEntry]) -> Iterator[Finding]:
+    def _miscounted(self, page: LogRange, overlapping: Sequence[JournalEntry]) -> Iterator[Finding]:
         """Check each journal entry's effect count once its last sequence number has been audited."""
         for entry in overlapping:
             if entry.last_seq > page.last_seq:

@@ -1,8 +1,4 @@
-"""The stored form of effects and run records, in MongoDB and in memory.
-
-To add a stored field, declare it on the new and the claimed effect in `effects.model`, write it in `effect_document` or
-`task_document`, and give it a default in `EffectDocument`.
-"""
+"""The stored form of effects and run records. docs/architecture.md describes how to add a field."""
 
 from __future__ import annotations
 

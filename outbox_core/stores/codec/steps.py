@@ -12,7 +12,7 @@ from outbox_core.effects.chunks import chunk_ids
 from outbox_core.effects.flow import large_queue
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import State
-from outbox_core.effects.steps import Signal, Step, StepKind, Workflow, wait_target
+from outbox_core.effects.steps import Signal, StepKind, StoredStep, Workflow, wait_target
 from outbox_core.stores.codec.base import with_chunks
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
     return workflow
 
 
-def step_update(position: int, step: Step, retries: int, lease_ends: datetime | None) -> dict[str, Any]:
+def step_update(position: int, step: StoredStep, retries: int, lease_ends: datetime | None) -> dict[str, Any]:
     """Return the update that records a step.
 
     It is not a pipeline, which would cost more with each earlier step. A step is progress, so crashes are counted anew.
@@ -64,7 +64,7 @@ def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:
     return fields
 
 
-def delivery_update(queue: str, received: int, position: int, item: Step | Signal) -> list[dict[str, Any]]:
+def delivery_update(queue: str, received: int, position: int, item: StoredStep | Signal) -> list[dict[str, Any]]:
     """Return the update that stores a signal or an ended call, and makes the task due if it waits for that."""
     entry: dict[str, Any]
     large: dict[str, Any] = {}
@@ -84,7 +84,7 @@ def delivery_update(queue: str, received: int, position: int, item: Step | Signa
         "not_before": {"$cond": [waits, {"$min": ["$not_before", "$$NOW"]}, "$not_before"]},
         WOKEN: {"$cond": [waits, {"$literal": f"{received + 1}|{queue}"}, f"${WOKEN}"]},
     }
-    if isinstance(item, Step) and item.is_progress:
+    if isinstance(item, StoredStep) and item.is_progress:
         fields["retries_base"] = {"$cond": ["$retries", "$retries", "$$REMOVE"]}
     # Two stages, because an object would be merged into the one that it replaces.
     return [{"$set": {**fields, **dict.fromkeys(entry, "$$REMOVE")}}, {"$set": entry}]
@@ -113,7 +113,7 @@ def signal_receipt_key(effect_id: str, signal_id: str) -> str:
     return f"outbox-signal-{effect_id}|{signal_id}"
 
 
-def _step_document(step: Step) -> dict[str, Any]:
+def _step_document(step: StoredStep) -> dict[str, Any]:
     document = {name: value for name, value in vars(step).items() if value}
     document["kind"] = step.kind.value
     if step.signal is not None:

@@ -65,7 +65,7 @@ class Collection:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Step:
+class SchemaStep:
     """One numbered step."""
 
     number: int
@@ -494,23 +494,23 @@ _CHUNKS = (
 )
 
 STEPS = (
-    Step(number=1, name="log", collections=_LOG),
-    Step(number=2, name="drain", collections=_DRAIN),
-    Step(number=3, name="effects", collections=_EFFECTS),
-    Step(number=4, name="board", collections=_BOARD),
-    Step(number=5, name="pace", collections=_PACE),
-    Step(number=6, name="boards", collections=_BOARDS),
-    Step(number=7, name="lifecycle", collections=_LIFECYCLE),
-    Step(number=8, name="operators", collections=_OPERATORS),
-    Step(number=9, name="queues", collections=_QUEUES),
-    Step(number=10, name="activity", collections=_ACTIVITY),
-    Step(number=11, name="flow", collections=_FLOW),
-    Step(number=12, name="chords", collections=_CHORDS),
-    Step(number=13, name="results", collections=_RESULTS),
-    Step(number=14, name="unique", collections=_UNIQUE),
-    Step(number=15, name="operating", collections=(*_OPERATING, *_TASK_STATISTICS, *_WORKFLOWS)),
-    Step(number=16, name="polling", collections=_POLLING),
-    Step(number=17, name="chunks", collections=_CHUNKS),
+    SchemaStep(number=1, name="log", collections=_LOG),
+    SchemaStep(number=2, name="drain", collections=_DRAIN),
+    SchemaStep(number=3, name="effects", collections=_EFFECTS),
+    SchemaStep(number=4, name="board", collections=_BOARD),
+    SchemaStep(number=5, name="pace", collections=_PACE),
+    SchemaStep(number=6, name="boards", collections=_BOARDS),
+    SchemaStep(number=7, name="lifecycle", collections=_LIFECYCLE),
+    SchemaStep(number=8, name="operators", collections=_OPERATORS),
+    SchemaStep(number=9, name="queues", collections=_QUEUES),
+    SchemaStep(number=10, name="activity", collections=_ACTIVITY),
+    SchemaStep(number=11, name="flow", collections=_FLOW),
+    SchemaStep(number=12, name="chords", collections=_CHORDS),
+    SchemaStep(number=13, name="results", collections=_RESULTS),
+    SchemaStep(number=14, name="unique", collections=_UNIQUE),
+    SchemaStep(number=15, name="operating", collections=(*_OPERATING, *_TASK_STATISTICS, *_WORKFLOWS)),
+    SchemaStep(number=16, name="polling", collections=_POLLING),
+    SchemaStep(number=17, name="chunks", collections=_CHUNKS),
 )
 
 
@@ -529,7 +529,7 @@ def pending_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
                 return True
             raise
 
-    def is_indexed(step: Step) -> bool:
+    def is_indexed(step: SchemaStep) -> bool:
         return all(map(has_indexes, step.collections))
 
     with translated():

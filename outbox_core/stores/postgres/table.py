@@ -114,7 +114,7 @@ JOIN pg_class c ON c.relname = name JOIN pg_namespace n ON n.oid = c.relnamespac
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
+class SqlColumn:
     """A column's quoted name and its type."""
 
     sql: str
@@ -137,9 +137,9 @@ class Table:
     """A checked table. Without a tenant column, every row belongs to the tenant `default`."""
 
     sql: str
-    id: Column
-    tenant: Column | None
-    deleted_at: Column
+    id: SqlColumn
+    tenant: SqlColumn | None
+    deleted_at: SqlColumn
 
     def require_observed(self, recorded: Sequence[Row]) -> None:
         """Raise ConfigurationError if the rows of OBSERVED name another table."""
@@ -187,7 +187,7 @@ class TableNames:
         if not columns:
             raise ConfigurationError(f"OUTBOX_POSTGRES_TABLE: there is no table {self.table!r} that this role can see")
 
-        def column(field: str, types: Sequence[str], *privileges: str) -> Column:
+        def column(field: str, types: Sequence[str], *privileges: str) -> SqlColumn:
             setting = f"OUTBOX_POSTGRES_{field.upper()}_COLUMN"
             wanted = getattr(self, field)
             found = columns.get(wanted)
@@ -201,7 +201,7 @@ class TableNames:
             for privilege in ("SELECT", *privileges):
                 if not found[privilege]:
                     raise AccessDeniedError(f"role {found['role']!r} needs {privilege} on {self.table!r} ({wanted!r})")
-            return Column(quoted(wanted), found["type"])
+            return SqlColumn(quoted(wanted), found["type"])
 
         return Table(
             quoted(next(iter(columns.values()))["nspname"], self.lookup["table"]),

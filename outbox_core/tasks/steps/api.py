@@ -18,7 +18,7 @@ from outbox_core.common.ids import join_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.effects.event_loop import run_coroutine
-from outbox_core.effects.steps import Step, StepKind
+from outbox_core.effects.steps import StepKind, StoredStep
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.steps.calls import require_durable
@@ -50,24 +50,24 @@ class _Steps:
         log, step = running
         return sha256(join_key(log.identity, str(step.number), step.name).encode()).hexdigest()[:32]
 
-    def _entered(self, name: str, kind: StepKind) -> AbstractContextManager[Step]:
+    def _entered(self, name: str, kind: StepKind) -> AbstractContextManager[StoredStep]:
         return self._log.entered(name, self._log.number(name), kind)
 
-    def _transaction(self, step: Step, body: Callable[[OutboxTransaction], object]) -> Any:
+    def _transaction(self, step: StoredStep, body: Callable[[OutboxTransaction], object]) -> Any:
         require_synchronous(body, f"the body of step {step.label!r}")
         log = self._log
         if not step.has_result:
             step = log.transact(step, lambda transaction: log.with_value(step, body(transaction)))
         return log.result(step)
 
-    def _sleep(self, step: Step, duration: Duration | datetime) -> None:
+    def _sleep(self, step: StoredStep, duration: Duration | datetime) -> None:
         log = self._log
         if step.until is None:
             step = log.record(replace(step, until=_moment(step, duration)))
         if step.until and step.until > log.now():
             log.suspend(step)
 
-    def _wait_for(self, step: Step, timeout: Duration | datetime | None) -> Any:
+    def _wait_for(self, step: StoredStep, timeout: Duration | datetime | None) -> Any:
         log = self._log
         if step.has_result:
             return log.result(step)
@@ -80,7 +80,7 @@ class _Steps:
         with log.running(step):
             raise StepTimeoutError(f"no signal {step.name!r} arrived in time")
 
-    def _call(self, step: Step, signature: Any) -> Any:
+    def _call(self, step: StoredStep, signature: Any) -> Any:
         log = self._log
         require_durable(log.task.app, signature)
         if not log.is_stored(step):
@@ -151,7 +151,7 @@ class AsyncSteps(_Steps):
         """Like `Steps.call`."""
         return self._tracked(name, StepKind.CALL, lambda step: self._in_thread(self._call, step, signature))
 
-    def _tracked(self, name: str, kind: StepKind, work: Callable[[Step], Awaited]) -> Awaited:
+    def _tracked(self, name: str, kind: StepKind, work: Callable[[StoredStep], Awaited]) -> Awaited:
         """Track a step until it is awaited. Python would only warn, and the task would go on without the step."""
         log = self._log
         number = log.number(name)
@@ -174,13 +174,13 @@ class AsyncSteps(_Steps):
         log.unawaited[token] = (name, ref(coroutine))
         return coroutine
 
-    async def _run(self, function: Callable[..., Any], args: Any, kwargs: Any, step: Step) -> Any:
+    async def _run(self, function: Callable[..., Any], args: Any, kwargs: Any, step: StoredStep) -> Any:
         log = self._log
         if step.has_result:
             return log.result(step)
         _require_function(step, function)
 
-        def call() -> Step | Awaitable[Any]:
+        def call() -> StoredStep | Awaitable[Any]:
             log.before_work()
             with log.running(step):
                 value = function(*args, **kwargs)
@@ -192,7 +192,7 @@ class AsyncSteps(_Steps):
                 ended = function(*args, **kwargs)
         else:
             ended = await self._in_thread(call)
-        if not isinstance(ended, Step):
+        if not isinstance(ended, StoredStep):
             with log.running(step):
                 value = await ended
             ended = await self._in_thread(log.record_value, step, value)
@@ -244,12 +244,12 @@ def _log_without_task(task: Any) -> StepLog:
     return StepLog(task, uuid())
 
 
-def _require_function(step: Step, function: object) -> None:
+def _require_function(step: StoredStep, function: object) -> None:
     if not callable(function):
         raise InvalidInputError(f"step {step.label!r}: pass the function and its arguments, not the result of a call")
 
 
-def _moment(step: Step, given: Duration | datetime) -> datetime:
+def _moment(step: StoredStep, given: Duration | datetime) -> datetime:
     """As in Celery, a time without a zone is in UTC."""
     if isinstance(given, datetime):
         return given.astimezone(UTC) if given.tzinfo else given.replace(tzinfo=UTC)

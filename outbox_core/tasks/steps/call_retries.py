@@ -19,14 +19,16 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.chords import Chord
-    from outbox_core.effects.steps import Step
+    from outbox_core.effects.steps import StoredStep
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
 
     Row = Mapping[str, Any]
 
 
-def restart_call(run: ClaimedTask, step: Step, signature: Any, opened: OutboxTransaction, replay: str) -> Step | None:
+def restart_call(
+    run: ClaimedTask, step: StoredStep, signature: Any, opened: OutboxTransaction, replay: str
+) -> StoredStep | None:
     """Run those tasks of a failed call again that did not succeed, and return the step that waits for them.
 
     Returns None if the signature must be started as a new call, which then repeats no finished work. `replay` is the
@@ -64,7 +66,7 @@ def restart_call(run: ClaimedTask, step: Step, signature: Any, opened: OutboxTra
     return replace(step, ended_claim="", at=run.now())
 
 
-def _is_changed(step: Step, chord: Chord, digests: Sequence[str]) -> bool:
+def _is_changed(step: StoredStep, chord: Chord, digests: Sequence[str]) -> bool:
     """A group is unchanged if it only leaves out members that have succeeded. Earlier releases stored no digests."""
     if not step.digests:
         return False
@@ -75,7 +77,7 @@ def _is_changed(step: Step, chord: Chord, digests: Sequence[str]) -> bool:
     return not Counter(needed) <= Counter(digests) <= Counter(step.digests)
 
 
-def _has_finished_work(step: Step, chord: Chord, rows: Sequence[Row]) -> bool:
+def _has_finished_work(step: StoredStep, chord: Chord, rows: Sequence[Row]) -> bool:
     """The rows of the tasks that have succeeded may have expired."""
     if any(part.succeeded for part in chord.parts.values()):
         return True
@@ -90,6 +92,6 @@ def _has_progressed(row: Row) -> bool:
     return follows_another or any(row.get(name) for name in ("steps", "set_aside", "replacement", "replaced_by"))
 
 
-def _has_only_members(step: Step, chord: Chord) -> bool:
+def _has_only_members(step: StoredStep, chord: Chord) -> bool:
     """Return whether the call is one task or a group of tasks, without chains and chords."""
     return len(step.children) == len(chord.shape) and all(isinstance(one, str) for one in chord.shape)

@@ -30,7 +30,7 @@ from outbox_core.tasks.task import calling_task
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.effects.steps import Caller, Step
+    from outbox_core.effects.steps import Caller, StoredStep
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
 
@@ -53,7 +53,7 @@ def is_empty(signature: Any) -> bool:
     return isinstance(signature, group) and not signature.tasks
 
 
-def start_call(task: Any, run: ClaimedTask, step: Step, signature: Any) -> Step:
+def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) -> StoredStep:
     """Store the signature's tasks in the current transaction, and return the step that waits for them."""
     effect = run.effect
     call_id = run.entropy.token()
@@ -156,7 +156,7 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     return bool(ended.value)
 
 
-def _ended(app: Any, run: ClaimedTask, serializer: str, step: Step, outcome: object, used: int) -> Step:
+def _ended(app: Any, run: ClaimedTask, serializer: str, step: StoredStep, outcome: object, used: int) -> StoredStep:
     if isinstance(outcome, BaseException):
         return replace(step, error=encode_error(app, serializer, outcome))
     try:
@@ -169,7 +169,9 @@ def _ended(app: Any, run: ClaimedTask, serializer: str, step: Step, outcome: obj
     return ended
 
 
-def _continue_caller(run: ClaimedTask, caller: Caller, position: int, step: Step, opened: OutboxTransaction) -> None:
+def _continue_caller(
+    run: ClaimedTask, caller: Caller, position: int, step: StoredStep, opened: OutboxTransaction
+) -> None:
     """Retry a task that the failure of its call had ended, now that the call has succeeded."""
     transaction = opened.transaction
     if not run.store.effects.end_call(caller, position, step, transaction, idle=True):

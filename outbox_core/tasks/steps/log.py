@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.running import assigned, current_tenant
-from outbox_core.effects.steps import MAX_STEPS, Step, StepKind, require_name, require_room
+from outbox_core.effects.steps import MAX_STEPS, StepKind, StoredStep, require_name, require_room
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.api import current_batch
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from outbox_core.events.transaction import OutboxTransaction
 
-current_step: ContextVar[tuple[StepLog, Step] | None] = ContextVar("outbox_step", default=None)
+current_step: ContextVar[tuple[StepLog, StoredStep] | None] = ContextVar("outbox_step", default=None)
 
 _WITH_FUNCTION = {StepKind.RUN, StepKind.TRANSACTION}
 _WAITS = {StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.CALL}
@@ -42,7 +42,7 @@ class StepLog:
     `in_progress` has the kind of each step that has not ended, and None for each thread that still works for one.
     """
 
-    def __init__(self, task: Any, identity: str, stored: Iterable[Step] = ()) -> None:
+    def __init__(self, task: Any, identity: str, stored: Iterable[StoredStep] = ()) -> None:
         self.task = task
         self.identity = identity
         self.in_progress: list[StepKind | None] = []
@@ -52,9 +52,9 @@ class StepLog:
         self._known = set(self._steps)
         self._size = sum(step.size for step in self._steps.values())
         self._numbers = StepNumbers()
-        self._failures: list[tuple[Exception, Step]] = []
-        self._raised: list[Step] = []
-        self._caught: list[Step] = []
+        self._failures: list[tuple[Exception, StoredStep]] = []
+        self._raised: list[StoredStep] = []
+        self._caught: list[StoredStep] = []
         self._closed = False
         self._lock = threading.Condition()
 
@@ -74,7 +74,7 @@ class StepLog:
             return self._numbers.take(name)
 
     @contextmanager
-    def entered(self, name: str, number: int, kind: StepKind) -> Iterator[Step]:
+    def entered(self, name: str, number: int, kind: StepKind) -> Iterator[StoredStep]:
         """Yield the stored step, or a new one. The run does not end before the block does. No I/O."""
         with self._lock:
             if self._closed:
@@ -111,14 +111,14 @@ class StepLog:
                     task.get_loop().call_soon_threadsafe(task.cancel)
             self._lock.wait_for(lambda: not self.in_progress)
 
-    def _begin(self, name: str, number: int, kind: StepKind) -> Step:
+    def _begin(self, name: str, number: int, kind: StepKind) -> StoredStep:
         self.require_awaited(ended=False)
         self._caught += self._raised
         self._raised.clear()
         if (name, number) not in self._known and len(self._known) >= MAX_STEPS:
             raise InvalidInputError(f"a task has at most {MAX_STEPS} steps; continue in another with self.replace")
         self._known.add((name, number))
-        step = self._steps.get((name, number)) or Step(name=name, number=number, kind=kind, at=self.now())
+        step = self._steps.get((name, number)) or StoredStep(name=name, number=number, kind=kind, at=self.now())
         if step.kind is not kind and {step.kind, kind} != _WITH_FUNCTION:
             raise InvalidInputError(f"step {step.label!r} was stored by {step.kind}, not {kind}; give it a new name")
         return step
@@ -136,17 +136,17 @@ class StepLog:
 
     # Results
 
-    def is_stored(self, step: Step) -> bool:
+    def is_stored(self, step: StoredStep) -> bool:
         """Return whether a step has been written, even if it has not ended."""
         return (step.name, step.number) in self._steps
 
-    def with_value(self, step: Step, value: object) -> Step:
+    def with_value(self, step: StoredStep, value: object) -> StoredStep:
         """Return the step as ended with a value. Raises InvalidInputError if that cannot be stored."""
         ended = replace(step, value=encode_value(self.task.app, self.task.serializer, step, value), at=self.now())
         require_room(ended, self._size)
         return ended
 
-    def record_value(self, step: Step, value: object) -> Step:
+    def record_value(self, step: StoredStep, value: object) -> StoredStep:
         """Store what a step's function has returned or, if that cannot be stored, that the function has run."""
         try:
             ended = self.with_value(step, value)
@@ -155,7 +155,7 @@ class StepLog:
             raise
         return self.record(ended)
 
-    def result(self, step: Step) -> Any:
+    def result(self, step: StoredStep) -> Any:
         """Return the value of a step that has ended, or raise its error."""
         if step.value:
             return decode_value(self.task.app, self.task.serializer, step.value)
@@ -166,7 +166,7 @@ class StepLog:
         raise error
 
     @contextmanager
-    def running(self, step: Step) -> Iterator[None]:
+    def running(self, step: StoredStep) -> Iterator[None]:
         """Run a step's function in the block, and remember its failure in case the task catches that.
 
         Its calls leave a batch that the task has opened, which could be stored after the step.
@@ -178,7 +178,7 @@ class StepLog:
             self._note_failure(step, error)
             raise
 
-    def _note_failure(self, step: Step, error: Exception) -> Step:
+    def _note_failure(self, step: StoredStep, error: Exception) -> StoredStep:
         failed = replace(step, error=encode_error(self.task.app, self.task.serializer, error), at=self.now())
         self._failures.append((error, failed))
         self._raised.append(failed)
@@ -195,13 +195,13 @@ class StepLog:
             with suppress(ValueError):  # An overlapping step has stored it too.
                 self._caught.remove(step)
 
-    def record(self, step: Step) -> Step:
+    def record(self, step: StoredStep) -> StoredStep:
         """Store a step, and return it."""
         self.record_caught()
         self._record(step)
         return step
 
-    def _record(self, step: Step) -> None:
+    def _record(self, step: StoredStep) -> None:
         with self._lock:
             earlier = self._steps.get((step.name, step.number))
             self._size += step.size - (earlier.size if earlier else 0)
@@ -209,24 +209,24 @@ class StepLog:
 
     # What an eager call does in place
 
-    def transact(self, step: Step, body: Callable[[OutboxTransaction], Step]) -> Step:
+    def transact(self, step: StoredStep, body: Callable[[OutboxTransaction], StoredStep]) -> StoredStep:
         """Commit the body's writes together with the step that it returns."""
         outbox = outbox_of(self.task)
         with self.running(step):
             return run_in_transaction(outbox.tenant(current_tenant.get()), outbox.runtime, body)
 
-    def start_call(self, step: Step, signature: Any) -> Step:
+    def start_call(self, step: StoredStep, signature: Any) -> StoredStep:
         """Start a signature, and return its step."""
         with self.running(step):
             return self.with_value(step, signature.clone().apply(throw=True).get(disable_sync_subtasks=False))
 
-    def take_signal(self, step: Step) -> Step | None:  # noqa: ARG002 - an eager call has no signals
+    def take_signal(self, step: StoredStep) -> StoredStep | None:  # noqa: ARG002 - an eager call has no signals
         """Return a wait as ended by the next signal of its name, or None if there is none."""
         return None
 
-    def has_timed_out(self, step: Step) -> bool:  # noqa: ARG002 - as above
+    def has_timed_out(self, step: StoredStep) -> bool:  # noqa: ARG002 - as above
         """Return whether a wait is over."""
         return True
 
-    def suspend(self, step: Step) -> None:
+    def suspend(self, step: StoredStep) -> None:
         """End the run until a step can continue. An eager call skips a sleep, as Celery skips its countdown."""

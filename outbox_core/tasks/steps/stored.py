@@ -21,8 +21,8 @@ from outbox_core.effects.running import contended, current_transaction
 from outbox_core.effects.steps import (
     FailedSteps,
     RevokedError,
-    Step,
     StepKind,
+    StoredStep,
     Wait,
     Workflow,
     require_room,
@@ -78,7 +78,7 @@ class StoredStepLog(StepLog):
         """Estimate the server time."""
         return self.run.now()
 
-    def _begin(self, name: str, number: int, kind: StepKind) -> Step:
+    def _begin(self, name: str, number: int, kind: StepKind) -> StoredStep:
         """Also end a run that has stopped, in case the task caught the suspension."""
         if self.stopped:
             raise Suspension
@@ -95,7 +95,7 @@ class StoredStepLog(StepLog):
         if self._is_leaving():
             self._leave_worker()
 
-    def result(self, step: Step) -> Any:
+    def result(self, step: StoredStep) -> Any:
         """Also return the value of a signal."""
         if is_large(step.value):  # The task must not take a failed read of its chunks for the step's failure.
             return self._patiently(partial(super().result, step))
@@ -103,7 +103,7 @@ class StoredStepLog(StepLog):
             return super().result(step)
         return json.loads(self._workflow.signals[step.signal].value)
 
-    def take_signal(self, step: Step) -> Step | None:
+    def take_signal(self, step: StoredStep) -> StoredStep | None:
         """Return a wait as ended by the next signal of its name, or None if there is none."""
         with self._lock:
             for position, signal in sorted(self._workflow.signals.items()):
@@ -114,26 +114,26 @@ class StoredStepLog(StepLog):
 
     # Writing
 
-    def _record(self, step: Step) -> None:
+    def _record(self, step: StoredStep) -> None:
         if step.error and not step.succeeded:
             require_room(step, self._size)
         self._patiently(lambda: self._write(step))
         self._note_stored(step)
 
-    def _note_stored(self, step: Step) -> None:
+    def _note_stored(self, step: StoredStep) -> None:
         super()._record(step)
         self._set_aside.pop((step.name, step.number), None)
         if step.is_progress:
             self.retries_base = self.run.call.retries
 
-    def start_call(self, step: Step, signature: Any) -> Step:
+    def start_call(self, step: StoredStep, signature: Any) -> StoredStep:
         """Store a signature's tasks, or run the failed ones again, together with the step that waits for them."""
         if is_empty(signature):
             return self.record(self.with_value(step, []))
 
         failed = self._set_aside.get((step.name, step.number))
 
-        def body(transaction: OutboxTransaction) -> Step:
+        def body(transaction: OutboxTransaction) -> StoredStep:
             if failed is not None and failed.chord_id:
                 replay = "" if failed.replay == self._workflow.replay else self._workflow.replay
                 if restarted := restart_call(self.run, failed, signature, transaction, replay):
@@ -144,12 +144,12 @@ class StoredStepLog(StepLog):
 
         return self.transact(step, body)
 
-    def transact(self, step: Step, body: Callable[[OutboxTransaction], Step]) -> Step:
+    def transact(self, step: StoredStep, body: Callable[[OutboxTransaction], StoredStep]) -> StoredStep:
         """Commit the body's writes together with the step that it returns."""
         run = self.run
         committing = False
 
-        def write(transaction: OutboxTransaction) -> Step:
+        def write(transaction: OutboxTransaction) -> StoredStep:
             nonlocal committing
             committing = False
             ended = body(transaction)
@@ -203,7 +203,7 @@ class StoredStepLog(StepLog):
             positions = tuple(self._positions[key] for key in keys if key in self._positions)
             self.run.remove_steps(FailedSteps(positions, tuple(self._set_aside.values())))
 
-    def _causes(self, error: object, seen: set[int]) -> Iterator[Step]:
+    def _causes(self, error: object, seen: set[int]) -> Iterator[StoredStep]:
         """Yield the failed steps that an exception stands for. What preceded one of them has been handled."""
         if not isinstance(error, BaseException) or id(error) in seen:
             return
@@ -217,7 +217,7 @@ class StoredStepLog(StepLog):
 
     def _write(
         self,
-        step: Step,
+        step: StoredStep,
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
     ) -> None:
@@ -237,7 +237,7 @@ class StoredStepLog(StepLog):
 
     # Stopping
 
-    def has_timed_out(self, step: Step) -> bool:
+    def has_timed_out(self, step: StoredStep) -> bool:
         """Return whether a wait is over. It is not while a signal that this run has not seen may have been in time."""
         if step.until is None or step.until > self.run.now():
             return False
@@ -251,7 +251,7 @@ class StoredStepLog(StepLog):
         current = self._patiently(lambda: store.effects.recipient(task_id))
         return current is None or current.received == self._workflow.received
 
-    def suspend(self, step: Step) -> NoReturn:
+    def suspend(self, step: StoredStep) -> NoReturn:
         """End the run until a step's time, or until its signal or its call's result arrives."""
         self.record_caught()
         now = self.run.now()

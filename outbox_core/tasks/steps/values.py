@@ -10,10 +10,10 @@ from outbox_core.tasks.serialization import decode_message, encode_call, encode_
 
 if TYPE_CHECKING:
     from outbox_core.effects.chunks import Encoded
-    from outbox_core.effects.steps import Step
+    from outbox_core.effects.steps import StoredStep
 
 
-def encode_value(app: Any, serializer: str, step: Step, value: object) -> str:
+def encode_value(app: Any, serializer: str, step: StoredStep, value: object) -> str:
     """Encode a step's value as the task's arguments are. Raises InvalidInputError."""
     max_bytes = (app.outbox.runtime.limits if hasattr(app, "outbox") else Limits()).max_event_bytes
     try:
@@ -23,7 +23,7 @@ def encode_value(app: Any, serializer: str, step: Step, value: object) -> str:
         raise InvalidInputError(f"step {step.label!r}: {error}") from None
 
 
-def encode_call_result(app: Any, serializer: str, step: Step, value: object, tenant_id: str) -> Encoded:
+def encode_call_result(app: Any, serializer: str, step: StoredStep, value: object, tenant_id: str) -> Encoded:
     """Like `encode_value`, for the result of `step.call`, which may be as large as any result that is passed on."""
     limits = app.outbox.runtime.limits
     try:

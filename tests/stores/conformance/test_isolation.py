@@ -18,7 +18,7 @@ from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.states import State
-from outbox_core.effects.steps import Signal, Step, StepKind
+from outbox_core.effects.steps import Signal, StepKind, StoredStep
 from outbox_core.effects.store import Settled
 from outbox_core.errors import (
     BoardNotFoundError,
@@ -177,7 +177,7 @@ def _commit_others(acme: TenantStore, victim: Victim) -> bool:
 Attack = tuple["Callable[[TenantStore, Victim], object]", object]
 
 _TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due=timedelta(days=1))
-_STEP = Step(name="step", kind=StepKind.RUN, at=EPOCH, value="1")
+_STEP = StoredStep(name="step", kind=StepKind.RUN, at=EPOCH, value="1")
 _HELD = "other|e2|sub"
 _FAILED = "other|e3|sub"
 _DEAD = "other|#event|other|e9"

@@ -12,7 +12,7 @@ from pymongo.read_concern import ReadConcern
 
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask
-from outbox_core.effects.steps import Signal, Step, StepKind
+from outbox_core.effects.steps import Signal, StepKind, StoredStep
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.codec.transitions import DUE, MALFORMED
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
@@ -116,7 +116,9 @@ def test_steps_and_signals_examine_only_their_own_rows(mongo_harness):
     effects.unblock()
     found = []
     with profiled(mongo_harness.database, found):
-        effects.record_step(held, 0, Step(name="step", kind=StepKind.RUN, at=held.effects[0].created_at, value="1"))
+        effects.record_step(
+            held, 0, StoredStep(name="step", kind=StepKind.RUN, at=held.effects[0].created_at, value="1")
+        )
         assert effects.deliver(effects.recipient("flow"), Signal("id", "go", "1"))
         assert effects.count_in_key("a") == 2
     assert [op["docsExamined"] for op in found] == [1, 1, 1, 0, 1]

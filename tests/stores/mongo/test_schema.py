@@ -112,7 +112,7 @@ def test_a_second_run_does_nothing(databases: Databases) -> None:
 @pytest.mark.promise("L20")
 @pytest.mark.parametrize("step", STEPS, ids=lambda step: step.name)
 def test_a_step_whose_process_died_before_it_was_recorded_is_done_again(
-    databases: Databases, step: schema.Step
+    databases: Databases, step: schema.SchemaStep
 ) -> None:
     database = databases("died")
     apply_steps(database)
@@ -134,7 +134,7 @@ def test_a_step_whose_process_died_before_it_was_recorded_is_done_again(
 @pytest.mark.promise("L20")
 @pytest.mark.parametrize("step", STEPS, ids=lambda step: step.name)
 def test_a_step_is_recorded_only_once_it_is_done(
-    databases: Databases, monkeypatch: pytest.MonkeyPatch, step: schema.Step
+    databases: Databases, monkeypatch: pytest.MonkeyPatch, step: schema.SchemaStep
 ) -> None:
     database = databases("interrupted")
     whole = schema._ensure

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     _Run = tuple[str, Effect, Claim, RunRecord]
 
 
-class Settling(EffectCollections):
+class OutcomeWrites(EffectCollections):
     """Settles effects, in batches or inside a transaction."""
 
     def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:

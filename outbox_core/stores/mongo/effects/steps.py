@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import Claim
-    from outbox_core.effects.steps import Signal, Step
+    from outbox_core.effects.steps import Signal, StoredStep
 
 INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "replacement")
 
@@ -50,7 +50,7 @@ class StepWrites(EffectCollections):
         self,
         claim: Claim,
         position: int,
-        step: Step,
+        step: StoredStep,
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
     ) -> None:
@@ -115,7 +115,13 @@ class StepWrites(EffectCollections):
         )
 
     def end_call(
-        self, caller: Caller, position: int, step: Step, transaction: Transaction | None = None, *, idle: bool = False
+        self,
+        caller: Caller,
+        position: int,
+        step: StoredStep,
+        transaction: Transaction | None = None,
+        *,
+        idle: bool = False,
     ) -> bool:
         received = caller.workflow.received
         query = {**self._task(caller.task_id), "received": received or None}

@@ -23,7 +23,7 @@ from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering, task_positions
 from outbox_core.stores.mongo.effects.pausing import Pausing
 from outbox_core.stores.mongo.effects.reclaiming import Reclaiming
-from outbox_core.stores.mongo.effects.settling import Settling
+from outbox_core.stores.mongo.effects.settling import OutcomeWrites
 from outbox_core.stores.mongo.effects.steps import StepWrites
 from outbox_core.stores.mongo.effects.unique import UniqueWrites
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
@@ -43,7 +43,17 @@ if TYPE_CHECKING:
 
 
 class MongoEffectStore(
-    Claiming, Reclaiming, Settling, Ordering, Pausing, UniqueWrites, StepWrites, Chords, Listing, Changes, Operations
+    Claiming,
+    Reclaiming,
+    OutcomeWrites,
+    Ordering,
+    Pausing,
+    UniqueWrites,
+    StepWrites,
+    Chords,
+    Listing,
+    Changes,
+    Operations,
 ):
     """An `EffectStore` for one tenant, or an `EffectWriter` for several."""
 

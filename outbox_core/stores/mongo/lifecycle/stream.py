@@ -34,7 +34,7 @@ _IN_ORDER = [("tenant_id", 1), ("sequence", 1)]
 _BY_SEQUENCE = ("tenant_id", "sequence")
 
 
-class CounterDocument(StoredDocument):
+class StreamCounterDocument(StoredDocument):
     """A tenant's counter in lifecycle_sequences."""
 
     last_sequence: Whole
@@ -65,7 +65,7 @@ class MongoLifecycleStream:
             raise EventConflictError(duplicates=[event.event_id])
         return event
 
-    def _next(self, sequences: Collection[dict[str, Any]], session: ClientSession | None) -> CounterDocument:
+    def _next(self, sequences: Collection[dict[str, Any]], session: ClientSession | None) -> StreamCounterDocument:
         update = {
             "tenant_id": {"$literal": self._tenant},
             "last_sequence": {"$add": [{"$ifNull": ["$last_sequence", 0]}, 1]},
@@ -80,7 +80,7 @@ class MongoLifecycleStream:
                 session=session,
             )
         try:
-            return CounterDocument.model_validate(found)
+            return StreamCounterDocument.model_validate(found)
         except ValueError as error:
             raise damaged_counter(self._tenant, why_invalid(error)) from error
 
