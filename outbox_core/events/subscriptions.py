@@ -176,7 +176,7 @@ def _comparable(value: Any) -> Any:  # noqa: ANN401 - a value of a JSON object
         return {name: _comparable(inner) for name, inner in value.items()}
     if isinstance(value, list | tuple):
         return [_comparable(inner) for inner in value]
-    return (type(value), value)
+    return (isinstance(value, bool), isinstance(value, float), value)  # The driver reads a large int as a subclass.
 
 
 def _require_consumable(subscription: Subscription) -> None:

@@ -56,6 +56,12 @@ def test_expressions_have_the_same_values(collections):
         assert in_memory == on_mongo, expression
 
 
+def test_several_ranges_of_ids_match_the_same_documents(collections):
+    ranges = [{"_id": {"$gt": low, "$lt": high}} for low, high in (("v05", "v08"), ("v00", "v02"), ("v06", "v09"))]
+    in_memory, on_mongo = (list(one.find({"$or": ranges, "v": {"$ne": True}}).sort("_id")) for one in collections)
+    assert in_memory == on_mongo != []
+
+
 def test_a_lookup_joins_by_each_item_of_an_array(collections):
     join = {"from": "values", "localField": "v", "foreignField": "v", "as": "joined"}
     pipeline = [{"$match": {"_id": {"$in": ["v02", "v10"]}}}, {"$lookup": join}, {"$project": {"ids": "$joined._id"}}]

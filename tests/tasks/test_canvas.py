@@ -117,6 +117,14 @@ def test_an_ordinary_task_is_published_only_after_the_outcome_before_it(shop):
     assert shop.ran("value") == ["told"]
 
 
+def test_an_ordinary_task_is_not_published_while_the_task_before_it_can_still_be_lost(shop):
+    seen = []
+    first = shop._task("first", lambda _: 1, after_return=lambda *_: seen.append(published(shop.app)))
+    (first.s() | shop.plain.s()).delay()
+    shop.work()
+    assert (seen, shop.ran("value")) == ([[]], [1])
+
+
 def test_a_failed_member_fails_the_chord_once_and_a_replay_finishes_it(shop):
     shop.broken |= {1, 2}
     members = [shop.value.s(number).set(task_id=f"m{number}") for number in range(3)]

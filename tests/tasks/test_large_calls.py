@@ -153,6 +153,13 @@ def test_an_earlier_release_gets_no_part_in_ending_a_chord_with_a_large_body(flo
     assert (result.state, [row["queue"] for row in rows]) == ("FAILURE", [large_queue("")] * 2)
 
 
+def test_a_successful_chord_with_a_large_body_also_ends_in_the_queue_for_large_calls(flows):
+    chord([flows.value.si(1), flows.value.si(2)], flows.value.si(BIG)).delay()
+    flows.work()
+    (end,) = flows.app.outbox.find_tasks(name="outbox.chord_end")
+    assert flows.row(flows.app.AsyncResult(end.task_id))["queue"] == large_queue("")
+
+
 def test_a_caller_gets_a_large_result_in_each_of_its_runs(timed, kit):
     def caller(self, _page):
         page = self.step.call("render", timed.value.si(BIG))

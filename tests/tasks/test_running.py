@@ -377,3 +377,8 @@ def test_a_retry_keeps_the_reprs_that_hide_its_arguments(app, kit):
     result = charge.apply_async(("4242",), argsrepr="(card,)")
     kit.run_to_the_end()
     assert result.get() == "(card,)"
+
+
+def test_a_subscription_with_a_large_integer_can_be_stored_again(app):
+    for _ in range(2):
+        assert app.outbox.subscribe("acme", "s", "bot", vars={"since": 2**40}).vars == {"since": 2**40}

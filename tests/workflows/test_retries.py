@@ -1,6 +1,9 @@
 """A retry never repeats finished work."""
 
 import asyncio
+import threading
+import time
+from contextvars import copy_context
 from datetime import timedelta
 
 import pytest
@@ -135,6 +138,23 @@ def test_a_run_ends_only_when_its_overlapping_steps_have(flows, cancelling):
     flows.app.task(name="fulfil", bind=True, autoretry_for=(Exception,), default_retry_delay=0)(fulfil).delay()
     flows.work()
     assert (flows.ran("value"), flows.unfinished()) == (["charge"], {})
+
+
+def test_a_run_that_returns_waits_for_the_step_of_another_thread(flows):
+    started = threading.Event()
+
+    def charge():
+        started.set()
+        time.sleep(0.1)
+        return flows.do("charge")
+
+    def fulfil(self):
+        threading.Thread(target=copy_context().run, args=(self.step.run, "charge", charge)).start()
+        started.wait(30)
+
+    result = flows.flow(fulfil).delay()
+    flows.work()
+    assert len(flows.row(result)["steps"]) == 1
 
 
 def test_a_chord_waits_for_a_member_that_is_replayed(timed, kit):

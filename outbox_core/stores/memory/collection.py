@@ -5,6 +5,7 @@ Everything that enters or leaves is encoded as BSON, so values are converted and
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -113,6 +114,9 @@ class _Operation:
         if isinstance(ids, dict) and "$in" in ids:
             keys = dict.fromkeys(map(key_of, ids["$in"]))
             return matching([table[key] for key in keys if key in table], query, self.variables)
+        if "$or" in query and all(map(_is_id_range, query["$or"])):
+            rest = {name: condition for name, condition in query.items() if name != "$or"}
+            return matching(_in_ranges(table, [branch["_id"] for branch in query["$or"]]), rest, self.variables)
         return matching(table.values(), query, self.variables)
 
     def find(self, query: Document, hint: Any = None, sort: Any = None, **_options: Any) -> list[Document]:
@@ -133,7 +137,7 @@ class _Operation:
         raise OperationFailure(f"the hint {hint} does not correspond to an index", 2)
 
     def write(self, old: Document | None, new: Document | None) -> None:
-        if old is None:
+        if old is None and any(index.time_to_live is not None for index in self._storage.indexes.get(self._name, ())):
             self._storage.expire()
         self._storage.write(self._name, old, new, self._transaction)
 
@@ -167,6 +171,18 @@ class _Operation:
         return changed
 
 
+def _is_id_range(query: Document) -> bool:
+    bounds = query["_id"] if query.keys() == {"_id"} else None
+    return type(bounds) is dict and bounds.keys() == {"$gt", "$lt"} and set(map(type, bounds.values())) == {str}
+
+
+def _in_ranges(table: Mapping[Any, Document], ranges: Sequence[Document]) -> list[Document]:
+    """Search the sorted ids, because a query can have thousands of ranges."""
+    keys = sorted(key for key in table if type(key) is str)
+    found = {key for one in ranges for key in keys[bisect_right(keys, one["$gt"]) : bisect_left(keys, one["$lt"])]}
+    return [table[key] for key in sorted(found)]
+
+
 class Collection:
     """A collection handle."""
 
@@ -186,7 +202,7 @@ class Collection:
     def _operation(self, session: Any) -> Iterator[_Operation]:
         storage = self._storage
         with storage.lock, nullcontext() if session is None else session.operation() as transaction:
-            # Other documents expire only when the database grows, so that a test can still read them.
+            # Other documents expire only when one that can expire is added, so that a test can still read them.
             if any(index.time_to_live == _AT_ONCE for index in storage.indexes.get(self.name, ())):
                 storage.expire(self.name)
             try:

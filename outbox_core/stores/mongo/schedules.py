@@ -36,7 +36,8 @@ class MongoSchedules:
             {"$set": {"now": NOW}},
         ]
         with translated():
-            return list(self._schedules.aggregate(pipeline, hint="due"))
+            found = list(self._schedules.aggregate(pipeline, hint="due"))
+        return sorted(found, key=lambda one: (str(one.get("check_at")), str(one["_id"])))
 
     def add(self, document: Mapping[str, Any]) -> bool:
         rejections = insert_all(self._schedules, [dict(document)])

@@ -103,7 +103,7 @@ class Worker:
 
     def _shut_down(self):
         while self.running:
-            self._scheduler.sleep(0.05)
+            self._scheduler.sleep(0.001)
         gives_up_at = self._scheduler.monotonic() + self._simulation.limits.effect_lease.total_seconds()
         self.service.stop()
         if self._simulation.server.writes_stalled_until > gives_up_at:
