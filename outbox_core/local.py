@@ -16,6 +16,7 @@ from outbox_core.common.process import PerProcess
 from outbox_core.common.system import SystemEntropy
 from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.effects.hints import unblock
+from outbox_core.effects.pausing import end_timed_pauses
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.bots import Bot
 from outbox_core.events.scheduling import fire_schedules
@@ -100,6 +101,7 @@ class LocalOutbox(Outbox):
         maintenance = self.store.maintenance
         reached = dict[str, int]()
         for _ in range(_MAX_ROUNDS):
+            end_timed_pauses(self.store, self.runtime)
             progressed = fire_schedules(self.store, self.runtime) > 0
             for tenant in maintenance.tenants_to_unblock():
                 unblock(self.tenant(tenant), self.runtime.hints)

@@ -12,7 +12,8 @@ from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.events.api import EventMethods
 from outbox_core.events.append import append_events
 from outbox_core.lifecycle.listeners import ProcessListeners
-from outbox_core.operations.api import OperatorMethods, PauseMethods
+from outbox_core.operations.api import OperatorMethods
+from outbox_core.operations.pausing import PauseMethods
 from outbox_core.operations.tasks.api import TaskOperatorMethods
 from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, load_settings

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
-    from outbox_core.tasks.scan import Stretch, TaskScan
+    from outbox_core.tasks.scan import ErrorCount, Stretch, TaskScan
     from outbox_core.telemetry.metrics import MetricsStore
 
     IdsByTenant = Mapping[str, Collection[str]]
@@ -219,6 +219,18 @@ class Search(Protocol):
 
     def count_tasks(self, scan: TaskScan) -> int:
         """Count the tasks that match."""
+
+    def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[Mapping[str, Any]]:
+        """Return the tasks that match and have this id."""
+
+    def started(self, now: datetime) -> frozenset[str] | None:
+        """Return the ids of the claimed effects that have started, or None if there are too many to tell."""
+
+    def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
+        """Return the largest groups of the failed and retrying tasks that match. Patterns are not applied."""
+
+    def count_failed_bots(self, tenant_id: str | None) -> int:
+        """Count the dead letters of bots and projectors."""
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         """Return the heads of one tenant's listings, or of all, within an inclusive time range."""

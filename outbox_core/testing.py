@@ -137,10 +137,9 @@ class OutboxTest:
         """The current time on the test's clock."""
         return self._clock.now()
 
-    def advance(self, delta: timedelta) -> None:
+    def advance(self, delta: Duration) -> None:
         """Move the clock forward without running anything. Raises ValueError if `delta` is negative."""
-        if delta < timedelta(0):
-            raise ValueError(f"advance: the clock only moves forward; got {delta}")
+        delta = _duration(delta, "advance")
         self._sql.collect()
         self._clock.advance(delta)
 
@@ -154,18 +153,19 @@ class OutboxTest:
         self._sql.settle_all()
         return [effect for effect in self._all_effects() if effect.claims > before.get(effect.effect_id, 0)]
 
-    def run_to_the_end(self, within: timedelta = timedelta(days=2)) -> list[Ran]:
+    def run_to_the_end(self, within: Duration = timedelta(days=2)) -> list[Ran]:
         """Run effects and advance the clock until none is waiting. Returns the effects that were attempted.
 
         Raises AssertionError if an effect is still waiting after `within`, or is due but cannot run, as when its tenant
         is paused. Effects that a dead letter blocks are left waiting.
         """
         attempted: dict[str, Ran] = {}
-        deadline = self.now + within
+        deadline = self.now + _duration(within, "within")
         while True:
             ran = self.drain_and_run_all()
             attempted |= {effect.effect_id: effect for effect in ran}
             due_times = [effect.due for effect in self._all_effects() if effect.waits and effect.due is not None]
+            due_times += self._pause_ends()
             if not due_times:
                 return list(attempted.values())
             # If nothing ran, the effects that are already due are blocked. Skip to the next future one.
@@ -189,6 +189,7 @@ class OutboxTest:
             if self.now >= end:
                 return list(attempted.values())
             times = [*(effect.due for effect in self._all_effects()), *self._permit_times(), *self._occurrences()]
+            times += self._pause_ends()
             self.advance(min([end, *(at for at in times if at and at > self.now)]) - self.now)
 
     def _permit_times(self) -> list[datetime]:
@@ -197,6 +198,9 @@ class OutboxTest:
 
     def _occurrences(self) -> list[datetime]:
         return [one["check_at"] for one in self.outbox.twin.storage.documents("schedules").values()]
+
+    def _pause_ends(self) -> list[datetime]:
+        return [pause.until for pause in self.outbox.paused() if pause.until]
 
     # Queries and assertions
 
@@ -276,6 +280,14 @@ class _SequentialEntropy:
     def jitter(self) -> float:
         """Return 1, for no jitter."""
         return 1.0
+
+
+def _duration(given: Duration, name: str) -> timedelta:
+    """A timedelta keeps its microseconds, and may be longer than ten years."""
+    is_negative = given < timedelta(0) if isinstance(given, timedelta) else isinstance(given, int | float) and given < 0
+    if is_negative:
+        raise ValueError(f"{name}: the clock only moves forward; got {given}")
+    return given if isinstance(given, timedelta) else as_duration(given, name)
 
 
 def _snapshot(document: Mapping[str, Any], run: Mapping[str, Any]) -> Ran:

@@ -38,11 +38,15 @@ PAGES = (
     "/action?do=retry-tasks", "/workers", "/schedules", "/events", "/effects", "/effects?state=done",
     "/effects?state=paused", "/effects?state=failed&tenant=tenant-7", "/effects?state=done&bot=absent", "/effects?id=7",
     "/effect?id=tenant-7|%23task|7", "/dead", "/dead?bot=absent", "/dead?error_class=Absent", "/action?do=replay-all",
-    "/subscriptions", "/consumers", "/pauses",
+    "/subscriptions", "/consumers", "/pauses", "/errors", "/errors?name=task-3&since=1d", "/tasks?error=KeyError",
+    "/tasks?error=OSError&error_at=shop.py:1", "/action?do=retry-tasks&error=OSError", "/workflows",
+    "/workflows?state=succeeded", "/action?do=pause&name=absent",
 )  # fmt: skip
 COMMANDS = (
     "tasks", "tasks list", "tasks list --state retrying", "tasks list --name absent", "tasks list --search absent",
-    "tasks show 7", "dead list --bot absent",
+    "tasks show 7", "dead list --bot absent", "tasks errors", "tasks errors --queue celery", "tasks list --error Absent",
+    "tasks retry --error OSError --error-at shop.py:1 --name task-3 --dry-run", "tasks list --search 999999",
+    "tasks paused", "tasks resume task-3",
 )  # fmt: skip
 
 
@@ -108,14 +112,19 @@ def _fill(stage: OutboxStage, count: int) -> None:
         "event_id": {"$toString": "$n"},
         "state": {"$arrayElemAt": [STATES, {"$mod": [{"$floor": {"$divide": ["$n", TENANTS]}}, len(STATES)]}]},
         "bot_id": {"$concat": ["task-", {"$toString": {"$mod": ["$n", 7]}}]},
+        "error_class": {"$cond": [{"$eq": [{"$mod": ["$n", 1_001]}, 0]}, "KeyError", "OSError"]},
+        "error_at": {"$concat": ["shop.py:", {"$toString": {"$mod": ["$n", 3]}}]},
+        "steps": {"$cond": [{"$eq": [{"$mod": ["$n", 11]}, 0]}, {"$literal": {}}, "$$REMOVE"]},
         **dict.fromkeys(("not_before", "created_at", "updated_at", "done_at"), {"$subtract": ["$$NOW", "$n"]}),  # noqa: RUF024 - never changed
     }
-    fixed = {"kind": "task", "sub_id": "#task", "error_class": "OSError", "message": f'{{"args": ["{"x" * 200}"]}}'}
+    fixed = {"kind": "task", "sub_id": "#task", "message": f'{{"args": ["{"x" * 200}"]}}'}
+    has_failed = {"$eq": ["$state", "failed"]}
     pipeline: list[dict[str, Any]] = [
         {"$documents": [{"n": start} for start in range(0, count, 1_000)]},
         {"$set": {"n": {"$range": ["$n", {"$add": ["$n", 1_000]}]}}},
         {"$unwind": "$n"},
         {"$replaceWith": {**row, **fixed}},
+        {"$set": {name: {"$cond": [has_failed, f"${name}", "$$REMOVE"]} for name in ("error_class", "error_at")}},
         {"$out": "trigger_effects"},
     ]
     stage.observer.database.aggregate(pipeline)

@@ -14,18 +14,19 @@ from outbox_core.common.ids import is_text
 from outbox_core.common.terminal import report_error
 from outbox_core.errors import OutboxError
 
-_COMMANDS = {
+_TASK_COMMANDS = {
     "tasks": "outbox_core.cli.tasks:tasks",
     "dev": "outbox_core.cli.dev:dev",
-    "doctor": "outbox_core.cli.deployment:doctor",
     "schema": "outbox_core.cli.deployment:schema",
+    "doctor": "outbox_core.cli.deployment:doctor",
+    "probe": "outbox_core.cli.probe:probe",
+    "metrics": "outbox_core.cli.monitoring:metrics",
+    "restored": "outbox_core.cli.deployment:restored",
+}
+_EVENT_COMMANDS = {
     "pause": "outbox_core.cli.pausing:pause",
     "resume": "outbox_core.cli.pausing:resume",
     "paused": "outbox_core.cli.pausing:paused",
-    "metrics": "outbox_core.cli.monitoring:metrics",
-    "probe": "outbox_core.cli.probe:probe",
-    "restored": "outbox_core.cli.deployment:restored",
-    "signal": "outbox_core.cli.signal:signal",
     "dead": "outbox_core.cli.dead:dead",
     "explain": "outbox_core.cli.explain:explain",
     "effects": "outbox_core.cli.effects:effects",
@@ -38,7 +39,9 @@ _COMMANDS = {
     "cards": "outbox_core.cli.boards:cards",
     "consumers": "outbox_core.cli.consumers:consumers",
 }
-
+_SECTIONS = {"Commands": _TASK_COMMANDS, "Commands for events": _EVENT_COMMANDS}
+_COMMANDS = {**_TASK_COMMANDS, "signal": "outbox_core.cli.signal:signal", **_EVENT_COMMANDS}
+"""`signal` is short for `tasks signal`, and the help does not list it."""
 
 EXIT_CODES = """\b
 Exit codes:
@@ -55,6 +58,13 @@ class LazyGroup(click.Group):
         """Return the command names in the order a new user needs them."""
         del ctx
         return list(_COMMANDS)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands for tasks first, and those for events under their own heading."""
+        for title, names in _SECTIONS.items():
+            commands = {name: self.get_command(ctx, name) for name in names}
+            with formatter.section(title):
+                formatter.write_dl([(name, one.get_short_help_str(64)) for name, one in commands.items() if one])
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return a command, or None if the name is unknown."""
@@ -88,13 +98,11 @@ def outbox() -> None:
 
     \b
     outbox tasks                        what is failing, slow or backed up
-    outbox tasks list --state running   what is running, and where
-    outbox tasks list --search 17       the tasks with this argument
-    outbox tasks show TASK_ID           why a task or its chain is waiting
-    outbox tasks retry --since 1h --why 'mail server is back'
-
-    The commands from `ingest` to `consumers` are for events: each one that matches a subscription creates an effect, a
-    stored job that runs a bot (your handler function).
+    outbox tasks errors                 failures, grouped by their cause
+    outbox tasks list --search 17       the tasks with this argument or id
+    outbox tasks show TASK_ID           why a task failed, or is waiting
+    outbox tasks pause 'shop.send_*' --for 1h --why 'mail server is down'
+    outbox tasks retry --error SMTPException --why 'mail server is back'
 
     Settings come from OUTBOX_MONGO_URL, OUTBOX_MONGO_DB and other OUTBOX_* environment variables.
 

@@ -10,14 +10,14 @@ import click
 
 from outbox_core.cli.opening import celery_app, load_handlers, mongo_database, opened
 from outbox_core.cli.options import json_option, required_audit_options
-from outbox_core.cli.output import echo, print_json
+from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import Exit, say
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.model import RESTORED
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import import_from_here
-from outbox_core.operations.doctor import START_BROKER, CheckResult, Doctor
+from outbox_core.operations.doctor import START_BROKER, CheckResult, Doctor, uses_events
 from outbox_core.operations.restore import declare_restore
 from outbox_core.stores.mongo.admin import (
     ROLES,
@@ -36,9 +36,9 @@ _OWN_APP = "if you use install(app), run `celery -A APP outbox doctor` instead"
 
 
 @click.command(short_help="Create or update collections, tables and indexes.")
-@click.option("--check", is_flag=True, help="Only list pending migrations; exit with 1 if there are any.")
+@click.option("--check", is_flag=True, help="Only count pending migrations; exit with 1 if there are any.")
 @click.option("--sql", is_flag=True, help="Only print the PostgreSQL migrations as a script, without connecting.")
-@click.option("--shard", is_flag=True, help="Also shard the event and effect collections by tenant.")
+@click.option("--shard", is_flag=True, help="Also shard the large collections by tenant.")
 @click.option("--roles", is_flag=True, help="Also create or update the application, worker and monitor roles.")
 @json_option
 @click.pass_context
@@ -74,9 +74,9 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
     if as_json:
         print_json({"applied": applied, "pending": pending, **extra})
     elif check:
-        say("\n".join(f"missing: {name}" for name in pending) or "the schema is up to date")
+        say(f"missing: {counted(len(pending), 'migration')}" if pending else "the schema is up to date")
     else:
-        say("\n".join(f"applied: {name}" for name in applied) or "the schema is up to date")
+        say(f"applied: {counted(len(applied), 'migration')}" if applied else "the schema is up to date")
         _print_extra(extra)
     ctx.exit(Exit.REFUSED if pending else Exit.OK)
 
@@ -89,9 +89,10 @@ def _apply(outbox: Outbox) -> list[str]:
 
 
 def _print_extra(extra: dict[str, list[str]]) -> None:
-    for what in ("sharded", "roles"):
-        if extra.get(what):
-            say(f"{what}: {', '.join(extra[what])}")
+    if extra.get("sharded"):
+        say(f"sharded: {counted(len(extra['sharded']), 'collection')}")
+    if extra.get("roles"):
+        say(f"roles: {', '.join(extra['roles'])}")
     if "atlas_commands" in extra:
         say("roles: unchanged, because Atlas manages them; run these commands, with `update` for a role that exists")
         echo("\n".join(extra["atlas_commands"]))
@@ -103,8 +104,8 @@ def _print_extra(extra: dict[str, list[str]]) -> None:
 def restored(*, why: str, by: str, as_json: bool) -> None:
     """Declare that MongoDB was restored from a backup. Run this before starting any worker or application.
 
-    Every unfinished effect and task, including those of undrained events, becomes a dead letter with the error class
-    Restored. Counters are raised above the numbers in use, and consumers reconcile. If interrupted, run it again.
+    Every unfinished task fails with the error Restored, so that you can retry or cancel it. So does the unfinished work
+    for events, if you have any, and consumers reconcile. If interrupted, run it again.
 
     \b
     JSON: {"effects": N, "counters": N, "consumers": N}
@@ -114,8 +115,13 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
         load_handlers(outbox)
         writer = MongoRestore(mongo_database(outbox))
         counts = declare_restore(outbox.store, writer, outbox.runtime, request)
+        has_events = uses_events(outbox)
     if as_json:
         print_json(counts)
+        return
+    if not has_events:
+        echo(f"{counted(counts['effects'], 'task')} held")
+        echo(f"review them with: outbox tasks list --error {RESTORED}")
         return
     echo("effects held: {effects}; counters raised: {counters}; consumers to reconcile: {consumers}".format(**counts))
     echo(f"review them with: outbox dead list --error-class {RESTORED}")
@@ -126,7 +132,7 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
 @json_option
 @click.pass_context
 def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
-    """Check connections, replica set, privileges, schema, ticks, relay, broker, bots and alarms. Changes no data.
+    """Check connections, replica set, privileges, schema, tasks, relay, broker and alarms. Changes no data.
 
     Run it with a worker's settings and code. For your own app, use `celery -A APP outbox doctor`. Exits with 1 if any
     check is an error.
@@ -135,9 +141,9 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     replica set      unreachable, too old, standalone, or under three members
     privileges       what the user lacks for --role, or no authentication
     schema           missing steps and indexes
-    bots             unknown bots of enabled subscriptions, and unknown tasks
-                     among the first 10,000 unfinished effects
-    ticks            a drain or sweep that never ran, or is a minute overdue
+    tasks            names among the first 10,000 unfinished calls, or of
+                     subscriptions, that the app does not have
+    periodic checks  a check that never ran, or is a minute overdue
     alarms           active alarms
     relay            with PostgreSQL: an unreachable server, a missing table
                      or privilege, or calls that have waited ten seconds
@@ -162,7 +168,7 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
         print_json({"ok": healthy, "checks": [{"check": name, **result._asdict()} for name, result in results.items()]})
     else:
         for name, result in results.items():
-            echo(f"{result.status:8} {name}: {result.text}")
+            echo(f"{result.status:8} {checks.title(name)}: {result.text}")
             if result.fix:
                 echo(f"{'':8} fix: {result.fix}")
     ctx.exit(Exit.OK if healthy else Exit.REFUSED)

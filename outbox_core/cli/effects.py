@@ -31,8 +31,9 @@ from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.listing import list_effects
+from outbox_core.operations.masking import for_display
 from outbox_core.operations.tasks.lookup import find_task
-from outbox_core.tasks.display import for_display, is_suspended, waits_forever
+from outbox_core.tasks.display import is_suspended, waits_forever
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -16,7 +16,7 @@ from outbox_core.common.terminal import say
 from outbox_core.effects.model import TASK
 from outbox_core.errors import EventNotFoundError
 from outbox_core.operations.explain import MAX_EVENTS
-from outbox_core.operations.explain.history import moment
+from outbox_core.operations.explain.history import moment, span
 from outbox_core.operations.explain.model import (
     CardExplanation,
     EffectExplanation,
@@ -268,16 +268,17 @@ def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
     if found.steps:
         yield f"finished steps ({len(found.steps)}):"
     if len(found.steps) > shown:
-        yield f"  {len(found.steps) - shown} earlier ones; --limit shows more of them, and --json all"
+        yield f"  {len(found.steps) - shown} earlier ones; --json shows all"
     for step in found.steps[-shown:]:
         result = step.failure or step.value
-        yield f"  {step.label} ({step.kind}) at {moment(step.at)}" + (f": {result}" if result else "")
+        took = "" if step.duration is None else f", in {span(step.duration)}"
+        yield f"  {step.label} ({step.kind}) at {moment(step.at)}{took}" + (f": {result}" if result else "")
     if found.signals:
         yield f"signals that no wait has taken ({len(found.signals)}):"
     for signal in found.signals[:shown]:
         yield f"  {signal.name} (id {signal.signal_id})" + (f": {signal.value}" if signal.value else "")
     if len(found.signals) > shown:
-        yield f"  and {len(found.signals) - shown} more; --limit shows more of them"
+        yield f"  and {len(found.signals) - shown} more; --json shows all"
 
 
 def _document(found: Explanation) -> Mapping[str, Any]:

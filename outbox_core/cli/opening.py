@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from typing import TYPE_CHECKING, Any, cast
 
@@ -33,6 +34,8 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
     app = celery_app()
     outbox = app.outbox if app else Outbox.from_settings()
     set_up_logs(outbox.settings.log_format)
+    pause_log = logging.getLogger("outbox.pause")
+    pause_log.addFilter(_is_error)  # The command prints the same itself.
     try:
         if needs_schema and (outbox.lifecycle if lifecycle else outbox.main_database).maintenance.pending_schema():
             raise ConfigurationError(
@@ -41,7 +44,12 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
             )
         yield outbox
     finally:
+        pause_log.removeFilter(_is_error)
         outbox.close()
+
+
+def _is_error(record: logging.LogRecord) -> bool:
+    return record.levelno >= logging.ERROR
 
 
 def warn_if_unknown_tenant(outbox: Outbox, tenant: str) -> None:

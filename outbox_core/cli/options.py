@@ -54,9 +54,7 @@ required_audit_options = stacked(
 def page_options(cursor: str = "CURSOR") -> Decorator:
     """Return --after and --limit. `cursor` is the placeholder for the value of --after."""
     return stacked(
-        click.option(
-            "--after", default="", metavar=cursor, help="Pagination cursor: next_after from the previous page."
-        ),
+        click.option("--after", default="", metavar=cursor, help="Continue from next_after from the previous page."),
         click.option(
             "--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Maximum results."
         ),

@@ -8,12 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.opening import opened
+from outbox_core.cli.opening import mongo_database, opened
 from outbox_core.cli.options import by_or_login_option, json_option, require_why, stacked, tenant_option
-from outbox_core.cli.output import counted, echo, print_json, print_table
+from outbox_core.cli.output import counted, echo, instant_text, print_json, print_table
 from outbox_core.common.terminal import say
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
 from outbox_core.errors import ConsumerNotFoundError
+from outbox_core.operations.tasks.names import unknown_scope
+from outbox_core.operations.tasks.pausing import resume_command
+from outbox_core.stores.mongo.admin import bots_in_use
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,15 +25,15 @@ if TYPE_CHECKING:
     from outbox_core.effects.pausing import Resumed
     from outbox_core.outbox import Outbox
 
-_NO_REASON = "no reason given"
+NO_REASON = "no reason given"
 
-_pause_options = stacked(
+pause_options = stacked(
     click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required."),
     by_or_login_option,
     json_option,
 )
-_resume_options = stacked(
-    click.option("--why", default="", metavar="TEXT", help=f"Reason for the audit log.  [default: {_NO_REASON}]"),
+resume_options = stacked(
+    click.option("--why", default="", metavar="TEXT", help=f"Reason for the audit log.  [default: {NO_REASON}]"),
     by_or_login_option,
     json_option,
 )
@@ -51,7 +54,7 @@ def pause() -> None:
 
 @pause.command("tenant")
 @click.argument("tenant", metavar="TENANT")
-@_pause_options
+@pause_options
 def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
     """Pause a tenant's event matching and effects. Events can still be appended, and consumers keep running."""
     _pause([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json)
@@ -60,7 +63,7 @@ def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 @pause.command("subscription")
 @tenant_option
 @click.argument("sub_id", metavar="ID")
-@_pause_options
+@pause_options
 def pause_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
     """Pause a subscription.
 
@@ -73,7 +76,7 @@ def pause_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: 
 @pause.command("bot")
 @click.option("--tenant", metavar="TENANT", help="Pause only for this tenant.  [default: all]")
 @click.argument("bot_id", metavar="BOT")
-@_pause_options
+@pause_options
 def pause_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
     """Pause all calls of a task, or all effects of a bot. This includes subscriptions added later."""
     _pause([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
@@ -82,7 +85,7 @@ def pause_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bo
 @pause.command("consumer")
 @tenant_option
 @click.argument("consumer_ids", metavar="[CONSUMER]...", nargs=-1)
-@_pause_options
+@pause_options
 def pause_consumer(*, tenant: str, consumer_ids: tuple[str, ...], why: str, by: str, as_json: bool) -> None:
     """Pause consumers. Without CONSUMER, pauses all of the tenant's consumers."""
     _pause((tenant, consumer_ids), why, by, as_json=as_json)
@@ -103,7 +106,7 @@ def resume() -> None:
 
 @resume.command("tenant")
 @click.argument("tenant", metavar="TENANT")
-@_resume_options
+@resume_options
 def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
     """Resume a tenant's event matching and effects."""
     _resume([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json)
@@ -112,7 +115,7 @@ def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 @resume.command("subscription")
 @tenant_option
 @click.argument("sub_id", metavar="ID")
-@_resume_options
+@resume_options
 def resume_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
     """Resume a subscription's effects, earliest due first."""
     _resume([Scope(PauseKind.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
@@ -121,7 +124,7 @@ def resume_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json:
 @resume.command("bot")
 @click.option("--tenant", metavar="TENANT", help="Lift this tenant's pause.  [default: the global pause]")
 @click.argument("bot_id", metavar="BOT")
-@_resume_options
+@resume_options
 def resume_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
     """Resume a task's calls or a bot's effects."""
     _resume([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
@@ -130,7 +133,7 @@ def resume_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: b
 @resume.command("consumer")
 @tenant_option
 @click.argument("consumer_ids", metavar="[CONSUMER]...", nargs=-1)
-@_resume_options
+@resume_options
 def resume_consumer(*, tenant: str, consumer_ids: tuple[str, ...], why: str, by: str, as_json: bool) -> None:
     """Resume consumers. Without CONSUMER, resumes all of the tenant's consumers."""
     _resume((tenant, consumer_ids), why, by, as_json=as_json)
@@ -142,8 +145,9 @@ def paused(*, as_json: bool) -> None:
     """List active pauses in all tenants, with their time, operator and reason.
 
     \b
-    JSON: {"pauses": [{"kind": "tenant", "subscription", "bot" or
-      "consumer", "tenant_id", "name", "at", "by", "why"}, ...]}
+    JSON: {"pauses": [{"kind": "tenant", "subscription", "bot", "consumer",
+      "pattern" or "queue", "tenant_id", "name", "at", "by", "why",
+      "until"}, ...]}
     "tenant_id" is "" for a global bot pause; "name" is "" for a tenant pause.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
@@ -159,34 +163,52 @@ def paused(*, as_json: bool) -> None:
 
 def _table_row(item: Pause) -> tuple[object, ...]:
     scope = item.scope
-    return scope.kind, scope.tenant_id or "(all)", scope.name, item.at, item.by, item.why, _resume_command(scope)
+    why = f"{item.why} (until {instant_text(item.until)})" if item.until else item.why
+    return scope.kind, scope.tenant_id or "(all)", scope.name, item.at, item.by, why, _resume_command(scope)
 
 
 _Targets = list[Scope] | tuple[str, tuple[str, ...]]
 """Scopes, or a tenant and consumer ids. No ids means every consumer that is not retired."""
 
 
+def _describe(outbox: Outbox, scope: Scope) -> str:
+    """A task is paused as a bot with its name."""
+    is_task = scope.kind is PauseKind.BOT and scope.name in outbox.task_names()
+    return scope.as_tasks if is_task else str(scope)
+
+
+def _warn_if_unknown(outbox: Outbox, scope: Scope) -> None:
+    if scope.kind in {PauseKind.BOT, PauseKind.TENANT}:
+        bots = bots_in_use(mongo_database(outbox)) if scope.kind is PauseKind.BOT else ()
+        if problem := unknown_scope(outbox.store, scope, bots):
+            say(f"warning: {problem}")
+
+
 def _resume_command(scope: Scope) -> str:
     if scope.kind is PauseKind.TENANT:
         return f"outbox resume tenant {scope.tenant_id}"
-    tenant = f" --tenant {scope.tenant_id}" if scope.tenant_id else ""
-    return f"outbox resume {scope.kind.value}{tenant} {scope.name}"
+    if scope.kind is not PauseKind.BOT:
+        return resume_command(scope)
+    return f"outbox resume bot{f' --tenant {scope.tenant_id}' if scope.tenant_id else ''} {scope.name}"
 
 
 def pause_document(item: Pause) -> Mapping[str, Any]:
     """Return a pause as `--json` prints it."""
-    return {**_scope_document(item.scope), "at": item.at, "by": item.by, "why": item.why}
+    return {**scope_document(item.scope), "at": item.at, "by": item.by, "why": item.why, "until": item.until}
 
 
 def _pause(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
     require_why(why)
     with opened() as outbox:
         changed = {scope: outbox.pause(scope, by=by, why=why) for scope in _scopes(outbox, targets)}
+        names = {scope: _describe(outbox, scope) for scope in changed}
+        for scope in changed:
+            _warn_if_unknown(outbox, scope)
     if as_json:
-        print_json({"paused": [{**_scope_document(scope), "changed": item} for scope, item in changed.items()]})
+        print_json({"paused": [{**scope_document(scope), "changed": item} for scope, item in changed.items()]})
         return
     for scope, item in changed.items():
-        echo(f"{scope} is paused" if item else f"nothing to do: {scope} is paused already")
+        echo(f"{names[scope]} is paused" if item else f"nothing to do: {names[scope]} is paused already")
 
 
 def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
@@ -194,20 +216,22 @@ def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
     with opened() as outbox:
         for scope in _scopes(outbox, targets):
             with _progress(shown=_on_a_terminal() and not as_json) as on_progress:
-                results[scope] = outbox.resume(scope, by=by, why=why or _NO_REASON, tell=on_progress)
+                results[scope] = outbox.resume(scope, by=by, why=why or NO_REASON, tell=on_progress)
+        names = {scope: _describe(outbox, scope) for scope in results}
     if as_json:
         reported = [
-            {**_scope_document(scope), "changed": item.changed, "rows": item.rows} for scope, item in results.items()
+            {**scope_document(scope), "changed": item.changed, "rows": item.rows} for scope, item in results.items()
         ]
         print_json({"resumed": reported})
         return
     for scope, item in results.items():
         if not item.changed:
-            echo(f"nothing to do: {scope} is not paused; `outbox paused` lists active pauses")
+            echo(f"nothing to do: {names[scope]} is not paused; `outbox paused` lists active pauses")
         elif item.rows:
-            echo(f"{scope} is resumed; {counted(item.rows, 'effect')} resumed")
+            noun = "effect" if names[scope] == str(scope) else "task"
+            echo(f"{names[scope]} is resumed; {counted(item.rows, noun)} resumed")
         else:
-            echo(f"{scope} is resumed")
+            echo(f"{names[scope]} is resumed")
 
 
 def _on_a_terminal() -> bool:
@@ -244,5 +268,6 @@ def _scopes(outbox: Outbox, targets: _Targets) -> Sequence[Scope]:
     return [Scope(PauseKind.CONSUMER, tenant, consumer_id) for consumer_id in selected]
 
 
-def _scope_document(scope: Scope) -> Mapping[str, Any]:
+def scope_document(scope: Scope) -> Mapping[str, Any]:
+    """Return a scope as `--json` prints it."""
     return {"kind": scope.kind.value, "tenant_id": scope.tenant_id, "name": scope.name}

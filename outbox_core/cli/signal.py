@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from difflib import get_close_matches
 from functools import partial
 from typing import TYPE_CHECKING
@@ -12,19 +11,13 @@ import click
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import by_or_login_option, json_option
 from outbox_core.cli.output import print_result
-from outbox_core.effects.dead_letters import AUDIT_SIGNALLED, operator_request
+from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.steps import StepKind
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.transaction import retry_transaction
+from outbox_core.operations.tasks.signals import parse_value, send_audited
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from outbox_core.effects.dead_letters import OperatorRequest
-    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.tasks.detail import TaskDetail
-    from outbox_core.operations.tasks.model import StoredTask
-    from outbox_core.outbox import Outbox
 
 
 @click.command(short_help="Send a signal to a durable task.")
@@ -57,7 +50,7 @@ def signal(  # noqa: PLR0913 - command options
     \b
     JSON: {"task_id", "name", "signal_id": the value of --id, or null}
     """  # noqa: D301 - click's no-wrap marker
-    parsed = _parse(value)
+    parsed = parse_value(value, """text needs double quotes inside the shell's, as in '"yes"'""")
     with opened() as outbox:
         detail = outbox.task(task_id, tenant)
         if not yes:
@@ -67,7 +60,7 @@ def signal(  # noqa: PLR0913 - command options
         options = {"signal_id": token if signal_id is None else signal_id, "tenant": task.tenant_id}
         send = partial(outbox.signal, task.task_id, name, parsed, **options)
         if why:
-            _send_audited(outbox, task, send, operator_request(by, why, token))
+            send_audited(outbox, task, send, operator_request(by, why, token))
         else:
             send()
     document = {"task_id": task_id, "name": name, "signal_id": signal_id}
@@ -84,23 +77,3 @@ def _check_name(detail: TaskDetail, name: str) -> None:
         and get_close_matches(name, [wait.name], cutoff=0.8)
     ):
         raise InvalidInputError(f"the task waits for {wait.name!r}; did you mean that? --yes sends {name!r} anyway")
-
-
-def _send_audited(outbox: Outbox, task: StoredTask, send: Callable[..., None], request: OperatorRequest) -> None:
-    store = outbox.tenant(task.tenant_id)
-
-    def write(opened: OutboxTransaction) -> None:
-        send(session=opened)
-        store.audit.note(AUDIT_SIGNALLED, task.effect_id, request, opened.transaction)
-
-    retry_transaction(store, outbox.runtime, write)
-
-
-def _parse(value: str) -> object:
-    """The error does not repeat the value, which may be a secret."""
-    try:
-        return json.loads(value)
-    except (ValueError, RecursionError) as error:
-        raise InvalidInputError(
-            f"""VALUE is not JSON ({error!s:.100}); text needs double quotes inside the shell's, as in '"yes"'"""
-        ) from None

@@ -12,7 +12,8 @@ from outbox_core.cli.bulk import ctrl_c, parse_rate, progress_bar
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import by_or_login_option, json_option, require_why, stacked
 from outbox_core.cli.output import counted, echo, fields_of, print_json
-from outbox_core.cli.task_filter import TaskFilter, filter_options, suggest_name
+from outbox_core.cli.task_filter import TaskFilter, filter_options
+from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
 from outbox_core.errors import InvalidInputError
@@ -60,7 +61,8 @@ _INSTEAD = {
 def change_commands() -> list[click.Command]:
     """Return a command for each action."""
     from_start = click.option("--from-start", is_flag=True, help="Run finished steps again. Signals are kept.")
-    return [_command(action, *[from_start] * (action is TaskAction.RETRY)) for action in TaskAction]
+    from_step = click.option("--from-step", metavar="STEP", help="Run this finished step and the later ones again.")
+    return [_command(action, *[from_start, from_step] * (action is TaskAction.RETRY)) for action in TaskAction]
 
 
 def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
@@ -89,19 +91,21 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         rate: str,
         as_json: bool,
         from_start: bool = False,
+        from_step: str | None = None,
         **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
         filters = TaskFilter(**terms)
         _require_selection(action, task_ids, filters, every=every)
         if not dry_run:
             require_why(why)
-        options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate), "from_start": from_start}
+        options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate)}
+        options |= {"from_start": from_start, "from_step": from_step}
         with opened() as outbox:
             query = filters.query(outbox, *task_ids)
             named = query.page().tasks if task_ids else ()
             report = counts = query.change(action, **options, dry_run=True)
-            if not counts.settled and filters.name:
-                suggest_name(outbox, filters.name)
+            if not counts.seen:
+                filters.report_unknown(outbox)
             if counts.settled and not dry_run:
                 if not (task_ids or yes):
                     _confirm(action, counts.settled)
@@ -145,7 +149,9 @@ def _print_report(action: TaskAction, report: SettleReport, *, dry_run: bool, as
         return
     line = f"{counted(report.settled, 'task')} {'would be ' if dry_run else ''}{_DONE[action]}"
     echo(f"{line}; {report.taken} unchanged" if report.taken else line)
+    if report.taken and action is TaskAction.CANCEL and not dry_run:
+        say("a task that a worker has reserved or started is not cancelled; `outbox tasks terminate` stops it")
     for effect_id, why in report.failures.items():
-        say(f"{effect_id}: {why}")
+        say(f"{effect_label(effect_id)}: {why}")
     if not report.ended:
         say("stopped; run the same command to continue")

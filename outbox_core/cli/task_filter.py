@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import astuple, dataclass
+from dataclasses import asdict, astuple, dataclass
 from typing import TYPE_CHECKING
 
 import click
 
 from outbox_core.cli.options import parse_time, stacked
-from outbox_core.common.ids import task_bot_id
 from outbox_core.common.terminal import say
-from outbox_core.tasks.display import similar_names
+from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -18,6 +17,10 @@ if TYPE_CHECKING:
     from outbox_core.outbox import Outbox
 
 tenant_option = click.option("--tenant", metavar="TENANT", help="Only this tenant's tasks.")
+error_options = stacked(
+    click.option("--error", metavar="CLASS", help="The exception of a failed or retrying task, such as KeyError."),
+    click.option("--error-at", metavar="FILE:LINE", help="Where it was raised, as `outbox tasks errors` shows it."),
+)
 filter_options = stacked(
     click.option("--name", metavar="NAME", help="The task's name."),
     click.option(
@@ -28,7 +31,8 @@ filter_options = stacked(
     ),
     click.option("--queue", metavar="QUEUE", help="The queue's name."),
     click.option("--since", metavar="TIME", help="Called, run or changed since: ISO 8601, or an age such as 2h."),
-    click.option("--search", metavar="TEXT", help="Words in the arguments, such as 17 or order_id=17."),
+    click.option("--search", metavar="TEXT", help="A task id, or words in the arguments such as order_id=17."),
+    error_options,
     tenant_option,
 )
 
@@ -37,12 +41,14 @@ filter_options = stacked(
 class TaskFilter:
     """A filter as given on the command line."""
 
-    name: str | None
-    state: str | None
-    queue: str | None
-    since: str | None
-    search: str | None
-    tenant: str | None
+    name: str | None = None
+    state: str | None = None
+    queue: str | None = None
+    since: str | None = None
+    search: str | None = None
+    error: str | None = None
+    error_at: str | None = None
+    tenant: str | None = None
 
     @property
     def given(self) -> bool:
@@ -60,10 +66,11 @@ class TaskFilter:
             queue=self.queue,
             since=since,
             search=self.search,
+            error=self.error,
+            error_at=self.error_at,
         )
 
-
-def suggest_name(outbox: Outbox, name: str) -> None:
-    """Name the tasks that may have been meant, unless this one is known."""
-    if close := similar_names(task_bot_id(name), outbox.task_names()):
-        say(f"no task is named {name!r}; did you mean {' or '.join(close)}?")
+    def report_unknown(self, outbox: Outbox) -> None:
+        """Say which terms match nothing that is known, and what may have been meant."""
+        for problem in unknown_terms(outbox.store, asdict(self)):
+            say(problem)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import textwrap
+from dataclasses import asdict, replace
 from datetime import timedelta
 from math import ceil
 from typing import TYPE_CHECKING
@@ -9,19 +11,26 @@ from typing import TYPE_CHECKING
 import click
 
 from outbox_core.cli.explain import action_text, step_lines
+from outbox_core.cli.options import options_text
 from outbox_core.cli.output import counted, echo, print_table
 from outbox_core.cli.workflow import workflow_lines
+from outbox_core.common.ids import is_built_in
+from outbox_core.common.terminal import say
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.workers import node_name
-from outbox_core.operations.explain.history import run_end, span
-from outbox_core.tasks.states import TaskState, is_built_in
+from outbox_core.operations.explain.history import run_end, span, task_action
+from outbox_core.tasks.scan import UNKNOWN_PLACE
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
+    from outbox_core.cli.task_filter import TaskFilter
     from outbox_core.effects.workers import Worker
+    from outbox_core.operations.explain.model import AttemptSummary
     from outbox_core.operations.tasks.detail import TaskDetail
+    from outbox_core.operations.tasks.errors import ErrorGroups
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
     from outbox_core.operations.tasks.workflow import WorkflowView
@@ -31,7 +40,6 @@ _ALSO_COUNTED = (TaskState.SCHEDULED, TaskState.SUSPENDED, TaskState.PAUSED)
 _BARS = "▁▂▃▄▅▆▇█"
 _CHART_WIDTH = 10
 _STEPS_SHOWN = 20
-_WHOLE_FROM = 10
 
 
 def print_summary(summary: TaskSummary, workers: Sequence[Worker], default_queue: str) -> None:
@@ -49,7 +57,7 @@ def print_summary(summary: TaskSummary, workers: Sequence[Worker], default_queue
     if ran := [(key, one) for key, one in rows if one.succeeded or one.errors or one.run_p50 is not None]:
         echo("")
         period = f"last {span(timedelta(minutes=summary.minutes))}"
-        print_table((period, "/min", "errors", "wait", "run", "chart"), ((key, *_runs(one)) for key, one in ran))
+        print_table((period, "runs", "errors", "wait", "run", "chart"), ((key, *_runs(one)) for key, one in ran))
         echo("Wait and run times are the median and the 95th percentile.")
     if not summary.exact:
         echo("Counting stopped early where a number ends in +.")
@@ -68,10 +76,9 @@ def _count(figures: TaskFigures, state: TaskState) -> str:
 
 
 def _runs(figures: TaskFigures) -> tuple[str, ...]:
-    rate = f"{figures.rate:,.0f}" if figures.rate >= _WHOLE_FROM else f"{figures.rate:.2f}"
     wait = _percentiles(figures.wait_p50, figures.wait_p95)
     run = _percentiles(figures.run_p50, figures.run_p95)
-    return rate, f"{figures.errors:,}" if figures.errors else "-", wait, run, _chart(figures.chart)
+    return f"{figures.runs:,}", f"{figures.errors:,}" if figures.errors else "-", wait, run, _chart(figures.chart)
 
 
 def _percentiles(median: float | None, high: float | None) -> str:
@@ -98,7 +105,7 @@ def print_tasks(tasks: Sequence[StoredTask], now: datetime, workers: Sequence[Wo
         "retries": [task.retries or "" for task in tasks],
         "call": [f"{task.name}({task.arguments})" for task in tasks],
         "where": [_where(task, workers) for task in tasks],
-        "progress": [task.progress for task in tasks],
+        "progress": [task.progress or task.waits_for for task in tasks],
         "error": [task.error for task in tasks],
     }
     used = {title: cells for title, cells in columns.items() if any(cells)}
@@ -125,6 +132,27 @@ def _when(task: StoredTask, now: datetime) -> str:
     return f"in {span(task.due_at - now)}" if task.due_at > now else f"for {span(now - task.due_at)}"
 
 
+def print_errors(found: ErrorGroups, filters: TaskFilter) -> None:
+    """Print each cause with an example, and the options that select its tasks."""
+    if not found.groups:
+        say("no matching task has failed or is retrying" if filters.given else "no task has failed or is retrying")
+    for group in found.groups:
+        counts = {"failed": group.failed, "retrying": group.retrying}
+        place = "" if group.error_at == UNKNOWN_PLACE else f" at {group.error_at}"
+        own = replace(filters, name=group.name, error=group.error, error_at=group.error_at)
+        echo(f"{group.error} in {group.name}{place}")
+        echo(f"  tasks    {', '.join(f'{count:,} {state}' for state, count in counts.items() if count)}")
+        echo(f"  when     first {span(found.now - group.first_at)} ago, last {span(found.now - group.last_at)} ago")
+        if example := group.example:
+            echo(f"  example  {example.task_id} ({example.arguments})")
+            echo(f"           {example.error}")
+        echo(f"  select   {options_text(**asdict(own))}\n")
+    if found.more:
+        say(f"{counted(found.more, 'smaller group')} not shown; raise --limit")
+    if found.groups:
+        say("pass a group's options to `outbox tasks list`, `retry`, `run` or `cancel`")
+
+
 def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: str) -> None:
     """Print a task's state, the reasons for it, and its history."""
     task = detail.task
@@ -134,12 +162,13 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         ("call", f"{task.name}({detail.arguments})"),
         ("state", detail.status),
         *(("because", reason) for reason in detail.reasons),
+        ("raised at", "" if task.error_at == UNKNOWN_PLACE else task.error_at),
         ("progress", task.progress),
         ("result", detail.result),
         ("queue", task.queue or default_queue),
         ("tenant", "" if task.tenant_id == DEFAULT_TENANT else task.tenant_id),
         ("called", _moment(task.created_at, detail.now)),
-        *(("operator", action_text(action)) for action in explanation.asked),
+        *(("operator", action_text(replace(action, what=task_action(action)))) for action in explanation.asked),
     ]
     print_table(("", ""), ((name, value) for name, value in fields if value))
     if explanation.row and explanation.row.tries:
@@ -147,7 +176,7 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         runs = (
             (
                 f"{span(detail.now - run.claimed_at)} ago" if run.claimed_at else "",
-                span((run.ended_at or detail.now) - run.claimed_at) if run.claimed_at else "",
+                _took(run, detail.now),
                 node_name(workers, run.worker),
                 f"{run_end(run)}: {run.error}" if run.error else run_end(run),
             )
@@ -156,8 +185,16 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         print_table(("run", "took", "worker", "outcome"), runs, folds=("outcome",))
     if steps := list(step_lines(explanation, _STEPS_SHOWN)):
         echo("\n" + "\n".join(steps))
+    if detail.log:
+        echo(f"\nlast log lines of the failed run (UTC):\n{textwrap.indent(detail.log, '  ')}")
     if detail.traceback:
         echo(f"\n{detail.traceback.rstrip()}")
+
+
+def _took(run: AttemptSummary, now: datetime) -> str:
+    if run.took is not None:
+        return span(run.took)
+    return span(now - run.claimed_at) if run.claimed_at else ""
 
 
 def _moment(at: datetime | None, now: datetime) -> str:

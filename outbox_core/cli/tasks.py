@@ -15,8 +15,9 @@ from outbox_core.cli.options import json_option, options_text, parse_time
 from outbox_core.cli.output import echo, print_json, relay_fields
 from outbox_core.cli.signal import signal
 from outbox_core.cli.task_changes import change_commands
-from outbox_core.cli.task_filter import TaskFilter, filter_options, suggest_name, tenant_option
-from outbox_core.cli.task_output import print_detail, print_summary, print_tasks, print_workflow
+from outbox_core.cli.task_filter import TaskFilter, error_options, filter_options, tenant_option
+from outbox_core.cli.task_output import print_detail, print_errors, print_summary, print_tasks, print_workflow
+from outbox_core.cli.task_pauses import pause, pause_text, paused, resume, task_pauses
 from outbox_core.common.terminal import say
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.relay import backlog_notice, unknown_task_hint
@@ -28,7 +29,7 @@ _MINUTE = timedelta(minutes=1)
 _MAX_MINUTES = 24 * 60
 
 
-@click.group(invoke_without_command=True, short_help="See, search, retry and cancel durable tasks.")
+@click.group(invoke_without_command=True, short_help="See, search, retry, cancel and pause durable tasks.")
 @click.option("--name", metavar="NAME", help="Show only this task.")
 @click.option("--queue", metavar="QUEUE", help="Show only this queue.")
 @click.option("--since", default="1h", metavar="TIME", show_default=True, help="The period, at most a day.")
@@ -58,14 +59,16 @@ def tasks(
             by_name = [one for one in summary.by_name if one.key == name]
             by_queue = [one for one in summary.by_queue if (one.key or default_queue) == queue]
             summary = dataclasses.replace(summary, by_name=by_name, by_queue=by_queue)
-            if name is not None and not by_name:
-                suggest_name(outbox, name)
+        TaskFilter(name=name, queue=queue, tenant=tenant).report_unknown(outbox)
+        pauses = task_pauses(outbox)
         workers = outbox.workers()
         backlog = outbox.relay_backlog()
     if as_json:
         print_json({**dataclasses.asdict(summary), **relay_fields(backlog)})
         return
     print_summary(summary, workers, default_queue)
+    for one in pauses:
+        echo(f"Paused: {pause_text(one)}")
     if backlog is not None:
         echo(backlog_notice(backlog))
 
@@ -98,15 +101,16 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
     \b
     JSON: {"tasks": [{"task_id", "tenant_id", "effect_id", "name", "queue",
       "state", "arguments", "retries", "error", "worker", "progress",
-      "created_at", "due_at", "started_at", "finished_at", "run_time"}],
+      "created_at", "due_at", "started_at", "finished_at", "run_time",
+      "error_class", "error_at", "waits_for", "root_id"}],
       "next_after": CURSOR or null, "looked": N, "stopped_early": BOOL}
     "run_time" is in seconds, and "queue" is "" for the default queue.
     """  # noqa: D301 - click's no-wrap marker
     filters = TaskFilter(**terms)
     with opened() as outbox:
         page = filters.query(outbox).page(after=after, limit=limit)
-        if not page.tasks and filters.name:
-            suggest_name(outbox, filters.name)
+        if not page.tasks:
+            filters.report_unknown(outbox)
         workers = outbox.store.workers.all()
     if as_json:
         document = {"tasks": [dataclasses.asdict(task) for task in page.tasks], "next_after": page.next_after or None}
@@ -124,18 +128,49 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
         say(f"there are more:\n{command}")
 
 
+@tasks.command("errors")
+@click.option("--name", metavar="NAME", help="The task's name.")
+@click.option("--state", type=click.Choice(["failed", "retrying"]), help="Only the tasks in this state.")
+@click.option("--queue", metavar="QUEUE", help="The queue's name.")
+@click.option("--since", metavar="TIME", help="Failed since: ISO 8601, or an age such as 2h.")
+@error_options
+@tenant_option
+@click.option("--limit", type=click.IntRange(1, 1_000), default=20, show_default=True, help="Maximum groups.")
+@json_option
+def errors(*, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
+    """Group failed and retrying tasks by their cause.
+
+    A cause is a task's name, the class of its last exception, and the line of your code that raised it.
+
+    \b
+    JSON: {"groups": [{"name", "error", "error_at", "count", "failed",
+      "retrying", "first_at", "last_at", "example": a task as in `list`}],
+      "more": N, "now"}
+    """  # noqa: D301 - click's no-wrap marker
+    filters = TaskFilter(**terms)
+    with opened() as outbox:
+        found = filters.query(outbox).errors(limit=limit)
+        if not found.groups:
+            filters.report_unknown(outbox)
+    if as_json:
+        groups = [{**dataclasses.asdict(group), "count": group.count} for group in found.groups]
+        print_json({"groups": groups, "more": found.more, "now": found.now})
+    else:
+        print_errors(found, filters)
+
+
 @tasks.command("show")
 @click.argument("task_id")
 @tenant_option
 @json_option
 def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
-    """Show a task, why it has not run, and its chain or chord.
+    """Show a task, why it failed or waits, and its chain or chord.
 
-    TASK_ID can also be the id of a group, or of a step that is not stored yet.
+    TASK_ID can also be the id of a group, or of a chain's task that has not started.
 
     \b
     JSON: {"detail": {"task", "now", "status", "reasons", "arguments",
-      "result", "traceback", "explanation"} or null,
+      "result", "traceback", "log", "explanation"} or null,
       "workflow": {"tenant_id", "root_id", "now", "nodes", "more"} or null}
     """  # noqa: D301 - click's no-wrap marker
     detail = None
@@ -164,5 +199,5 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
         print_workflow(workflow, task_id, first=detail is None)
 
 
-for _command in (*change_commands(), signal):
+for _command in (*change_commands(), signal, pause, resume, paused):
     tasks.add_command(_command)

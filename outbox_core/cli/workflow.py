@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.workflow import Node, WorkflowView
 
 _WIDTH = 80
-_STATE_WIDTH = 11
+_STATE_WIDTH = 13
 _MAX_DEPTH = 8
 _MAX_DETAIL_LINES = 3
 
@@ -29,7 +29,7 @@ def _node_lines(node: Node, asked_id: str) -> list[str]:
     margin = " " * _STATE_WIDTH + indent + "  "
     name = _one_line(node.name) or "(unknown)"
     shown_id = _one_line(node.id) if node.has_id else "(no id yet)"
-    start = f"{node.state:<{_STATE_WIDTH}}{indent}"
+    start = f"{node.label:<{_STATE_WIDTH}}{indent}"
     column = _WIDTH - max(len(shown_id), 36)
     if len(start) + len(name) < column:
         lines = [f"{start}{name}".ljust(column) + shown_id]
@@ -41,7 +41,7 @@ def _node_lines(node: Node, asked_id: str) -> list[str]:
         marks.append("the rest waits for this" if node.on_time else "STUCK: the rest waits for this")
     if marks:
         lines += _wrapped(f"^ {'; '.join(marks)}", margin)
-    for remark in (node.note, node.task.error if node.task else ""):
+    for remark in (node.note, (node.task.error or node.task.waits_for) if node.task else ""):
         lines += _wrapped(remark, margin)
     return lines
 

@@ -26,6 +26,9 @@ DEAD_EVENT = "#event"
 TASKS = "#task"
 """The second part of a task's key, and its subscription id."""
 
+OWN_TASKS = re.compile(r"^outbox\.(?!map$|starmap$)")
+"""The names of the outbox's own tasks, except those that run the application's."""
+
 ALL_TENANTS = "*"
 """The audit tenant for a bot paused across all tenants. It is not a valid tenant id."""
 
@@ -106,6 +109,11 @@ def task_bot_id(name: str) -> str:
     return name if is_id(name) else f"{re.sub(r'[^A-Za-z0-9._-]', '_', name)[-55:]}-{fitting_id(name)[:8]}"
 
 
+def is_built_in(name: str) -> bool:
+    """Return whether a name is one of `OWN_TASKS`."""
+    return OWN_TASKS.match(name) is not None
+
+
 def join_key(*parts: str) -> str:
     """Join the parts of a key."""
     return _JOIN.join(parts)
@@ -134,3 +142,9 @@ def dead_event_key(tenant_id: str, document_id: str) -> str:
 def task_key(tenant_id: str, task_id: str) -> str:
     """Return the effect id of a durable task."""
     return join_key(tenant_id, TASKS, task_id)
+
+
+def effect_label(effect_id: str) -> str:
+    """Return what a message calls the effect with this id. A task is called by its task id."""
+    _tenant_id, is_task, task_id = effect_id.partition(join_key("", TASKS, ""))
+    return f"task {task_id}" if is_task else f"effect {effect_id}"

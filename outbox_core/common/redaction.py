@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
+from itertools import chain, repeat
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
 MAX_ARGUMENT_DEPTH = 200
 """Workers and monitors walk a task's arguments recursively, within Python's limit of 1,000 frames."""
@@ -20,9 +21,20 @@ SHORTEST_SECRET = 8
 # The user and password in a URL. A JSON string ends at a quote; a backslash may escape a character.
 _CREDENTIALS = re.compile(r"(?<=://)[^\s/?#\"']+@", re.ASCII)
 _SIGNING_SECRET = re.compile(r"whsec_[A-Za-z0-9+/=]{8,}", re.ASCII)
-_SENSITIVE_KEY = re.compile(
-    r"passw|secret|token|authorization|credential|cookie|(api|access|private).?key", re.IGNORECASE
+_SENSITIVE = r"passw|secret|token|authorization|credential|cookie|(?:api|access|private).?key"
+_SENSITIVE_KEY = re.compile(_SENSITIVE, re.IGNORECASE)
+_QUOTED = r"""b?'(?:[^'\\\n]|\\.)*+'|b?"(?:[^"\\\n]|\\.)*+\""""
+_NAMED_SECRET = re.compile(
+    rf"""((?:{_SENSITIVE})[\w-]{{0,40}}+(?:=(?!=)|['"]: ?))({_QUOTED}|[^\s,;&'"()\[\]{{}}]++)""", re.IGNORECASE
 )
+"""`password=x`, or `'password': 'x'`. A bare colon does not count, because it also follows `InvalidTokenError`."""
+
+_SECRET_HEADER = re.compile(
+    r"((?:authorization|cookie|api-key): )[^\n'\"]+|\b(Bearer )[\w.~+/=-]{16,}", re.IGNORECASE | re.ASCII
+)
+_SHORTEST_ARGUMENT = 6
+_LONGEST_ARGUMENT = 4_096
+_MAX_HIDDEN = 50
 _URL_PATH = re.compile(r"\A(https?://[^/?#]*[/?#]).+", re.IGNORECASE | re.DOTALL)
 
 
@@ -77,6 +89,52 @@ def redact(text: str) -> str:
     return _SIGNING_SECRET.sub(REDACTED, text) if "whsec_" in text else text
 
 
+def redact_text(text: str, hidden: Iterable[str] = ()) -> str:
+    """Redact an error, a traceback or a log line. Also hides `hidden`, and values named as `password` is."""
+    text = redact(without_values(text, hidden))
+    if not _SENSITIVE_KEY.search(text) and "earer " not in text:
+        return text
+    text = _SECRET_HEADER.sub(lambda found: (found[1] or found[2]) + REDACTED, text)
+    return _NAMED_SECRET.sub(_without_value, text)
+
+
+def without_values(text: str, hidden: Iterable[str]) -> str:
+    """Return `text` without these strings, in their plain and escaped forms."""
+    for secret in hidden:
+        is_plain = secret.isascii() and secret.isprintable() and not any(mark in secret for mark in "\\\"'")
+        text = text.replace(secret, REDACTED) if is_plain else re.sub(_secret_pattern(secret), REDACTED, text)
+    return text
+
+
+def _without_value(found: re.Match[str]) -> str:
+    quote = found[2][-1] if found[2][-1] in "'\"" else ""
+    return f"{found[1]}{quote}{REDACTED}{quote}"
+
+
+def redact_arguments(args: Sequence[object], parameters: Sequence[str]) -> list[object]:
+    """Redact positional arguments as if they had been passed by the names of their parameters."""
+    names = chain(parameters, repeat(""))
+    return [redact_value(value, name) for value, name in zip(args, names, strict=False)]
+
+
+def hidden_values(args: Sequence[object], kwargs: object, parameters: Sequence[str]) -> list[str]:
+    """Return the strings that redacting a call hides, longest first, to hide them wherever its run repeats them."""
+    found: set[str] = set()
+    seen: set[int] = set()
+    named = dict(zip(parameters, args, strict=False))
+    waiting: list[tuple[object, bool]] = [([named, args[len(named) :], kwargs], False)]
+    while waiting and len(found) < _MAX_HIDDEN:
+        value, is_secret = waiting.pop()
+        if isinstance(value, str):
+            if is_secret and _SHORTEST_ARGUMENT <= len(value) <= _LONGEST_ARGUMENT:
+                found.add(value)
+        elif isinstance(value, Mapping | list | tuple) and id(value) not in seen:
+            seen.add(id(value))
+            items = value.items() if isinstance(value, Mapping) else (("", item) for item in value)
+            waiting += [(item, is_secret or bool(_SENSITIVE_KEY.search(str(name)))) for name, item in items]
+    return sorted(found, key=len, reverse=True)
+
+
 def redact_value(value: object, key: object = "", within: tuple[int, ...] = ()) -> object:
     """Redact a payload for display. Also hides the values of keys such as `password`, and a webhook `url`'s path.
 
@@ -92,7 +150,7 @@ def redact_value(value: object, key: object = "", within: tuple[int, ...] = ()) 
     if isinstance(value, list | tuple):
         return [redact_value(item, "", within) for item in value]
     if isinstance(value, str):
-        return redact(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
+        return redact_text(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
     return value
 
 

@@ -9,8 +9,6 @@ import traceback
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from outbox_core.common.limits import MAX_ERROR_CHARS, MAX_TRACEBACK_CHARS
-from outbox_core.common.redaction import redact
 from outbox_core.errors import BotOverstayedError, DefinitiveError, InvalidInputError
 
 if TYPE_CHECKING:
@@ -19,8 +17,6 @@ if TYPE_CHECKING:
 
 
 _REMEDY = "do the work before returning, with asyncio.run() for async code"
-
-_FRAMES = 30
 
 
 def is_loaded_instance(value: object, module: str, name: str) -> bool:
@@ -35,6 +31,15 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature:
 
         return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
     return inspect.signature(function)
+
+
+def positional_parameters(function: Callable[..., object]) -> tuple[str, ...]:
+    """Return the names of the parameters that take positional arguments, or none if they cannot be read."""
+    try:
+        parameters = signature_of(function).parameters.values()
+    except (TypeError, ValueError):
+        return ()
+    return tuple(one.name for one in parameters if one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD})
 
 
 def is_async(function: object) -> bool:
@@ -106,19 +111,3 @@ def log_failure(logger: logging.Logger, error: BaseException, message: str, *arg
     # Version 3 of the SDK does not capture log records by default. Version 2 does, and discards this duplicate.
     if capture := getattr(sys.modules.get("sentry_sdk"), "capture_exception", None):
         capture(error)
-
-
-def stored_traceback(error: BaseException, *, messages: bool = True) -> str:
-    """Return the end of the traceback, without secrets or local variables.
-
-    With `messages=False` it holds only code locations and the exception's class, as an observer's dead letter must.
-    """
-    if messages:
-        parts = traceback.format_exception(error, limit=-_FRAMES)
-    else:
-        frames = traceback.extract_tb(error.__traceback__, limit=-_FRAMES)
-        parts = [*(f'  File "{f.filename}", line {f.lineno}, in {f.name}\n' for f in frames), type(error).__name__]
-    # Redact before cutting, which could split a secret. Each part is cut so that a long message leaves room for frames.
-    redacted = (redact(part.encode("utf-8", "backslashreplace").decode()) for part in parts)
-    text = "\n".join(part[:MAX_ERROR_CHARS].rstrip("\n") for part in redacted)
-    return text if len(text) <= MAX_TRACEBACK_CHARS else "…" + text[1 - MAX_TRACEBACK_CHARS :]

@@ -218,7 +218,7 @@ class Stack:
             self._supervisor.stop_all()
         except StopRequested:
             with undisturbed():
-                self._report("stopping immediately: interrupted effects are retried when their leases expire")
+                self._report("stopping immediately: interrupted work runs again after the next start")
                 self._supervisor.kill_all()
                 self._supervisor.stop_all()
         self._servers.clear()
@@ -294,7 +294,7 @@ class Stack:
         queues = [f"--queues={','.join(self._app.queues)}"] if self._app else []
         self._add("worker", [*programs.worker(self._workers, app), *queues], None, WORKER_GRACE)
         self._programs[-1].on_long_stop = lambda: self._report(
-            "waiting for running bots; send Ctrl-C or SIGTERM again to stop immediately"
+            "waiting for running tasks; send Ctrl-C or SIGTERM again to stop immediately"
         )
         if self._with_flower:
             self._flower_port = self._flower_port or self._choose_flower_port()

@@ -151,13 +151,15 @@ class LetterGroup:
 class OperatorRequest:
     """Who requested an action and why, for the audit log. `operation` identifies one command across its retries.
 
-    A replay `from_start` forgets a task's steps.
+    A replay `from_start` forgets a task's steps. One `from_step` forgets those at `step_positions`.
     """
 
     by: str
     why: str
     operation: str
     from_start: bool = False
+    from_step: str = ""
+    step_positions: tuple[int, ...] = ()
 
 
 def operator_request(by: object, why: object, operation: str) -> OperatorRequest:
@@ -302,9 +304,7 @@ class SettleReport:
 def require_rate(rate: object) -> int:
     """Return a rate in dead letters per second. Raises InvalidInputError if it is invalid."""
     if isinstance(rate, bool) or not isinstance(rate, int) or not 1 <= rate <= MAX_RATE:
-        raise InvalidInputError(
-            f"rate: {rate!r:.40} must be a whole number of dead letters per second, from 1 to {MAX_RATE}"
-        )
+        raise InvalidInputError(f"rate: {rate!r:.40} must be a whole number per second, from 1 to {MAX_RATE}")
     return rate
 
 

@@ -221,8 +221,7 @@ class HeldJobs:
                 report_unknown(runtime, job.effect, result.outcome, now)
         retries = job.retries or DEFAULT_RETRIES
         settled = settlement(job.effect, result.outcome, now, runtime.limits, runtime.entropy.jitter(), retries)
-        if result.failed_steps:
-            settled = replace(settled, failed_steps=result.failed_steps)
+        settled = replace(settled, failed_steps=result.failed_steps, ran=job.run_period(result))
         follow_ons = [*result.follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons)]
         finished = Finished(job, settled, follow_ons, committed=result.committed, timing=_timing(job, result, settled))
         with self._lock:

@@ -132,7 +132,9 @@ def unblock(store: TenantStore, hints: Hints, effect_ids: Collection[str] = ()) 
     try:
         unblocked = store.effects.unblock(effect_ids)
     except OutboxError as error:
-        _log.info("tenant %s: could not unblock ordered effects; the sweep tick will retry: %s", store.tenant_id, error)
+        _log.info(
+            "tenant %s: could not pass on its ordering keys; a periodic check will retry: %s", store.tenant_id, error
+        )
         return frozenset()
     for queue in sorted(unblocked.queues):
         hint_queue(hints, store.tenant_id, queue)

@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, TypeAlias
 
 from outbox_core.effects.model import Claim
+from outbox_core.effects.outcomes import RunPeriod
 from outbox_core.telemetry.context import bound
 
 if TYPE_CHECKING:
@@ -71,6 +72,13 @@ class Job:
     def now(self) -> datetime:
         """Estimate the server time from the claim's timestamp and the local time elapsed since."""
         return self.claimed_at + timedelta(seconds=self.clock.monotonic() - self.sent_at)
+
+    def run_period(self, result: Result) -> RunPeriod | None:
+        """Return when the function of a task ran, or None if it did not or this is not a task."""
+        if result.ran is None or self.effect.call is None:
+            return None
+        started_at = self.claimed_at + timedelta(seconds=max(0.0, result.ran_from - self.sent_at))
+        return RunPeriod(started_at, round(1_000 * result.ran[1]))
 
     @property
     def claim(self) -> Claim:

@@ -265,6 +265,11 @@ class Effect:
     runs_alone: bool = False
 
     @property
+    def label(self) -> str:
+        """What a log calls it."""
+        return f"effect {self.effect_id}" if self.call is None else f"task {self.bot_id}[{self.event_id}]"
+
+    @property
     def expired_twice(self) -> bool:
         """Whether the effect may be what ends its workers."""
         return self.runs_alone and self.attempts >= SUSPECT_ATTEMPTS

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
 from outbox_core.common.limits import MAX_ERROR_CHARS, MAX_ERROR_CLASS_CHARS
-from outbox_core.common.redaction import redact
+from outbox_core.common.redaction import redact_text
 from outbox_core.effects import states
 from outbox_core.effects.flow import DEFAULT_RETRIES
 
@@ -88,7 +88,7 @@ class Failed:
     """The attempt failed. The effect is retried while attempts remain, or dead-lettered at once if `definitive`.
 
     `error_class` groups dead letters: the exception's class name, or a name for the problem. An `expected` failure
-    is a task's answer, so the task is done.
+    is a task's answer, so the task is done. For a task, `error_at` is the place in its code, and `log` its last lines.
     """
 
     error: str
@@ -98,6 +98,8 @@ class Failed:
     traceback: str = ""
     result: str = ""
     expected: bool = False
+    error_at: str = ""
+    log: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +190,9 @@ class TransitionValues:
     outcome: str = ""
     error: str = ""
     error_class: str = ""
+    error_at: str = ""
     traceback: str = ""
+    log: str = ""
     result: str = ""
     by: str = ""
     why: str = ""
@@ -202,16 +206,26 @@ class TransitionValues:
     placement: Placement | None = None
 
 
+class RunPeriod(NamedTuple):
+    """When a task's function began, in server time, and how long it took. The claim may be much earlier."""
+
+    started_at: datetime
+    milliseconds: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settlement:
-    """The edge and values to write for one outcome."""
+    """The edge and values to write for one outcome. Those that differ only in `ran` are written together."""
 
     edge: Edge
     outcome: str = ""
     error: str = ""
     error_class: str = ""
+    error_at: str = ""
     traceback: str = ""
+    log: str = ""
     result: str = ""
+    ran: RunPeriod | None = None
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
     failed_steps: FailedSteps | None = None
@@ -227,7 +241,9 @@ class Settlement:
             outcome=self.outcome,
             error=self.error,
             error_class=self.error_class,
+            error_at=self.error_at,
             traceback=self.traceback,
+            log=self.log,
             result=self.result,
             failed_steps=self.failed_steps,
             replaced_by=self.replaced_by,
@@ -276,12 +292,14 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
         case Retried(task, cause):
             failure = settlement(effect, replace(cause, expected=False), now, limits, jitter)
             return replace(failure, edge=states.RETRY_TASK, delay=task.delay(now), retry=task)
-        case Failed(error, definitive, run, error_class, traceback, result, expected):
+        case Failed(error, definitive, run, error_class, traceback, result, expected, error_at, log):
             failure = Settlement(
                 edge=states.FAIL,
                 error=bounded(error),
                 error_class=bounded_error_class(error_class),
+                error_at=error_at,
                 traceback=traceback,
+                log=log,
                 result=result,
                 run=run,
             )
@@ -314,7 +332,7 @@ def bounded(text: str) -> str:
 
     Lone surrogates, which file names can contain, are escaped: an unwritable outcome would block its whole batch.
     """
-    text = redact(text.encode("utf-8", "backslashreplace").decode("utf-8"))
+    text = redact_text(text.encode("utf-8", "backslashreplace").decode("utf-8"))
     return text if len(text) <= MAX_ERROR_CHARS else text[: MAX_ERROR_CHARS - 1] + "…"
 
 

@@ -6,12 +6,13 @@ bot are created and wait. A paused consumer keeps its cursor.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Protocol
 
-from outbox_core.common.ids import ALL_TENANTS, as_id, join_key, require_id, task_bot_id
+from outbox_core.common.ids import ALL_TENANTS, as_id, is_built_in, join_key, require_id, task_bot_id
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -28,7 +29,16 @@ class PauseKind(StrEnum):
     SUBSCRIPTION = "subscription"
     BOT = "bot"
     CONSUMER = "consumer"
+    PATTERN = "pattern"
+    """The tasks whose names match."""
+    QUEUE = "queue"
+    """The tasks of a queue."""
 
+
+TASK_KINDS = (PauseKind.BOT, PauseKind.PATTERN, PauseKind.QUEUE)
+"""The kinds that select tasks, in one tenant or in all. A task is paused by name as a bot is."""
+
+_NAMES = {PauseKind.PATTERN: re.compile(r"[^\s|\[\]]{1,200}"), PauseKind.QUEUE: re.compile(r"[^|#]{1,255}")}
 
 AUDIT_PAUSED = "pause:paused"
 AUDIT_RESUMED = "pause:resumed"
@@ -43,7 +53,7 @@ PAUSE_COPY_AGE = timedelta(milliseconds=1_250)
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The target of a pause. `name` is "" for a tenant; `tenant_id` is "" for a bot across all tenants."""
+    """The target of a pause. `name` is "" for a tenant; `tenant_id` is "" for one of TASK_KINDS in all tenants."""
 
     kind: PauseKind
     tenant_id: str = ""
@@ -52,9 +62,13 @@ class Scope:
     def __post_init__(self) -> None:
         for field in ("tenant_id", "name"):
             object.__setattr__(self, field, as_id(getattr(self, field)))
-        if self.kind is not PauseKind.BOT or self.tenant_id:
+        if self.kind not in TASK_KINDS or self.tenant_id:
             require_id(self.tenant_id, "tenant")
-        if self.kind is not PauseKind.TENANT:
+        if self.kind in _NAMES:
+            if not _is_name(self.kind, self.name):
+                form = "a pattern such as shop.*" if self.kind is PauseKind.PATTERN else "a queue's name"
+                raise InvalidInputError(f"{self.name!r:.80} is not {form}")
+        elif self.kind is not PauseKind.TENANT:
             require_id(self.name, f"{self.kind.value} id")
         elif self.name:
             raise InvalidInputError("a tenant pause takes no name; pass only the tenant")
@@ -62,8 +76,31 @@ class Scope:
     def __str__(self) -> str:
         if self.kind is PauseKind.TENANT:
             return f"tenant {self.tenant_id}"
+        if self.kind in _NAMES:
+            return self.as_tasks
         tenants = f"of tenant {self.tenant_id}" if self.tenant_id else "for all tenants"
         return f"{self.kind.value} {self.name} {tenants}"
+
+    @property
+    def as_tasks(self) -> str:
+        """What it holds, for an operator who has only tasks."""
+        if self.kind not in TASK_KINDS:
+            return str(self)
+        noun = {PauseKind.BOT: "task", PauseKind.PATTERN: "every task matching", PauseKind.QUEUE: "queue"}[self.kind]
+        return f"{noun} {self.name}" + (f" of tenant {self.tenant_id}" if self.tenant_id else "")
+
+    @property
+    def regex(self) -> str:
+        """The expression for the names that a pattern matches."""
+        return "^" + re.escape(re.sub(r"\*+", "*", self.name)).replace(r"\*", ".*").replace(r"\?", ".") + "$"
+
+    def holds_task(self, name: str, queue: str) -> bool:
+        """Return whether it selects a task with this name and queue. The outbox's own tasks are paused only by name."""
+        if self.kind is PauseKind.BOT:
+            return self.name == task_bot_id(name)
+        if self.kind not in _NAMES or is_built_in(name):
+            return False
+        return self.name == queue if self.kind is PauseKind.QUEUE else re.match(self.regex, name) is not None
 
     @property
     def key(self) -> str:
@@ -89,6 +126,10 @@ class Scope:
         return {"kind": self.kind.value, "operation": operation}
 
 
+def _is_name(kind: PauseKind, name: object) -> bool:
+    return isinstance(name, str) and name.isprintable() and _NAMES[kind].fullmatch(name) is not None
+
+
 def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
     """Return a bot's scope for one tenant, or all if None. An empty id, as from an unset variable, is rejected.
 
@@ -102,12 +143,13 @@ def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
-    """An active pause, with its start time, operator and reason."""
+    """An active pause, with its start time, operator and reason. Workers lift it once it has lasted `until` a time."""
 
     scope: Scope
     at: datetime
     by: str
     why: str
+    until: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,8 +194,8 @@ def holds_tenant(pauses: Iterable[Scope]) -> bool:
 
 
 def may_hold_tasks(scopes: Iterable[Scope], tenant_id: str) -> bool:
-    """Return whether any scope can cover the tenant's tasks, which are paused as bots are."""
-    return any(scope.kind is PauseKind.BOT and scope.tenant_id in {tenant_id, ""} for scope in scopes)
+    """Return whether any scope can cover the tenant's tasks."""
+    return any(scope.kind in TASK_KINDS and scope.tenant_id in {tenant_id, ""} for scope in scopes)
 
 
 class PauseStore(Protocol):
@@ -164,15 +206,17 @@ class PauseStore(Protocol):
     `ConsumerStore.set_paused` pauses consumers. Every call may raise TransientError and is safe to retry.
     """
 
-    def pause(self, scope: Scope, request: OperatorRequest) -> bool:
-        """Pause the scope, or return False if another operation already has. Audited.
+    def pause(self, scope: Scope, request: OperatorRequest, duration: timedelta | None = None) -> bool:
+        """Pause the scope, or return False if it is paused and neither pause has a duration. Audited.
 
         Running work finishes normally. A subscription created later with a paused bot or id is paused too. Raises
         SubscriptionNotFoundError; unknown tenants and bots can be paused.
         """
 
-    def resume(self, scope: Scope, request: OperatorRequest) -> bool:
+    def resume(self, scope: Scope, request: OperatorRequest, *, if_over: bool = False) -> bool:
         """Lift the pause, or return False if there was none for this operation to lift. Audited.
+
+        With `if_over`, only a pause whose duration has passed is lifted.
 
         `EffectStore.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
         effects that were paused late.

@@ -9,16 +9,17 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.common.ids import is_id
+from outbox_core.common.ids import TASKS, is_id
 from outbox_core.common.system import retry_transient
+from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, holds
+from outbox_core.effects.pauses import PAUSE_COPY_AGE, TASK_KINDS, PauseKind, holds
+from outbox_core.effects.workers import default_queue
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, OutboxError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
 
-    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.pauses import Scope
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
@@ -38,7 +39,9 @@ _WATCHED_LEASES = 2
 _NO_RETRY = timedelta(0)
 
 
-def pause_work(store: Store, runtime: Runtime, scope: Scope, request: OperatorRequest) -> bool:
+def pause_work(
+    store: Store, runtime: Runtime, scope: Scope, request: OperatorRequest, duration: timedelta | None = None
+) -> bool:
     """Pause a scope and write an audit record. Return False if it is already paused (O09).
 
     Events are still appended and effects keep their order. A running slice or drain continues for about a second, and a
@@ -47,7 +50,11 @@ def pause_work(store: Store, runtime: Runtime, scope: Scope, request: OperatorRe
 
     Workers keep a copy of the pauses. If any is running, this returns only after those copies have expired.
     """
-    changed = _with_retries(runtime, runtime.limits.gap_grace, lambda: _set_paused(store, scope, request, paused=True))
+    if scope.kind is PauseKind.CONSUMER:
+        write = partial(_pause_consumer, store, scope, request, paused=True)
+    else:
+        write = partial(store.pauses.pause, scope, request, duration)
+    changed = _with_retries(runtime, runtime.limits.gap_grace, write)
     if changed:
         _log.warning("%s is paused by %s: %s", scope, request.by, request.why)
     if scope.kind is not PauseKind.CONSUMER and _may_have_workers(store):
@@ -62,9 +69,7 @@ def _may_have_workers(store: Store) -> bool:
         return True
 
 
-def _set_paused(store: Store, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
-    if scope.kind is not PauseKind.CONSUMER:
-        return store.pauses.pause(scope, request) if paused else store.pauses.resume(scope, request)
+def _pause_consumer(store: Store, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
     consumers = store.tenant(scope.tenant_id).consumers
     found = consumers.look(scope.name).consumer
     if found is None:
@@ -96,7 +101,11 @@ def resume_work(
     that still saw the pause. Idempotent. Raises the same errors as `pause_work`.
     """
     timeout = runtime.limits.gap_grace
-    if not _with_retries(runtime, timeout, lambda: _set_paused(store, scope, request, paused=False)):
+    if scope.kind is PauseKind.CONSUMER:
+        write = partial(_pause_consumer, store, scope, request, paused=False)
+    else:
+        write = partial(store.pauses.resume, scope, request)
+    if not _with_retries(runtime, timeout, write):
         return Resumed(changed=False)
     _log.warning("%s is resumed by %s: %s", scope, request.by, request.why)
     subscriptions: Iterable[tuple[str, str]] = ()
@@ -109,10 +118,24 @@ def resume_work(
             runtime.hints.wake(scope.tenant_id)
         case PauseKind.SUBSCRIPTION:
             subscriptions = [(scope.tenant_id, scope.name)]
-        case PauseKind.BOT:
+        case PauseKind.BOT | PauseKind.PATTERN | PauseKind.QUEUE:
             subscriptions = resumable_subscriptions(store, runtime, [scope], patience=timeout)
     released = release_paused(store, runtime, subscriptions, patience=timeout, tell=tell)
     return Resumed(changed=True, rows=released.rows)
+
+
+def end_timed_pauses(store: Store, runtime: Runtime) -> None:
+    """Lift the pauses whose duration has passed, and begin to resume their effects. Sweeps resume the rest."""
+    timed = [pause for pause in store.pauses.all() if pause.until is not None]
+    now = store.maintenance.now() if timed else None
+    for pause in timed:
+        request = OperatorRequest(by="outbox", why="its duration has passed", operation=runtime.entropy.token())
+        if now and pause.until and pause.until <= now and store.pauses.resume(pause.scope, request, if_over=True):
+            _log.warning("%s is resumed, because the duration of its pause has passed", pause.scope.as_tasks)
+            if pause.scope.kind is PauseKind.TENANT:
+                runtime.hints.turn(pause.scope.tenant_id)
+                hint_queue(runtime.hints, pause.scope.tenant_id)
+            sweep_lifted(store, runtime)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +166,7 @@ def release_paused(
         handle = store.tenant(tenant_id)
         resumed = 0
         for _, sub_id in group:
-            while moved := _with_retries(runtime, patience, partial(_release_some, handle, sub_id)):
+            while moved := _with_retries(runtime, patience, partial(_release_some, store, handle, sub_id)):
                 resumed += moved
                 if tell is not None:
                     tell(total + resumed)
@@ -151,13 +174,13 @@ def release_paused(
                     hint_queue(runtime.hints, tenant_id)
                     return Released(total + resumed, whole=False)
         if resumed:
-            _log.info("tenant %s: resumed %d paused effects", tenant_id, resumed)
+            _log.info("tenant %s: resumed %d paused calls", tenant_id, resumed)
             hint_queue(runtime.hints, tenant_id)
         total += resumed
     return Released(total, whole=True)
 
 
-def _release_some(store: TenantStore, sub_id: str) -> int:
+def _release_some(deployment: Store, store: TenantStore, sub_id: str) -> int:
     """Resume a batch of a subscription's effects. Return 0 if none remain or it has been paused again.
 
     A removed subscription may be recreated under the same id, so its effects wait while that id or their bot is paused.
@@ -168,9 +191,10 @@ def _release_some(store: TenantStore, sub_id: str) -> int:
         pauses = store.subscriptions.pauses()
         if holds(pauses, sub_id, bot_id=""):
             return 0
-        return store.effects.resume(
-            sub_id, EFFECTS_PER_WRITE, [pause.name for pause in pauses if pause.kind is PauseKind.BOT]
-        )
+        but = [pause for pause in pauses if pause.kind in (TASK_KINDS if sub_id == TASKS else (PauseKind.BOT,))]
+        has_queues = any(pause.kind is PauseKind.QUEUE for pause in but)
+        default = default_queue(deployment.workers.all()) if has_queues else ""
+        return store.effects.resume(sub_id, EFFECTS_PER_WRITE, but, default)
     if isinstance(subscription, str) or subscription.paused:
         return 0
     return store.effects.resume(sub_id, EFFECTS_PER_WRITE)

@@ -9,7 +9,9 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.common.user_code import log_failure, reraise_shutdown, stored_traceback
+from outbox_core.common.redaction import redact_text
+from outbox_core.common.tracebacks import stored_traceback
+from outbox_core.common.user_code import log_failure, reraise_shutdown
 from outbox_core.effects.event_loop import time_limits
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.outcomes import Failed, PassedOver, Postponed, RunRecord, bounded
@@ -17,7 +19,7 @@ from outbox_core.errors import BotOverstayedError, DefinitiveError, RetryLater
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
     from contextlib import AbstractContextManager
     from datetime import datetime
 
@@ -105,15 +107,15 @@ def outcome_from_exception(error: BaseException, record: Callable[[str], RunReco
     return failed if record is None else replace(failed, run=record(failed.error))
 
 
-def failure_from_exception(error: BaseException) -> Failed:
-    """Describe an exception as a failed attempt."""
+def failure_from_exception(error: BaseException, hidden: Sequence[str] = ()) -> Failed:
+    """Describe an exception as a failed attempt, without the `hidden` strings."""
     message = _safe_str(error)
     text = message if isinstance(error, BotOverstayedError) else f"{type(error).__name__}: {message}"
     return Failed(
-        bounded(text),
+        bounded(redact_text(text, hidden)),
         definitive=isinstance(error, DefinitiveError),
         error_class=type(error).__name__,
-        traceback=stored_traceback(error),
+        traceback=stored_traceback(error, hidden=hidden),
     )
 
 
@@ -144,14 +146,14 @@ def report_unknown(runtime: Runtime, effect: Effect, outcome: PassedOver, now: d
     waited = now - effect.created_at
     if waited <= runtime.limits.unknown_kind_alarm:
         if runtime.log_throttle.is_time(f"met {outcome.error}", runtime.clock.monotonic()):
-            _unknown_log.warning("%s; effect %s waits for a worker that does", outcome.error, effect.effect_id)
+            _unknown_log.warning("%s; %s waits for a worker that does", outcome.error, effect.label)
         return
-    runtime.meters.alarm(Alarm.UNKNOWN_KIND, outcome.error, f"effect {effect.effect_id} waits for it")
+    runtime.meters.alarm(Alarm.UNKNOWN_KIND, outcome.error, f"{effect.label} waits for it")
     if runtime.log_throttle.is_time(outcome.error, runtime.clock.monotonic()):
         _unknown_log.error(
-            "tenant %s: effect %s has waited for %d s, and %s; start a worker that does, or cancel the effect",
+            "tenant %s: %s has waited for %d s, and %s; start a worker that does, or cancel it",
             effect.tenant_id,
-            effect.effect_id,
+            effect.label,
             waited.total_seconds(),
             outcome.error,
         )

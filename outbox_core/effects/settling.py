@@ -163,7 +163,8 @@ class OutcomeWriter:
         self.settled += 1
         self._runtime.meters.settled(one.job.effect, one.settlement, one.timing)
         if one.settlement.edge.target is State.FAILED:
-            _warn(one.job, f"was dead-lettered: {one.settlement.error}")
+            ending = "was dead-lettered" if one.job.effect.call is None else "has failed, and is kept for a retry"
+            _warn(one.job, f"{ending}: {one.settlement.error}")
 
     def _note_fenced_out(self, one: Finished) -> None:
         one.written = True
@@ -260,4 +261,4 @@ def by_claim(jobs: Iterable[Job]) -> list[tuple[Claim, list[Job]]]:
 def _warn(job: Job, text: str) -> None:
     effect = job.effect
     with bound(worker=job.worker, claim_id=job.claim_id, tenant=effect.tenant_id, effect_id=effect.effect_id):
-        _log.warning("tenant %s: effect %s %s", effect.tenant_id, effect.effect_id, text)
+        _log.warning("tenant %s: %s %s", effect.tenant_id, effect.label, text)

@@ -41,7 +41,7 @@ class StepKind(StrEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class StoredStep:
-    """One step. `number` counts the uses of its name in a run, from 1.
+    """One step. `number` counts the uses of its name in a run, from 1. It `began`, and last changed `at`.
 
     It ends with an encoded `value`, the position of the `signal` that it took, or an encoded `error`. An error is kept
     for later runs once the task has `caught` it, or if the function `succeeded` and only its result was refused.
@@ -53,6 +53,7 @@ class StoredStep:
     name: str
     kind: StepKind
     at: datetime
+    began: datetime | None = None
     number: int = 1
     value: str = ""
     signal: int | None = None

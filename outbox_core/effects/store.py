@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         Unblocked,
     )
     from outbox_core.effects.outcomes import Settlement, TransitionValues
+    from outbox_core.effects.pauses import Scope
     from outbox_core.effects.steps import Caller, Recipient, Signal, StoredStep
 
 
@@ -372,11 +373,11 @@ class EffectStore(EffectWriter, Protocol):
         to their workers.
         """
 
-    def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
+    def resume(self, sub_id: str, limit: int, but: Collection[Scope] = (), default_queue: str = "") -> int:
         """Make up to `limit` paused effects of a subscription pending, oldest due first. Return the count.
 
-        Effects of the bots in `but` stay paused; the others keep their due order. 0 means that none remain, even with
-        concurrent callers.
+        Effects that the pauses in `but` select stay paused, given the name of the default queue. The others keep their
+        due order. 0 means that none remain, even with concurrent callers.
         """
 
     def history_of(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Mapping[str, Any]]:

@@ -22,8 +22,8 @@ class WorkerReport:
     """A worker's description of itself. `name` is Celery's node name, and `worker_id` is stored with its claims.
 
     `queues` are those that it consumes now. `tasks` are the stored names of its durable tasks. `running` also counts
-    ordinary tasks. `topics` are the kinds of new work that it can watch for, and it is `full` if it has had no free
-    process for a while.
+    the `ordinary` tasks. `topics` are the kinds of new work that it can watch for, and it is `full` if it has had no
+    free process for a while.
     """
 
     worker_id: str
@@ -37,6 +37,7 @@ class WorkerReport:
     stopped: bool = False
     topics: Sequence[str] = ()
     full: bool = False
+    ordinary: int = 0
 
     def consumes(self, queue: str) -> bool:
         """Return whether the worker takes a queue's tasks. "" is the default queue."""
@@ -87,6 +88,11 @@ def current_workers(workers: Sequence[Worker]) -> list[Worker]:
     """Leave out each worker that is gone, if another has since taken its name."""
     latest = {worker.name: worker for worker in workers}
     return [worker for worker in workers if worker.alive or latest[worker.name] is worker]
+
+
+def default_queue(workers: Sequence[Worker]) -> str:
+    """Return the name of the queue whose tasks are stored without one, as workers last reported it."""
+    return max(workers, key=lambda worker: worker.seen_at).default_queue if workers else "celery"
 
 
 def node_name(workers: Sequence[Worker], worker_id: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
@@ -253,6 +253,7 @@ def commit_outcome(
 ) -> None:
     """Commit a transaction with the job's outcome and follow-on tasks. Raises ClaimLostError."""
     settled = settlement(job.effect, outcome, job.now(), runtime.limits, jitter=1.0)
+    settled = replace(settled, ran=job.run_period(job.result))
 
     def write_outcome(opened: Transaction) -> None:
         if calls := settle_with(store, runtime, opened, job, settled, job.result.follow_ons):

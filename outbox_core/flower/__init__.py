@@ -16,6 +16,8 @@ _ROUTES = {
     "": task_pages.SummaryPage,
     "/tasks": task_pages.TasksPage,
     "/task": task_pages.TaskDetailPage,
+    "/errors": task_pages.ErrorsPage,
+    "/workflows": task_pages.WorkflowsPage,
     "/workers": task_pages.WorkersPage,
     "/schedules": task_pages.SchedulesPage,
     "/events": pages.OverviewPage,

@@ -9,18 +9,25 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import TASKS, split_key
-from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.limits import DEFAULT_RATE, as_duration
 from outbox_core.effects.dead_letters import SettleReport, delivery_of, operator_request, require_rate
 from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import ActionRun, Page
 from outbox_core.flower.pages import DEAD_FILTERS
 from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
+from outbox_core.operations.tasks.names import unknown_scope
+from outbox_core.operations.tasks.pausing import task_scope
+from outbox_core.operations.tasks.signals import parse_value, send_audited
 from outbox_core.tasks.display import is_suspended
+from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.operations.explain.model import StepSummary
 
 _PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
 _CONSEQUENCES = {
@@ -29,6 +36,7 @@ _CONSEQUENCES = {
     "cancel": "It will never run, and neither will the rest of its chain. This cannot be undone.",
     "run": "It becomes due at once, but still waits for any pause that applies to it.",
     "pause": "Running work finishes. Other work is kept until you resume.",
+    "signal": "The task's next wait for this name takes the signal, and continues with its value.",
     "resume": "Waiting work continues, unless another pause applies to it.",
 }
 
@@ -63,6 +71,7 @@ class _Action:
     """`run` takes the job, `by` and `why`, and returns a summary. `back` is the page that shows the result.
 
     An action on many items has a `preview` that counts them. Its `until` is posted as the parameter `bound`.
+    `paused` is what it would pause.
     """
 
     title: str
@@ -71,6 +80,7 @@ class _Action:
     run: Callable[..., str]
     preview: Callable[[], SettleReport] | None = None
     bound: str = ""
+    paused: Scope | None = None
 
 
 class ActionPage(Page):
@@ -87,9 +97,9 @@ class ActionPage(Page):
             caption = "Cancel the task" + "s" * ("id" not in action.target) if verb == "cancel" else caption
             about = self._about_task(action.target)
         else:
-            caption = "Cancel the effect" if verb == "cancel" else verb.title()
+            caption = {"cancel": "Cancel the effect", "signal": "Send the signal"}.get(verb, verb.title())
             consequence = _CONSEQUENCES[verb]
-            about = self._about(action.target)
+            about = self._about_task(action.target) if verb == "signal" else self._about(action)
         return {
             "action": action,
             "verb": verb,
@@ -97,6 +107,7 @@ class ActionPage(Page):
             "consequence": consequence,
             "about": about,
             "preview": preview,
+            "steps": self._steps(action.target) if verb == "retry" else (),
             "rate": DEFAULT_RATE,
             "refresh": int(action.preview is not None and preview is None),
         }
@@ -107,14 +118,16 @@ class ActionPage(Page):
         task = self.outbox.task(target["id"], target.get("tenant")).task
         return {"task": f"{task.name}({task.arguments})", "state": task.state}
 
-    def _about(self, target: dict[str, Any]) -> dict[str, object]:
+    def _steps(self, target: dict[str, Any]) -> Sequence[StepSummary]:
+        return self.outbox.task(target["id"], target.get("tenant")).explanation.steps if "id" in target else ()
+
+    def _about(self, action: _Action) -> dict[str, object]:
         """Describe the target, so that the operator can check that it is the intended one."""
-        if (
-            target.get("kind") == PauseKind.BOT
-            and target["name"] not in self.capp.tasks
-            and not registry.get(target["name"])
-        ):
-            return {"warning": "Flower has not loaded a task or bot with this name. Check its spelling."}
+        target = action.target
+        if action.paused is not None:
+            loaded = [name for name, task in self.capp.tasks.items() if is_durable(task)]
+            problem = unknown_scope(self.outbox.store, action.paused, [*loaded, *(bot.bot_id for bot in registry)])
+            return {"warning": problem} if problem else {}
         if "id" in target and not delivery_of(target["id"]):
             for effect in self.outbox.find_effects(target["id"]):
                 return {"bot or task": effect.get("bot_id") or effect.get("kind"), "state": effect.get("state")}
@@ -126,6 +139,7 @@ class ActionPage(Page):
             self.redirect(self.link("progress", job=job_id), status=HTTPStatus.SEE_OTHER)
 
     def _start(self) -> str:
+        self.find_events()
         action = self._action()
         request = operator_request(self.operator, self.given("why"), secrets.token_hex(8))
         if action.bound and not self.filters(action.bound):
@@ -145,13 +159,49 @@ class ActionPage(Page):
                 back = self.link("delivery" if delivery_of(item) else "effect", id=item)
                 noun = {"cancel": "an effect", "run": "an effect now"}.get(verb, "a dead letter")
                 return _Action(f"{verb.title()} {noun}", {"id": item}, back, partial(self._change_one, verb, item))
-            case "pause" | "resume" if self.given("kind") in tuple(PauseKind):
-                scope = Scope(PauseKind(self.given("kind")), self.given("tenant"), self.given("name"))
-                target = self.filters("kind", "tenant", "name")
-                run = partial(self._set_paused, verb, scope)
-                return _Action(f"{verb.title()} {self.scope_text(scope)}", target, self.link("pauses"), run)
+            case "pause" | "resume":
+                return self._change_pause(verb)
+            case "signal":
+                return self._signal()
             case _:
-                raise InvalidInputError(f"do: {verb!r:.40} is not an action, or its kind is missing")
+                raise InvalidInputError(f"do: {verb!r:.40} is not an action")
+
+    def _change_pause(self, verb: str) -> _Action:
+        """Without a `kind`, the parameters are those of `outbox tasks pause`."""
+        target = self.filters("kind", "tenant", "name", "queue", "duration")
+        if "kind" not in target:
+            scope = task_scope(target.get("name"), target.get("queue"), target.get("tenant"))
+        elif target["kind"] in tuple(PauseKind):
+            scope = Scope(PauseKind(target["kind"]), self.given("tenant"), self.given("name"))
+        else:
+            raise InvalidInputError(f"kind: {target['kind']!r:.40} is not a kind of pause")
+        duration = as_duration(target["duration"], "duration") if "duration" in target else None
+
+        def run(_job: ActionRun, *, by: str, why: str) -> str:
+            if verb == "resume":
+                changed = self.outbox.resume(scope, by=by, why=why).changed
+                return "Resumed." if changed else "Unchanged: it was not paused."
+            changed = self.outbox.pause(scope, by=by, why=why, duration=duration)
+            return "Paused." if changed else "Unchanged: it was already paused."
+
+        title = f"{verb.title()} {self.scope_text(scope)}"
+        return _Action(title, target, self.link("pauses"), run, paused=scope if verb == "pause" else None)
+
+    def _signal(self) -> _Action:
+        target = self.filters("id", "tenant", "signal")
+        name = require_name(self.given("signal"), "signal")
+        value = parse_value(self.given("value") or "null", 'text needs double quotes, as in "yes"')
+        task = self.outbox.task(self.given("id"), self.given("tenant") or None).task
+        signal_id = self.given("signal_id") or secrets.token_hex(8)
+
+        def run(_job: ActionRun, *, by: str, why: str) -> str:
+            send = partial(self.outbox.signal, task.task_id, name, value, signal_id=signal_id, tenant=task.tenant_id)
+            send_audited(self.outbox, task, send, operator_request(by, why, secrets.token_hex(8)))
+            return "The signal is stored."
+
+        # With its id in the form, a second click sends nothing more.
+        back = self.task_url(task.task_id, task.tenant_id)
+        return _Action("Send a signal", {**target, "signal_id": signal_id}, back, run)
 
     def _settle_all(self, verb: str) -> _Action:
         filters = self.filters(*DEAD_FILTERS)
@@ -170,11 +220,13 @@ class ActionPage(Page):
         filters = self.filters("id", *TASK_FILTERS)
         change: Callable[..., SettleReport] = partial(self.find_tasks(filters).change, verb)
         options = {"rate": require_rate(self._number("rate", DEFAULT_RATE)), **self.filters("as_of")}
-        options["from_start"] = verb == "retry" and bool(self.given("from_start"))
+        if verb == "retry":
+            options |= {"from_start": bool(self.given("from_start")), "from_step": self.given("from_step") or None}
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = change(**request, **options, progress=partial(setattr, job, "report"), stopping=job.stopping)
-            return _summary(_TASK_CHANGES[verb].done, job.report, taken="no longer in that state")
+            reserved = ", or reserved by a worker" if verb == "cancel" else ""
+            return _summary(_TASK_CHANGES[verb].done, job.report, taken=f"no longer in that state{reserved}")
 
         noun = "a task" if "id" in filters else "tasks"
         title = f"{verb.title()} {noun}{' now' if verb == 'run' else ''}"
@@ -199,11 +251,6 @@ class ActionPage(Page):
         if is_suspended(self.outbox.effect(item)):
             return "Unchanged: the task is suspended, and resumes when its sleep, wait or call ends."
         return "Unchanged: it is no longer delayed."
-
-    def _set_paused(self, verb: str, scope: Scope, _job: ActionRun, *, by: str, why: str) -> str:
-        if verb == "pause":
-            return "Paused." if self.outbox.pause(scope, by=by, why=why) else "Unchanged: it was already paused."
-        return "Resumed." if self.outbox.resume(scope, by=by, why=why).changed else "Unchanged: it was not paused."
 
     def _number(self, name: str, default: int) -> int:
         try:

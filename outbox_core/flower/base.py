@@ -12,6 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from http import HTTPStatus
 from itertools import islice
 from pathlib import Path
@@ -27,6 +28,7 @@ from outbox_core.effects.dead_letters import SettleReport
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError
 from outbox_core.flower import display
+from outbox_core.operations.doctor import uses_events
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -211,14 +213,16 @@ class Page(BaseHandler):
             self.render(f"outbox_{self.template}.html", **variables)
 
     def _read(self) -> dict[str, Any]:
+        self.find_events()
+        return self._variables()
+
+    def find_events(self) -> None:
+        """Set `has_events`."""
         self.has_events = not self.outbox.settings.uses_mongo
         with suppress(OutboxError):  # A page that needs the database reports the error itself.
             # The menu is not refreshed, so it waits for this longer than a page waits for its counts.
-            self.has_events = self.has_events or bool(self.background.count("events", self._find_events, _MENU_WAIT_S))
-        return self._variables()
-
-    def _find_events(self) -> bool:
-        return any(next(self.outbox.tenants(having=kind), "") for kind in ("subscriptions", "consumers"))
+            find = partial(uses_events, self.outbox)
+            self.has_events = self.has_events or bool(self.background.count("events", find, _MENU_WAIT_S))
 
     async def in_thread(self, function: Callable[[], Any]) -> Any:
         """Return the function's result, or render its error and return None."""
@@ -262,8 +266,8 @@ class Page(BaseHandler):
 
     def scope_text(self, scope: Scope) -> str:
         """Describe what a pause applies to. A task is paused as a bot with its name."""
-        is_task = scope.kind is PauseKind.BOT and scope.name in self.capp.tasks
-        return str(scope).replace("bot", "task", 1) if is_task else str(scope)
+        is_bot = scope.kind is PauseKind.BOT and self.has_events and scope.name not in self.capp.tasks
+        return str(scope) if is_bot else scope.as_tasks
 
     def find_tasks(self, filters: Mapping[str, Any]) -> TaskQuery:
         """Select tasks by a page's parameters, in which the default queue has its name."""

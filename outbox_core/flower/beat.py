@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 from celery.schedules import crontab, maybe_schedule, schedule
 
 from outbox_core.common.limits import duration_text
+from outbox_core.common.user_code import positional_parameters
 from outbox_core.operations.tasks.model import arguments_text
-from outbox_core.tasks.display import one_line
+from outbox_core.tasks.display import PARAMETERS, one_line
 from outbox_core.worker.beat import TICKS
 
 if TYPE_CHECKING:
@@ -38,16 +39,18 @@ def beat_entries(app: Celery) -> list[BeatEntry]:
     ticks = {tick.task for tick in TICKS}
     entries = sorted(app.conf.beat_schedule.items(), key=lambda item: str(item[0]))
     return [
-        BeatEntry(str(name), str(entry.get("task")), _arguments(entry), *_timing(app, entry.get("schedule")))
+        BeatEntry(str(name), str(entry.get("task")), _arguments(app, entry), *_timing(app, entry.get("schedule")))
         for name, entry in entries
         if entry.get("task") not in ticks
     ]
 
 
-def _arguments(entry: Mapping[str, Any]) -> str:
+def _arguments(app: Celery, entry: Mapping[str, Any]) -> str:
     options = entry.get("options") or {}
     call = {name: options[name] for name in ("argsrepr", "kwargsrepr") if name in options}
     call |= {"args": entry.get("args"), "kwargs": entry.get("kwargs")}
+    if task := app.tasks.get(entry.get("task")):
+        call[PARAMETERS] = positional_parameters(task.run)
     return one_line(arguments_text({"message": json.dumps(call, default=str, skipkeys=True)}))
 
 

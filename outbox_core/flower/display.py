@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from tornado.escape import xhtml_escape
 
+from outbox_core.common.ids import effect_label as effect_label  # noqa: PLC0414 - for the templates
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.common.terminal import printable
 from outbox_core.effects.states import LIVE, State
 from outbox_core.operations.explain.history import run_end as run_end  # noqa: PLC0414 - for the templates
 from outbox_core.operations.explain.history import span
+from outbox_core.operations.explain.history import task_action as task_action  # noqa: PLC0414 - for the templates
 from outbox_core.store import FINISHED_AT
 from outbox_core.tasks.display import is_suspended, waits_forever
 from outbox_core.tasks.states import TaskState
@@ -92,11 +94,6 @@ def duration(value: timedelta | float | None) -> str:
     return f"{seconds:.1f} s" if seconds < _PRECISE_BELOW else age(timedelta(seconds=seconds))
 
 
-def rate(per_minute: float) -> str:
-    """Format a rate, with decimals if it is low."""
-    return f"{per_minute:.{1 if per_minute >= 1 else 2}f}" if 0 < per_minute < _PRECISE_BELOW else number(per_minute)
-
-
 def latest_time(task: StoredTask) -> tuple[str, datetime | None]:
     """Return the time that matters in a task's state, with its caption."""
     if task.finished_at:
@@ -104,6 +101,11 @@ def latest_time(task: StoredTask) -> tuple[str, datetime | None]:
     if task.state is TaskState.RUNNING:
         return "started", task.started_at
     return ("due", task.due_at) if task.due_at else ("sent", task.created_at)
+
+
+def breakable(name: str) -> str:
+    """Return the markup of a task's name, which a narrow column may break only after a dot."""
+    return as_text(short(name, 120).encode()).replace(".", ".<wbr>")
 
 
 def number(value: object) -> str:

@@ -13,20 +13,23 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.flower.beat import beat_entries
 from outbox_core.flower.timeline import Timeline
+from outbox_core.operations.explain.obstacles import Fault
 from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
+from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.task import is_durable
 from outbox_core.telemetry.meters import REST, Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.workers import Worker
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
 
-TASK_FILTERS = ("tenant", "name", "state", "queue", "since", "until", "search")
+TASK_FILTERS = ("tenant", "name", "state", "queue", "since", "until", "search", "error", "error_at")
 COUNTED = ("waiting", "scheduled", "running", "retrying", "suspended", "paused", "failed")
-_COLUMNS = (*COUNTED, "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
+_COLUMNS = (*COUNTED, "runs", "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
 _TOP = 6
 _STEPS = 200
 
@@ -50,6 +53,18 @@ class _TaskViewPage(Page):
         summary: TaskSummary | None = self.count(("summary", hours, tenant), read)
         return summary
 
+    def unknown(self, filters: Mapping[str, Any]) -> Sequence[str]:
+        """Return a sentence for each term of a filter that matches nothing known."""
+        terms = {name: value for name, value in filters.items() if isinstance(value, str)}
+        if terms.get("queue") == self.queue_name(""):
+            del terms["queue"]
+        if is_durable(self.capp.tasks.get(terms.get("name"))):
+            del terms["name"]
+        found: Sequence[str] | None = self.count(
+            ("unknown", *terms.items()), partial(unknown_terms, self.outbox.store, terms)
+        )
+        return found or ()
+
     def has_tenants(self) -> bool:
         """Return whether any tenant but the default one is in use."""
         found = self.count("tenants", lambda: set(islice(self.outbox.tenants(), 2)) - {DEFAULT_TENANT})
@@ -70,7 +85,8 @@ class SummaryPage(_TaskViewPage):
 
     def _variables(self) -> dict[str, Any]:
         hours = 24 if self.given("hours") == "24" else 1
-        tasks = partial(self.outbox.find_tasks, **self.filters("tenant"))
+        tenant = self.given("tenant") or None
+        tasks = partial(self.outbox.find_tasks, tenant=tenant)
         workers = [worker for worker in self.read_workers() if worker.alive]
         running = tasks(state=TaskState.RUNNING).page(limit=ROWS).tasks
         failed = tasks(state=TaskState.FAILED).page(limit=_TOP).tasks
@@ -95,6 +111,8 @@ class SummaryPage(_TaskViewPage):
             "running": sorted(running, key=lambda task: task.started_at or summary.now)[:_TOP],
             "failed": failed,
             "has_tenants": self.has_tenants(),
+            "failed_bots": self.count(("bots", tenant), partial(self.outbox.store.search.count_failed_bots, tenant)),
+            "pauses": self.outbox.paused(),
             "overview": overview,
             "relay": backlog and backlog_notice(backlog),
             "relay_warns": backlog and needs_attention(backlog),
@@ -134,6 +152,7 @@ class TasksPage(_TaskViewPage):
             "names": sorted(names),
             "queues": sorted(self.queue_name(row.key) for row in summary.by_queue) if summary else [],
             "suggestions": [] if page.tasks else self._suggestions(names),
+            "unknown": [] if page.tasks else self.unknown(filters),
             "has_tenants": self.has_tenants(),
             "refresh": 0 if search or self.given("after") else self.auto_refresh,
         }
@@ -168,6 +187,39 @@ class TasksPage(_TaskViewPage):
         return similar_names(name, names)
 
 
+class ErrorsPage(_TaskViewPage):
+    """The failed and retrying tasks, grouped by their cause."""
+
+    template = section = "errors"
+
+    def _variables(self) -> dict[str, Any]:
+        filters = self.filters("tenant", "name", "queue", "since", "error", "error_at")
+        query = {name: self.given(name) for name in filters}
+        found = self.count(("errors", *query.items()), partial(self.find_tasks(filters).errors, limit=ROWS))
+        return {
+            "found": found,
+            "query": query,
+            "unknown": self.unknown(filters) if found and not found.groups else (),
+            "has_tenants": self.has_tenants(),
+            "refresh": 1 if found is None else self.auto_refresh,
+        }
+
+
+class WorkflowsPage(_TaskViewPage):
+    """The canvases and the tasks with steps."""
+
+    template = section = "workflows"
+
+    def _variables(self) -> dict[str, Any]:
+        page = self.outbox.find_workflows(**self.filters("state", "tenant"), after=self.given("after"), limit=ROWS)
+        return {
+            "page": page,
+            "states": list(TaskState),
+            "has_tenants": self.has_tenants(),
+            "refresh": 0 if self.given("after") else self.auto_refresh,
+        }
+
+
 class TaskDetailPage(_TaskViewPage):
     """One task and the workflow around it. The task itself may not be stored yet."""
 
@@ -192,7 +244,8 @@ class TaskDetailPage(_TaskViewPage):
         states |= {detail.task.state} if detail else set()
         unfinished = states & {*COUNTED} - {TaskState.FAILED}
         timeline = workflow and Timeline([node.task for node in workflow.nodes if node.task], workflow.now)
-        variables = {"task_id": task_id, "detail": detail, "workflow": workflow, "timeline": timeline}
+        variables: dict[str, Any] = {"task_id": task_id, "detail": detail, "workflow": workflow, "timeline": timeline}
+        variables["is_fault"] = detail is not None and any(isinstance(reason, Fault) for reason in detail.reasons)
         return {**variables, "shown": _STEPS, "refresh": 2 if unfinished else 0}
 
 

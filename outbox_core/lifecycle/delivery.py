@@ -9,7 +9,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, TypeAlias
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
-from outbox_core.common.user_code import log_failure, require_finished, reraise_shutdown, stored_traceback
+from outbox_core.common.tracebacks import stored_traceback
+from outbox_core.common.user_code import log_failure, require_finished, reraise_shutdown
 from outbox_core.errors import (
     EventConflictError,
     InvalidInputError,

@@ -14,7 +14,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.system import Heartbeat
-from outbox_core.common.user_code import log_failure, reraise_shutdown, stored_traceback
+from outbox_core.common.tracebacks import stored_traceback
+from outbox_core.common.user_code import log_failure, reraise_shutdown
 from outbox_core.errors import (
     EventConflictError,
     LeaseLostError,

@@ -6,12 +6,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, task_key
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
@@ -23,8 +22,6 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.dead_letters import OperatorRequest, SettleReport
-    from outbox_core.effects.pauses import Pause
-    from outbox_core.effects.pausing import Resumed
     from outbox_core.effects.store import EffectPage
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.audit import AuditProgress
@@ -32,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
     from outbox_core.runtime import Runtime
-    from outbox_core.store import Store, TenantStore
+    from outbox_core.store import TenantStore
     from outbox_core.telemetry.metrics import Activity, Overview, RelayBacklog
 
 
@@ -325,79 +322,6 @@ class OperatorMethods(Wiring):
         request = _operator_request(self.runtime, by, why)
         require_callbacks(tell=tell)
         return repair_tenant(store, self.runtime, request, first_seq=first_seq, last_seq=last_seq, tell=tell)
-
-
-class PauseMethods(Wiring):
-    """Pause and resume work. Paused work is kept, uses no worker time, and resumes where it stopped (O09).
-
-    Each change is audited with `by` and `why`, one line each. Pausing returns False if already paused. Resuming reports
-    whether a pause was lifted and how many effects became due. Any call may raise TransientError and is safe to retry.
-    """
-
-    def pause_tenant(self, tenant: str, *, by: str, why: str) -> bool:
-        """Stop draining a tenant's events and running its effects. Appends and consumers continue."""
-        return self.pause(Scope(PauseKind.TENANT, tenant), by=by, why=why)
-
-    def resume_tenant(self, tenant: str, *, by: str, why: str) -> Resumed:
-        """Resume draining a tenant's events and running its effects, in their original order."""
-        return self.resume(Scope(PauseKind.TENANT, tenant), by=by, why=why)
-
-    def pause_subscription(self, tenant: str, sub_id: str, *, by: str, why: str) -> bool:
-        """Keep creating a subscription's effects, but do not run them. Raises SubscriptionNotFoundError.
-
-        Disabling the subscription would instead skip new events and drop queued effects.
-        """
-        return self.pause(Scope(PauseKind.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
-
-    def resume_subscription(self, tenant: str, sub_id: str, *, by: str, why: str) -> Resumed:
-        """Resume a subscription's effects, earliest due first."""
-        return self.resume(Scope(PauseKind.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
-
-    def pause_bot(self, bot_id: str, tenant: str | None = None, *, by: str, why: str) -> bool:
-        """Pause a bot's effects for one tenant or all tenants, including those of subscriptions created later."""
-        return self.pause(scope_of_bot(bot_id, tenant), by=by, why=why)
-
-    def resume_bot(self, bot_id: str, tenant: str | None = None, *, by: str, why: str) -> Resumed:
-        """Lift a bot's pause for one tenant, or its global pause. The two are independent."""
-        return self.resume(scope_of_bot(bot_id, tenant), by=by, why=why)
-
-    def pause_consumer(self, tenant: str, consumer_id: str, *, by: str, why: str) -> bool:
-        """Pause a consumer at its cursor. Raises ConsumerNotFoundError or ConsumerRetiredError."""
-        return self.pause(Scope(PauseKind.CONSUMER, tenant, consumer_id), by=by, why=why)
-
-    def resume_consumer(self, tenant: str, consumer_id: str, *, by: str, why: str) -> Resumed:
-        """Resume a consumer after its last acknowledged event."""
-        return self.resume(Scope(PauseKind.CONSUMER, tenant, consumer_id), by=by, why=why)
-
-    def paused(self) -> Sequence[Pause]:
-        """Return all active pauses."""
-        store = self._process.store
-        postgres = self._observed_postgres
-        pauses = store.pauses.all() if store else ()
-        if postgres:
-            pauses = [*(one for one in pauses if one.scope.kind is not PauseKind.CONSUMER), *postgres.pauses()]
-        return sorted(pauses, key=lambda pause: pause.scope.key)
-
-    def pause(self, scope: Scope, *, by: str, why: str) -> bool:
-        """Pause a scope. Returns False if it is already paused."""
-        from outbox_core.effects.pausing import pause_work
-
-        forbid_in_observer("pause")
-        request = _operator_request(self.runtime, by, why)
-        return pause_work(self._database_of(scope), self.runtime, scope, request)
-
-    def resume(self, scope: Scope, *, by: str, why: str, tell: Callable[[int], object] | None = None) -> Resumed:
-        """Resume a scope. `tell` receives the number of effects resumed so far."""
-        from outbox_core.effects.pausing import resume_work
-
-        forbid_in_observer("resume")
-        require_callbacks(tell=tell)
-        request = _operator_request(self.runtime, by, why)
-        return resume_work(self._database_of(scope), self.runtime, scope, request, tell=tell)
-
-    def _database_of(self, scope: Scope) -> Store:
-        """Pausing a consumer uses only the part of a store that PostgreSQL has too."""
-        return cast("Store", self.lifecycle) if scope.kind is PauseKind.CONSUMER else self.store
 
 
 def _operator_request(runtime: Runtime, by: str, why: str) -> OperatorRequest:

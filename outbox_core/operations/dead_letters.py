@@ -30,9 +30,9 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError, LetterNot
 from outbox_core.lifecycle.consumers import LetterState, letter_of_delivery
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.lifecycle.store import LifecycleDatabase
+from outbox_core.operations.masking import for_display
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
 from outbox_core.store import TenantStore
-from outbox_core.tasks.display import for_display
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -41,6 +41,11 @@ class _InUse(NamedTuple):
     queues: Sequence[str]
 
 
+def uses_events(outbox: OperatorMethods) -> bool:
+    """Return whether a deployment has subscriptions or consumers."""
+    return any(next(outbox.tenants(having=kind), "") for kind in ("subscriptions", "consumers"))
+
+
 class Doctor:
     """Checks an outbox for a database role.
 
@@ -59,6 +64,7 @@ class Doctor:
         self._role = role
         self._without_workers = without_workers
         self._missing_settings = missing_settings
+        self._has_bots = False
 
     def results(self) -> Iterator[tuple[str, CheckResult]]:
         """Run the checks. A database that fails or has an outdated schema is not read any further."""
@@ -89,6 +95,10 @@ class Doctor:
         if missing := self._missing_settings():
             text = "workers can exit or hang when Redis fails"
             yield "broker settings", CheckResult("warning", text, f"set {', '.join(missing)}")
+
+    def title(self, name: str) -> str:
+        """Return what a check is called in text. Its name is a JSON value."""
+        return {"bots": "bots" if self._has_bots else "tasks", "ticks": "periodic checks"}.get(name, name)
 
     @property
     def _urls(self) -> str:
@@ -126,37 +136,38 @@ class Doctor:
 
     def _schema(self) -> CheckResult:
         pending = list(self._outbox.blocking_schema())
-        return _finding(pending, "missing steps:", "run `outbox schema`") or CheckResult("ok", "up to date")
+        if pending:
+            return CheckResult("error", f"missing steps: {len(pending)}", "run `outbox schema`")
+        return CheckResult("ok", "up to date")
 
     def _bots(self) -> CheckResult:
         runtime = self._outbox.runtime
         used = self._in_use.bots
         unknown = [name for name in used if not (runtime.bots.get(name) or runtime.tasks.get(name))]
-        fix = (
-            "add their modules to OUTBOX_BOTS or to the app, on every worker; "
-            "to drop the calls of a removed task, revoke them or use `outbox effects cancel`"
-        )
-        return _finding(unknown, "unknown bots or tasks:", fix) or CheckResult(
-            "ok", f"all {len(used)} in use are known"
-        )
+        self._has_bots = bool(next(self._outbox.tenants(having="subscriptions"), ""))
+        cancel = "to drop the calls of a removed task, use `outbox tasks cancel --name NAME`"
+        if self._has_bots:
+            fix = f"add their modules to OUTBOX_BOTS or to the app, on every worker; {cancel}"
+            finding = _finding(unknown, "unknown bots or tasks:", fix)
+        else:
+            finding = _finding(unknown, "unknown tasks:", f"import them in the app, on every worker; {cancel}")
+        return finding or CheckResult("ok", f"all {len(used)} in use are known")
 
     def _ticks(self) -> CheckResult:
         overdue = self._overview.ticks_overdue
-        late = [
-            f"{name} is {overdue[name].total_seconds():.0f} s overdue" if name in overdue else f"{name} has never run"
-            for name in ("drain", "sweep")
-            if overdue.get(name, _LATE) >= _LATE
-        ]
-        if not late:
-            return CheckResult("ok", "the periodic drain and sweep run on time")
-        return CheckResult("error", ", ".join(late), self._ticks_fix())
+        if not overdue.keys() >= {"drain", "sweep"}:
+            return CheckResult("error", "they have never run", self._ticks_fix())
+        late = max(overdue["drain"], overdue["sweep"])
+        if late >= _LATE:
+            return CheckResult("error", f"they are {late.total_seconds():.0f} s overdue", self._ticks_fix())
+        return CheckResult("ok", "they run on time")
 
     def _ticks_fix(self) -> str:
         """Workers run overdue ticks without beat, once they have connected to the broker."""
         try:
             missing = self._without_workers(())
         except OutboxError:
-            return "restore the broker; a new worker runs no ticks until it has connected"
+            return "restore the broker; a new worker does not run them until it has connected"
         if missing == []:
             return "workers are running; check their logs, and that they use this database"
         return "start a worker"

@@ -105,7 +105,7 @@ class PageSettler:
         count = sum(letter.letter_id in settled for letter in letters)
         if count:
             _log.info(
-                "tenant %s: %s of %d dead letters by %s", self._store.tenant_id, self._settling, count, self._request.by
+                "tenant %s: %s of %d failures by %s", self._store.tenant_id, self._settling, count, self._request.by
             )
         return SettleReport(settled=count, taken=len(letters) - count)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
     from outbox_core.effects.chunks import Chunk
@@ -56,6 +56,9 @@ class CurrentAttempt(Protocol):
 
     @property
     def task(self) -> Any: ...
+
+    @property
+    def hidden(self) -> Sequence[str]: ...
 
     @property
     def is_ending(self) -> bool: ...

@@ -3,32 +3,42 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
-from outbox_core.common.payload import stored_text
-from outbox_core.common.redaction import redact, redact_value
+from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.common.redaction import hidden_values, redact, redact_value
 from outbox_core.effects.chunks import LARGE, without_moved
 from outbox_core.effects.states import State
-from outbox_core.effects.steps import DELIVER, StepKind
+from outbox_core.effects.steps import StepKind
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
 
 ENCODED = "outbox_body"
 """The field of a stored call that holds the content type, encoding and Base64 data from another serializer."""
+
+EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
+"""The fields of a request that hold signatures. As in Celery, they are encoded with the arguments."""
+
+PARAMETERS = "outbox_parameters"
+"""The field of a stored call that names the parameters of its positional arguments."""
 
 NEVER_DUE = timedelta(days=90 * 365)
 """A wait without a timeout is stored as due in 100 years. A due time further ahead than this is not shown."""
 
 _REPRS = frozenset({"argsrepr", "kwargsrepr"})
-_HIDDEN = "(hidden)"
 _MAX_LINE_CHARS = 200
+_MAX_RUN_MS = 10**12
 
 
 def read_message(message: object) -> dict[str, Any]:
     """Read a stored call for display. `argsrepr` and `kwargsrepr` replace the arguments, which they exist to hide."""
     try:
-        request = dict(json.loads(str(message), object_hook=lambda value: value.get("__value__", value)))
+        request = dict(json.loads(str(message), object_hook=_plain_value))
         if LARGE in request:
             request = without_moved(request)
     except (ValueError, TypeError, KeyError, RecursionError):
@@ -40,6 +50,27 @@ def read_message(message: object) -> dict[str, Any]:
         elif isinstance(encoded, list) and encoded:
             request[name] = f"(encoded as {encoded[0]})"
     return request
+
+
+def _plain_value(value: dict[str, Any]) -> object:
+    """Return the content of a value that kombu has marked with its type."""
+    content = value.get("__value__", value)
+    if value.get("__type__") == "uuid" and isinstance(content, dict):
+        with suppress(ValueError):
+            return str(UUID(str(content.get("hex"))))
+    return content
+
+
+def parameters_of(call: Mapping[str, Any]) -> list[str]:
+    """Return the names of a call's positional arguments, as far as its sender knew them."""
+    names = call.get(PARAMETERS)
+    return list(map(str, names)) if isinstance(names, list) else []
+
+
+def hidden_in(call: Mapping[str, Any]) -> list[str]:
+    """Return the values of a call's secret arguments."""
+    args = call.get("args")
+    return hidden_values(args if isinstance(args, list) else [], call.get("kwargs"), parameters_of(call))
 
 
 def read_error(stored: object) -> tuple[str, str]:
@@ -80,6 +111,15 @@ def hides_arguments(effect: Mapping[str, Any]) -> bool:
     return not read_message(effect.get("message")).keys().isdisjoint(_REPRS)
 
 
+def run_period(stored: Mapping[str, Any]) -> tuple[datetime, timedelta] | None:
+    """Return the start and duration of the function in a task's latest claim, or in an entry of its history."""
+    claimed_at = stored_time(stored, "claimed_at")
+    match stored.get("ran"):
+        case [datetime() as started_at, int(milliseconds)] if claimed_at and started_at >= claimed_at:
+            return started_at, timedelta(milliseconds=min(milliseconds, _MAX_RUN_MS))
+    return None
+
+
 def is_suspended(effect: Mapping[str, Any]) -> bool:
     """Return whether a stored task's last run ended in a sleep, wait or call, and it has not been claimed since."""
     return effect.get("state") == State.PENDING and bool(stored_text(effect, "waits_for"))
@@ -93,37 +133,3 @@ def waits_forever(effect: Mapping[str, Any]) -> bool:
     if kind in {"", StepKind.SLEEP} or not isinstance(due, datetime):
         return False
     return due - (since if isinstance(since, datetime) else datetime.now(UTC)) > NEVER_DUE
-
-
-def for_display(effect: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a stored effect without what `argsrepr` or `kwargsrepr` hide, or the due time of an endless wait."""
-    shown = dict(effect)
-    request = read_message(effect.get("message"))
-    hidden = not request.keys().isdisjoint(_REPRS)
-    if hidden:
-        shown["message"] = json.dumps(request)
-    if hidden and "result" in effect:  # With `result_extended`, a result also contains the arguments.
-        shown["result"] = _HIDDEN
-    if effect.get("bot_id") == DELIVER and isinstance(request.get("args"), list):
-        # The last argument is a signal's value, and this call does not say whether its recipient hides values.
-        shown["message"] = json.dumps({**request, "args": [*request["args"][:-1], _HIDDEN]})
-    for field in effect.keys() & {"steps", "signals"}:
-        if isinstance(effect[field], Mapping):
-            shown[field] = {position: _entry(entry, hidden=hidden) for position, entry in effect[field].items()}
-        elif hidden:
-            shown[field] = _HIDDEN
-    if waits_forever(effect):
-        shown["not_before"] = None
-    return shown
-
-
-def _entry(entry: object, *, hidden: bool) -> object:
-    """Return a step or signal. Like `last_error`, a failure is shown without its attributes."""
-    if not isinstance(entry, Mapping):
-        return _HIDDEN if hidden else entry
-    shown = dict(entry)
-    if hidden and "value" in entry:
-        shown["value"] = _HIDDEN
-    if "error" in entry:
-        shown["error"] = ": ".join(read_error(entry["error"]))
-    return shown

@@ -19,6 +19,9 @@ class TaskHandler(Protocol):
     def flow(self) -> Flow:
         """The task's limits and ordering. Its queue and priority are chosen for each call."""
 
+    def name_and_queue(self, queue: str) -> tuple[str, str]:
+        """Return Celery's names for the task and for a stored queue."""
+
     def run(self, run: Any) -> Outcome:
         """Run a `ClaimedTask` and return its outcome."""
 

@@ -5,10 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.tasks.states import TaskState
+
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from outbox_core.tasks.states import TaskState
+
+WITH_ERRORS = (TaskState.FAILED, TaskState.RETRYING)
+UNKNOWN_PLACE = "unknown"
+"""The `error_at` of a failure that has no place in the application's code, or that an earlier release stored."""
 
 
 class TaskPosition(NamedTuple):
@@ -24,6 +29,9 @@ class TaskScan:
 
     `queues` may contain "" for the default queue. Each of `patterns` must match the stored call, ignoring case. With
     `delayed`, only tasks that are not due match. The outbox's own tasks match only by name, or if they have failed.
+
+    Claimed tasks are running if they are among the `started` ones, or if that is None. `error` is an exception's class
+    and `error_at` its place. With `workflows`, only tasks that have steps or relatives match.
     """
 
     now: datetime
@@ -38,6 +46,15 @@ class TaskScan:
     patterns: tuple[str, ...] = ()
     called_before: datetime | None = None
     delayed: bool = False
+    started: frozenset[str] | None = None
+    error: str | None = None
+    error_at: str | None = None
+    workflows: bool = False
+
+    @property
+    def is_by_error(self) -> bool:
+        """Whether it selects failed and retrying tasks by their error."""
+        return (self.error is not None or self.error_at is not None) and set(self.states) <= set(WITH_ERRORS)
 
 
 class Stretch(NamedTuple):
@@ -45,3 +62,16 @@ class Stretch(NamedTuple):
 
     size: int
     last: datetime | None
+
+
+class ErrorCount(NamedTuple):
+    """The failed, or else the retrying, tasks with one name, error class and place. `example` is an effect id."""
+
+    name: str
+    error: str
+    error_at: str
+    failed: bool
+    tasks: int
+    first_at: datetime
+    last_at: datetime
+    example: str

@@ -16,16 +16,13 @@ from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_CALL_BYTES, MAX_C
 from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
 from outbox_core.effects.chunks import Encoded, is_large, joined, listed_chunks, split, without_moved
 from outbox_core.errors import DefinitiveError, InvalidInputError
-from outbox_core.tasks.display import ENCODED
+from outbox_core.tasks.display import EMBEDDED, ENCODED
 from outbox_core.tasks.internals import has_kombus_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from outbox_core.common.limits import Limits
-
-EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
-"""The fields of a request that hold signatures. As in Celery, they are encoded with the arguments."""
 
 _CONTAINERS = (list, tuple, dict)
 _OPTIONS_BYTES = 64 * 1024

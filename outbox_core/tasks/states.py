@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
@@ -18,7 +17,7 @@ class TaskState(StrEnum):
     """What a task is doing."""
 
     WAITING = "waiting"
-    """It has not started, and waits for a worker, a limit or its ordering key."""
+    """It has not started, and waits for a worker or its free process, a limit or its ordering key."""
 
     SCHEDULED = "scheduled"
     """It has not started, and its ETA is in the future."""
@@ -39,11 +38,11 @@ class TaskState(StrEnum):
     """It was cancelled, terminated, revoked or discarded, or it expired."""
 
 
-OWN_TASKS = re.compile(r"^outbox\.(?!map$|starmap$)")
-"""The names of the outbox's own tasks, except those that run the application's."""
+RESERVED = "reserved"
+"""The key that a reader adds to a claimed task which waits in its worker for a free process. It is not stored."""
 
 STORED_STATES = {
-    TaskState.WAITING: (State.PENDING, State.BLOCKED),
+    TaskState.WAITING: (State.PENDING, State.BLOCKED, State.CLAIMED),
     TaskState.SCHEDULED: (State.PENDING,),
     TaskState.RUNNING: (State.CLAIMED,),
     TaskState.RETRYING: (State.PENDING,),
@@ -71,15 +70,10 @@ def task_state(effect: Mapping[str, Any], now: datetime) -> TaskState:
             return TaskState.RAISED
         return TaskState.CANCELLED if effect.get("outcome") in CANCELLED_OUTCOMES else TaskState.SUCCEEDED
     if stored != State.PENDING:
-        return _BY_STORED_STATE.get(str(stored), TaskState.WAITING)
+        return TaskState.WAITING if effect.get(RESERVED) else _BY_STORED_STATE.get(str(stored), TaskState.WAITING)
     if effect.get("waits_for"):
         return TaskState.SUSPENDED
     if effect.get("attempts") or effect.get("retries"):
         return TaskState.RETRYING
     due = effect.get("not_before")
     return TaskState.SCHEDULED if isinstance(due, datetime) and due > now else TaskState.WAITING
-
-
-def is_built_in(name: str) -> bool:
-    """Return whether a name is one of `OWN_TASKS`."""
-    return OWN_TASKS.match(name) is not None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import re
 from contextvars import ContextVar
 from functools import cached_property, lru_cache, partial, wraps
@@ -14,7 +13,8 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from celery import Task
 from celery.app.task import Context
 
-from outbox_core.common.user_code import is_async
+from outbox_core.common.ids import is_built_in
+from outbox_core.common.user_code import is_async, positional_parameters
 from outbox_core.effects.event_loop import in_event_loop, run_coroutine
 from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
@@ -24,6 +24,7 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import body_name, pydantic_cell, thread_request
 from outbox_core.tasks.sending.deferring import watch_for_deferral
+from outbox_core.tasks.sending.misspelt import warn_of_task_options
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
 
 if TYPE_CHECKING:
@@ -42,7 +43,6 @@ _async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", defa
 """The running coroutine's task and request. Celery keeps them per thread, and coroutines share one."""
 
 
-_logger = logging.getLogger("outbox.run")
 _NO_RATE = re.compile(r"0(/[smh])?")
 """Celery's ways to turn a rate limit off."""
 
@@ -103,11 +103,15 @@ class DurableTask(Task):
                 cls.outbox_unique = UniqueOptions(*(getattr(cls, name) for name in UNIQUE_OPTIONS))
         except InvalidInputError as error:
             raise ConfigurationError(f"task {cls.name}: {error}") from None
-        for name in ("max_attempts", "backoff"):
-            if hasattr(cls, name):  # Not an error, because it may be the application's own attribute.
-                _logger.warning("task %s: %s is for bots; tasks use max_retries and retry_backoff", cls.name, name)
+        if not cls.outbox_ordinary and not str(cls.name).startswith(("outbox.", "celery.")):
+            warn_of_task_options(cls, is_durable=True)
         cls.outbox_flow = NO_FLOW if flow == NO_FLOW else flow
         return bound
+
+    @cached_property
+    def outbox_parameters(self) -> tuple[str, ...]:
+        """The names of the parameters that take positional arguments."""
+        return () if self.outbox_remote or is_built_in(self.name) else positional_parameters(self.run)
 
     @property
     def request(self) -> Any:

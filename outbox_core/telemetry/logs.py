@@ -13,10 +13,12 @@ import logging
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.redaction import redact
+from outbox_core.common.redaction import redact, redact_text, redact_value
 from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from structlog.typing import EventDict
 
 PLAIN = "plain"
@@ -26,21 +28,22 @@ JSON = "json"
 class RedactingFormatter(logging.Formatter):
     """Redacts secrets from another formatter's output, including tracebacks."""
 
-    def __init__(self, formatter: logging.Formatter) -> None:
+    def __init__(self, formatter: logging.Formatter, redacted: Callable[[str], str] = redact_text) -> None:
         super().__init__()
+        self._redacted = redacted
         self._formatter = formatter
 
     def format(self, record: logging.LogRecord) -> str:
         """Format and redact the record."""
         # A lone surrogate in an exception's message would make a log file's handler drop the whole record.
-        return redact(self._formatter.format(record)).encode("utf-8", "backslashreplace").decode()
+        return self._redacted(self._formatter.format(record)).encode("utf-8", "backslashreplace").decode()
 
 
 def formatter_of(log_format: str, plain: logging.Formatter | None = None) -> logging.Formatter:
     """Return a redacting formatter. The plain format uses `plain`, or only the message by default."""
     if log_format == PLAIN:
         return RedactingFormatter(plain or logging.Formatter())
-    return RedactingFormatter(_structured(log_format))
+    return RedactingFormatter(_structured(log_format), redact)  # Its fields are redacted before they are quoted.
 
 
 def apply_format(logger: logging.Logger, log_format: str) -> None:
@@ -93,7 +96,11 @@ def _structured(log_format: str) -> logging.Formatter:
         # Rich tracebacks would expose local variables.
         renderer = ConsoleRenderer(colors=False, exception_formatter=plain_traceback)
     meta = ProcessorFormatter.remove_processors_meta
-    return ProcessorFormatter(processors=[_fields, StackInfoRenderer(), format_exc_info, meta, renderer])
+    return ProcessorFormatter(processors=[_fields, StackInfoRenderer(), format_exc_info, meta, _redacted, renderer])
+
+
+def _redacted(_logger: object, _method: str, event_dict: EventDict) -> EventDict:
+    return {name: redact_value(value, name) for name, value in event_dict.items()}
 
 
 def _fields(_logger: object, _method: str, event_dict: EventDict) -> EventDict:

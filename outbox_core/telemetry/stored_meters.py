@@ -9,11 +9,11 @@ from collections import defaultdict, deque
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import DropReason, bounded
 from outbox_core.effects.states import DONE
 from outbox_core.errors import OutboxError, UnreachableError
-from outbox_core.tasks.states import is_built_in
 from outbox_core.telemetry.context import LogThrottle
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count, Failure, Meters, Raised
 from outbox_core.telemetry.task_runs import MAX_SERIES, By, Runs, Series

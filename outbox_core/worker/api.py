@@ -39,19 +39,19 @@ class WorkerMethods(Wiring):
         """Tell `offers` about every tenant with undrained events."""
         from outbox_core.worker.ticks import dispatch_drains
 
-        self._effects_tick("the drain tick", dispatch_drains)
+        self._effects_tick("the check for new events", dispatch_drains)
 
     def sweep_tick(self) -> None:
         """Fire schedules, and tell `offers` about every tenant with due effects."""
         from outbox_core.worker.ticks import dispatch_slices
 
-        self._effects_tick("the sweep tick", dispatch_slices)
+        self._effects_tick("the check for due work", dispatch_slices)
 
     def repair_undrained(self) -> None:
         """Restore missing undrained flags (E16)."""
         from outbox_core.worker.ticks import repair_undrained
 
-        self._effects_tick("the repair of undrained flags", repair_undrained)
+        self._effects_tick("the periodic repair", repair_undrained)
 
     def _effects_tick(self, description: str, tick: Callable[[Store, Runtime], object]) -> None:
         if self._process.store is not None:
@@ -78,7 +78,7 @@ class WorkerMethods(Wiring):
         """Dispatch a poll for every consumer that is due and has work."""
         from outbox_core.lifecycle.ticks import dispatch_polls
 
-        with self._task_scope("the consumers' tick", lifecycle=True):
+        with self._task_scope("the check for due consumers", lifecycle=True):
             dispatch_polls(self.lifecycle, self._dispatch_runtime)
 
     def prune(self) -> None:
@@ -168,7 +168,7 @@ class WorkerMethods(Wiring):
             self.require_schema(lifecycle=lifecycle)
             yield
         except OutboxError as error:
-            _logger.warning("%s ended early; a later tick will retry: %s", description, error)
+            _logger.warning("%s ended early, and will be repeated: %s", description, error)
             raise
 
     def _parse_message(self, task: str, tenant: object, token: object) -> tuple[str, str | None] | None:

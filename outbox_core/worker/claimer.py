@@ -92,7 +92,7 @@ class Claimer:
         self._claimed: OrderedDict[str, None] = OrderedDict()
         self._found_by_poll = False
         self._crowded_until = 0.0
-        self.loop = Loop("claiming effects", self.step)
+        self.loop = Loop("claiming work", self.step)
 
     def announce(self, queue: str, tenant_id: str, delay_s: float = 0.0, effect_id: str = "") -> None:
         """Note that a tenant has an effect that is due in a stored queue after a delay. Other workers do not know."""

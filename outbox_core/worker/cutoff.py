@@ -63,7 +63,7 @@ class Cutoff:
                 continue
             self._ended.add(job)
             self._pool.cancel(job)
-            _log.warning("the lease of effect %s could not be renewed, so its run is ended", effect.effect_id)
+            _log.warning("the lease of %s could not be renewed, so its run is ended", effect.label)
         return _CHECK_S
 
 

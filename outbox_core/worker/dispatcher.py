@@ -98,6 +98,6 @@ class Dispatcher:
             for write in (self.held.mark_shutdown, self.held.write_outcomes, self.held.release):
                 retry_transient(clock, deadline, write, retry_denied=True)
         except OutboxError as error:
-            _log.warning("the last outcomes could not be stored, so their effects will run again: %s", error)
+            _log.warning("the last outcomes could not be stored, so that work will run again: %s", error)
         self._settler.join_separate_writes(deadline)
         self._oversight.report_stopped()

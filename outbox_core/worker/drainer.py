@@ -72,7 +72,7 @@ class Drainer:
         self._running_in_pool = False
         self._pool_steps: Mapping[str, Step] | None = None
         self._expects_events = any(runtime.bots)
-        self.loop = Loop("draining events", self.step)
+        self.loop = Loop("looking for new events", self.step)
         self.watcher = Watcher(
             Watched.EVENTS,
             select=lambda: members.share(EVENTS, needs_process=in_pool) if self._is_on_duty() else None,

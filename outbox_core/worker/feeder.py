@@ -158,6 +158,8 @@ class PoolFeeder:
             self._task_names = (len(app.tasks), tuple(map(task_bot_id, durable_names(app))))
         queues = () if self.is_stopping() else self.duties().queues
         pool = type(self.consumer.pool).__module__.rpartition(".")[2]
+        running = len(state.active_requests)
+        own = sum(bool(request.time_start) for request in list(self._requests))
         return WorkerReport(
             worker_id=worker_id,
             name=self.consumer.hostname,
@@ -166,7 +168,8 @@ class PoolFeeder:
             tasks=self._task_names[1],
             pool="threads" if pool == "thread" else pool,
             concurrency=self._concurrency(),
-            running=len(state.active_requests),
+            running=running,
+            ordinary=max(0, min(running - own, self._ordinary())),
         )
 
     def is_stopping(self) -> bool:

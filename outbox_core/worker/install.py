@@ -25,6 +25,7 @@ from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
 from outbox_core.tasks.internals import default_app, extend_flower, on_finalize
 from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.sending.misspelt import warn_of_task_options
 from outbox_core.tasks.sending.selection import (
     durable_names,
     parse_patterns,
@@ -34,6 +35,7 @@ from outbox_core.tasks.sending.selection import (
     with_own_strategy,
 )
 from outbox_core.tasks.sending.send import extend_sending
+from outbox_core.tasks.task import DurableTask
 from outbox_core.worker.beat import register_tasks, tick_queue, ticks
 from outbox_core.worker.broker import consumed_queues, missing_settings
 from outbox_core.worker.scope import task_scope
@@ -226,9 +228,11 @@ class Installation:
     def _on_worker_init(self, worker: Any) -> None:
         from outbox_core.worker.forking import free_locks_after_fork
         from outbox_core.worker.health import HealthFile
+        from outbox_core.worker.internals import hide_own_tasks
 
         if worker.app is not self.app:
             return
+        hide_own_tasks(worker)
         free_locks_after_fork()
         self.tasks.share_shutdown()
         os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
@@ -254,8 +258,8 @@ class Installation:
 
     def _ensure_schema(self) -> None:
         try:
-            for step in self.outbox.ensure_schema():
-                _logger.info("schema step applied: %s", step)
+            if steps := self.outbox.ensure_schema():
+                _logger.info("schema steps applied: %d", len(steps))
             _ = self.outbox.lifecycle  # Pool processes inherit the answer, and so need no PostgreSQL for it.
         except ConfigurationError:
             raise
@@ -286,24 +290,34 @@ class Installation:
         if self._health:
             self._health.watch_worker(consumer)
         if self.in_worker:
-            no_bots = "none; set OUTBOX_BOTS" if self.dedicated_queues else "none"
-            bots = ", ".join(sorted(bot.bot_id for bot in registry)) or no_bots
-            database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
-            consumers = ", ".join(sorted(observers.ids())) or "none"
-            _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers)
-            _logger.info("durable tasks: %s", ", ".join(durable_names(self.app)) or "none")
-            if not self.settings.uses_mongo and durable_names(self.app):
-                _logger.warning(
-                    "this worker has only PostgreSQL, so it neither relays nor runs durable tasks; set OUTBOX_MONGO_URL"
-                )
-            if ordinary := with_own_strategy(self.app):
-                _logger.warning(
-                    "these tasks stay ordinary, because they have their own Strategy: %s", ", ".join(ordinary)
-                )
-            for pattern in unused_patterns(self.app):
-                _logger.warning("durable=%r matches none of this worker's tasks", pattern)
-            if missing := self.missing_settings():
-                _logger.warning("this worker can exit or hang when Redis fails; set %s", ", ".join(missing))
+            self._log_ready()
+            self._warn_of_mistakes()
+
+    def _log_ready(self) -> None:
+        database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
+        bots = ", ".join(sorted(bot.bot_id for bot in registry))
+        consumers = ", ".join(sorted(observers.ids()))
+        if bots or consumers or self.dedicated_queues:
+            bots = bots or ("none; set OUTBOX_BOTS" if self.dedicated_queues else "none")
+            _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers or "none")
+        else:
+            _logger.info("outbox ready: database %s", database)
+        _logger.info("durable tasks: %s", ", ".join(durable_names(self.app)) or "none")
+
+    def _warn_of_mistakes(self) -> None:
+        if not self.settings.uses_mongo and durable_names(self.app):
+            _logger.warning(
+                "this worker has only PostgreSQL, so it neither relays nor runs durable tasks; set OUTBOX_MONGO_URL"
+            )
+        if ordinary := with_own_strategy(self.app):
+            _logger.warning("these tasks stay ordinary, because they have their own Strategy: %s", ", ".join(ordinary))
+        for pattern in unused_patterns(self.app):
+            _logger.warning("durable=%r matches none of this worker's tasks", pattern)
+        for name, task in self.app.tasks.items():
+            if not isinstance(task, DurableTask) and not name.startswith(("celery.", "outbox.")):
+                warn_of_task_options(type(task), is_durable=False)
+        if missing := self.missing_settings():
+            _logger.warning("this worker can exit or hang when Redis fails; set %s", ", ".join(missing))
 
     def _schedule_ticks(self, beat: Any) -> None:
         """Add to the running scheduler, because the application may assign `beat_schedule` after `install`."""

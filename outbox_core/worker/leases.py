@@ -35,7 +35,7 @@ class Leases:
         self._pool = pool
         held.on_unused = partial(refund, store, runtime)
         self.recovery = Recovery(store, runtime, held, on_reclaimed)
-        self.loops = [Loop("renewing leases", self._renew), Loop("releasing effects", self._release)]
+        self.loops = [Loop("renewing leases", self._renew), Loop("releasing work", self._release)]
         self.loops.append(self.recovery.loop)
         if runtime.limits.end_unrenewed_runs and pool.has_limits:
             self.loops += Cutoff(store.maintenance.leases, runtime, held, pool).loops

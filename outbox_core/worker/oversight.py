@@ -54,7 +54,7 @@ class Oversight:
         self._checked_at = -math.inf
         self._recorded: WorkerReport | None = None
         self._recorded_at = -math.inf
-        self._running = 0
+        self._running = (0, 0)
         self._running_since = 0.0
         self._denied = False
         self.loop = Loop("reporting to operators", self._step)
@@ -89,12 +89,12 @@ class Oversight:
         own = self._members.own
         topics = () if self._pool.is_stopping() else tuple(sorted(own.topics))
         report = replace(self._pool.describe(self._runtime.worker), topics=topics, full=own.full)
-        if report.running != self._running:
-            self._running = report.running
+        if (report.running, report.ordinary) != self._running:
+            self._running = (report.running, report.ordinary)
             self._running_since = now
         recorded = self._recorded
         if recorded is not None and now - self._running_since < _STEADY_S:
-            recorded = replace(recorded, running=report.running)
+            recorded = replace(recorded, running=report.running, ordinary=report.ordinary)
         if report != recorded or now - self._recorded_at >= RECORD_INTERVAL.total_seconds():
             self._record(report)
             self._recorded = report
@@ -112,7 +112,7 @@ class Oversight:
         """After the loop has stopped, record that the worker has. An outage delays the shutdown only briefly."""
         if self._recorded is None:
             return
-        report = replace(self._recorded, queues=(), topics=(), running=0, stopped=True)
+        report = replace(self._recorded, queues=(), topics=(), running=0, ordinary=0, stopped=True)
 
         def write() -> float:
             last.stop()

@@ -11,6 +11,7 @@ from celery import signals
 from celery.app.trace import LOG_RECEIVED
 from kombu.utils.uuid import uuid
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.job import Result
@@ -129,7 +130,7 @@ class Receiver:
         return (limit + grace).total_seconds()
 
     def _announce(self, request: EffectRequest) -> None:
-        if _logger.isEnabledFor(logging.INFO):
+        if _logger.isEnabledFor(logging.DEBUG if is_built_in(request.name) else logging.INFO):
             context = {
                 "id": request.id,
                 "name": request.name,

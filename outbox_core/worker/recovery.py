@@ -8,6 +8,7 @@ from collections import defaultdict
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import effect_label
 from outbox_core.effects.held import Standing
 from outbox_core.effects.model import Claim
 from outbox_core.worker.loop import Loop
@@ -104,9 +105,9 @@ class Recovery:
             )
             if released := self._effects_of(group).release(claim, [lease.effect_id for lease in group]):
                 _log.warning(
-                    "released %d effects, such as %s, that were claimed in this worker's name but never reached it",
+                    "released %d claims, such as that of %s, that were made in this worker's name but never reached it",
                     released,
-                    first.effect_id,
+                    effect_label(first.effect_id),
                 )
                 self._on_reclaimed()
 
@@ -118,7 +119,9 @@ class Recovery:
             self._on_reclaimed()  # The count leaves out what a first, timed-out write has reclaimed.
         for lease in leases:
             if lease.worker == self._runtime.worker:
-                _log.warning("reclaiming effect %s: this worker ran it, but no outcome was stored", lease.effect_id)
+                _log.warning(
+                    "reclaiming %s: this worker ran it, but no outcome was stored", effect_label(lease.effect_id)
+                )
 
     def _effects_of(self, leases: Sequence[Lease]) -> EffectWriter:
         return self._store.group(list(dict.fromkeys(lease.tenant_id for lease in leases))).effects

@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from functools import cache, cached_property
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from billiard.common import TERM_SIGNAL
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
@@ -24,17 +24,18 @@ from celery.utils.saferepr import saferepr
 from celery.worker import state
 from celery.worker.request import Request
 
-from outbox_core.common.redaction import redact, redact_value
+from outbox_core.common.redaction import hidden_values, redact_arguments, redact_text, redact_value
 from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import RAISED, Crashed, Dropped, DropReason
 from outbox_core.effects.states import DONE, DROP, SUSPEND, State
-from outbox_core.tasks.serialization import EMBEDDED, without_object_ids
+from outbox_core.tasks.display import EMBEDDED
+from outbox_core.tasks.serialization import without_object_ids
 from outbox_core.worker.internals import RequestHooks, accepting_process, set_time_limits
 from outbox_core.worker.pool_process import Reply, confirm_sigterm, run_call, run_job
 from outbox_core.worker.stopping import CANCEL_GRACE_S, TERMINATE_GRACE_S, has_crashed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome, Settlement
@@ -330,7 +331,7 @@ class EffectRequest(OutboxRequest):
         if self.feeder.sends_events:
             shown = settlement.run and _shown(settlement.run.result)
             result = shown or reply.value
-            self.send_event("task-succeeded", result=result and redact(result), runtime=runtime)
+            self.send_event("task-succeeded", result=result and redact_text(result, self._hidden), runtime=runtime)
 
     def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> None:  # noqa: ARG002, FBT001, FBT002 - Celery's signature
         """Send the event that matches the outcome. The task's handlers and error links have been called already."""
@@ -356,7 +357,7 @@ class EffectRequest(OutboxRequest):
         exception = settlement.error
         if self.work.effect.call is not None:
             error = _exception(exc_info)
-            exception = redact(saferepr(error.exc or error if isinstance(error, Retry) else error))
+            exception = redact_text(saferepr(error.exc or error if isinstance(error, Retry) else error), self._hidden)
         self.send_event(kind, exception=exception, traceback=settlement.traceback)
 
     def terminate(self, pool: Any, signal: Any = None) -> None:
@@ -380,12 +381,20 @@ class EffectRequest(OutboxRequest):
         self._revoking = True
         self.feeder.stopper.stop(self, TERMINATE_GRACE_S)
 
+    @property
+    def _parameters(self) -> Sequence[str]:
+        return getattr(self.task, "outbox_parameters", ())
+
+    @property
+    def _hidden(self) -> Sequence[str]:
+        return hidden_values(self.args, self.kwargs, self._parameters)
+
     @cached_property
     def argsrepr(self) -> str:
         """The arguments as a monitor shows them, without secrets."""
         if given := self.given_reprs[0]:
             return str(given)
-        args = cast("list[object]", redact_value(without_object_ids(self.args)))
+        args = redact_arguments(without_object_ids(self.args), self._parameters)
         return str(saferepr(tuple(args), _MAX_REPR_CHARS))
 
     @cached_property

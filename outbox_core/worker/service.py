@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.pausing import end_timed_pauses
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
@@ -209,7 +210,8 @@ class Ticker:
             "prune": _Tick(outbox.prune, limits.prune_tick),
         }
         self._passes: deque[Pass] = deque()
-        self.loop = Loop("running ticks", self._step)
+        self._pause_is_over = False
+        self.loop = Loop("running periodic checks", self._step)
 
     def receive(self, name: str) -> None:
         """Note a tick from beat. Other names are ignored."""
@@ -218,7 +220,10 @@ class Ticker:
             self.loop.wake()
 
     def note_polled(self, polled: Polled) -> None:
-        """Run the ticks that are overdue, or have no valid time."""
+        """Run the ticks that are overdue, or have no valid time, and lift the pauses that are over."""
+        if polled.pause_is_over:
+            self._pause_is_over = True
+            self.loop.wake()
         for name, tick in self._ticks.items():
             if not tick.stored_name:
                 continue
@@ -240,6 +245,9 @@ class Ticker:
     def _step(self) -> float:
         if self._pool.is_stopping():
             return POLL_S
+        if self._pause_is_over:
+            self._pause_is_over = False
+            end_timed_pauses(self._outbox.store, self._outbox.runtime)
         for tick in self._ticks.values():
             if self._is_due(tick):
                 with suppress(OutboxError):  # It has been logged.

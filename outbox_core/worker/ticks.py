@@ -90,7 +90,7 @@ def _check_consumers(store: Store, runtime: Runtime) -> None:
         return
     unlisted = _without_listed_worker(store, overdue)
     for queue in unconsumed(unlisted) if unlisted else ():
-        text = f"queue {queue} has due effects, but no worker consumes it; start a worker with -Q {queue}"
+        text = f"queue {queue} has due work, but no worker consumes it; start a worker with -Q {queue}"
         runtime.meters.alarm(Alarm.UNCONSUMED_QUEUE, queue, text)
         if runtime.log_throttle.is_time(text, now):
             _log.error(text)
@@ -146,4 +146,4 @@ def _repair_pauses(store: Store, runtime: Runtime) -> None:
         _log.warning("repaired %d mismatches between subscriptions and active pauses", completed)
     released = release_paused(store, runtime, resumable_subscriptions(store, runtime), within=runtime.limits.slice_time)
     if released.rows:
-        _log.info("resumed %d effects with no active pause", released.rows)
+        _log.info("resumed %d paused calls that no pause holds", released.rows)

@@ -26,7 +26,7 @@ class Unblocker:
         self._pool = pool
         self._members = members
         self._tenants = TenantQueue(runtime)
-        self.loop = Loop("unblocking ordered effects", self._step)
+        self.loop = Loop("passing on ordering keys", self._step)
 
     def add(self, tenant_id: str) -> None:
         """Note that a tenant has effects that may be able to take their ordering keys."""

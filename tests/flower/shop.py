@@ -1,5 +1,6 @@
 """An application with ten durable tasks, and calls that leave them in every state."""
 
+import logging
 import random
 import time
 from datetime import timedelta
@@ -23,7 +24,8 @@ def work(seconds):
 
 
 @app.task(name="shop.charge_card")
-def charge_card(order, amount, **_):
+def charge_card(order, amount, **card):
+    logging.getLogger("shop").warning("charging order %s with card_token=%r", order, card.get("card_token"))
     work(0.03)
     if amount > 500:
         raise TimeoutError(f"the payment gateway did not answer for order {order}")
@@ -82,7 +84,8 @@ def export_ledger(day):
 def fulfil(self, order):
     self.step.run("pick", lambda: {"shelf": "B4"})
     self.step.call("charge", charge_card.s(order, 40))
-    self.step.wait_for("packed", timeout=timedelta(days=2))
+    if damage := self.step.wait_for("packed", timeout=timedelta(days=2)):
+        raise RuntimeError(f"the parcel is {damage}")
     return self.step.run("ship", str, order)
 
 

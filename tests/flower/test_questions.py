@@ -1,5 +1,6 @@
 """An operator's six questions in Chromium, each within two clicks of the tab's first page, on real workers."""
 
+import os
 import re
 
 import pytest
@@ -10,6 +11,7 @@ from tests.acceptance.conftest import stack  # noqa: F401 - a fixture
 from tests.flower.test_browser import CHROMIUM
 from tests.flower.test_routes import LISTS
 from tests.tasks.deployment import free_ports
+from tests.tasks.test_pausing import EVENT_WORDS
 from tests.waiting import wait_until
 
 pytestmark = [
@@ -84,10 +86,13 @@ def where_is_the_task_for_order_17(page):
 
 
 def where_is_it_stuck(page):
-    for task_id, place in (("chain-receipt", "charge_card"), ("gallery", "manual.pdf"), ("fulfil-901", "packed")):
+    for task_id, place in (("chain-receipt", "charge_card"), ("gallery", "manual.pdf")):
         page.goto("/outbox")
         search(page, task_id)
         expect(page.locator(".outbox-stuck").last).to_contain_text(place)
+    page.goto("/outbox/task?id=fulfil-901")
+    expect(page.get_by_label("Reasons")).to_contain_text("packed")
+    expect(page.locator("#outbox")).not_to_contain_text("stuck")
 
 
 def why_has_it_not_run(page):
@@ -131,3 +136,60 @@ def test_the_six_questions(page):
     ):
         page.goto("/outbox")
         question(page)
+
+
+def test_errors_workflows_signals_and_pauses_can_be_operated(page, stack):  # noqa: F811
+    def visit(tab):
+        page.goto("/outbox")
+        page.get_by_role("navigation", name="Outbox").get_by_role("link", name=tab).click()
+
+    def look(name):
+        assert not EVENT_WORDS.findall(page.locator(".outbox").inner_text()), name
+        if folder := os.environ.get("OUTBOX_TEST_SCREENSHOTS"):
+            page.screenshot(path=f"{folder}/{name}.png", full_page=True)
+
+    for tab in ("Overview", "Tasks", "Workflows", "Workers", "Schedules", "Errors"):
+        visit(tab)
+        expect(page.locator("table").first).to_be_visible()
+        look(tab)
+    expect(row(page, "Errors", "ConnectionError").get_by_role("link", name="6 retrying")).to_be_visible()
+    row(page, "Errors", "TimeoutError").get_by_role("link", name="did not answer").click()
+    expect(page.get_by_label("Log", exact=True)).to_contain_text("card_token='***'")
+    expect(page.locator("pre").last).to_contain_text(re.compile(r"last\):\s+File \S+shop.py"))
+    look("failed-task")
+    visit("Errors")
+    row(page, "Errors", "ValueError").get_by_role("link", name="Retry").click()
+    confirm(page, "1 retried.")
+
+    visit("Workflows")
+    expect(row(page, "Workflows", "reserve_stock")).to_contain_text(re.compile("charge_card.*failed", re.DOTALL))
+    row(page, "Workflows", "order=902").get_by_role("link").click()
+    look("waiting-task")
+    page.get_by_role("link", name="Send the signal").click()
+    page.get_by_label("Value").fill('"<b>torn</b>"')
+    look("signal")
+    confirm(page, "The signal is stored.")
+    page.get_by_role("link", name="Continue").click()
+    expect(page.locator("header .badge")).to_have_text("failed")
+    expect(page.get_by_label("Steps")).to_contain_text("<b>torn</b>")
+    expect(page.get_by_label("Status")).to_contain_text("signalled by ann")
+    page.get_by_role("link", name="Retry", exact=True).click()
+    page.get_by_label("Continue").select_option("charge")
+    look("from-step")
+    confirm(page, "1 retried.")
+    wait_until(lambda: len(list(stack.outbox.find_tasks(name="shop.charge_card", search="order=902"))) == 2)
+
+    visit("Pauses")
+    page.get_by_label("Task or pattern").fill("shop.send_reciept")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("alert").last).to_contain_text("did you mean shop.send_receipt")
+    visit("Pauses")
+    page.get_by_label("Task or pattern").fill("shop.send_*")
+    page.get_by_label("Duration").fill("2h")
+    page.keyboard.press("Enter")
+    confirm(page, "Paused.")
+    visit("Pauses")
+    expect(row(page, "Pauses", "shop.send_*")).to_contain_text(re.compile("in (120 min|2 h)"))
+    look("Pauses")
+    row(page, "Pauses", "shop.send_*").get_by_role("link", name="Resume").click()
+    confirm(page, "Resumed.")

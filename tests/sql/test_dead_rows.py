@@ -13,7 +13,7 @@ from outbox_core.errors import (
     UnclearCommitError,
     UnreachableError,
 )
-from outbox_core.tasks.display import for_display
+from outbox_core.operations.masking import for_display
 from outbox_core.tasks.sql import relay
 from outbox_core.tasks.sql.rows import SqlRow
 from tests.sql.relaying import committed, failed

@@ -14,11 +14,11 @@ from outbox_core import InvalidInputError, RetryLater, install
 from outbox_core.common.limits import Limits
 from outbox_core.effects.chunks import Chunk
 from outbox_core.effects.flow import broker_queue, large_queue, limited_queue
+from outbox_core.operations.masking import for_display
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.tasks.canvas import batches
 from outbox_core.tasks.canvas.batches import STORE_CALLS
-from outbox_core.tasks.display import for_display
 from outbox_core.tasks.sending import calls
 from outbox_core.worker.ticks import repair_undrained
 from tests.tasks.flows import Flows

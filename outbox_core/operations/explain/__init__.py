@@ -13,6 +13,7 @@ from outbox_core.effects.dead_letters import (
     AUDIT_MADE_DUE,
     AUDIT_REMATCHED,
     AUDIT_REPLAYED,
+    AUDIT_SIGNALLED,
     AUDIT_TERMINATED,
     REPAIRED,
 )
@@ -66,9 +67,10 @@ _AUDITED = {
     AUDIT_CANCELLED: "cancelled",
     AUDIT_MADE_DUE: "made due",
     AUDIT_TERMINATED: "terminated",
+    AUDIT_SIGNALLED: "signalled",
     REPAIRED: "made again",
 }
-_RESTARTED = "replayed from the start"
+_RESTARTED = "replayed from the"
 _BATCHES_EACH = 10
 """Average batches read per sequence number. An event is drained again if the cursor is rewound."""
 
@@ -187,7 +189,7 @@ def explain_stored(
     records = store.audit.rows(subject=effect_id, limit=_MAX_AUDIT_RECORDS)
     asked = tuple(map(_operator_action, reversed(records)))
     if effect is not None:
-        restarts = {action.operation: action for action in asked if action.what == _RESTARTED}
+        restarts = {action.operation: action for action in asked if action.what.startswith(_RESTARTED)}
         effect = replace(effect, asked=tuple(restarts.get(action.operation, action) for action in effect.asked))
     return EffectExplanation(
         tenant_id=store.tenant_id,
@@ -208,7 +210,11 @@ def explain_stored(
 
 
 def _operator_action(record: AuditRecord) -> OperatorAction:
-    what = _RESTARTED if record.detail.get("from_start") else _AUDITED.get(record.code, record.code)
+    what = _AUDITED.get(record.code, record.code)
+    if record.detail.get("from_start"):
+        what = f"{_RESTARTED} start"
+    elif step := record.detail.get("from_step"):
+        what = f"{_RESTARTED} step {step!r}"
     return OperatorAction(
         what=what, at=record.at, by=record.by, why=record.why, operation=str(record.detail.get("operation", ""))
     )

@@ -5,9 +5,10 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.states import State
+from outbox_core.effects.workers import default_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.store import Cursor
 from outbox_core.operations.explain.history import moment
@@ -132,6 +133,12 @@ class ExplainContext:
                 or (pause.scope.kind is PauseKind.BOT and pause.scope.name == bot_id)
             )
         )
+
+    def task_pauses(self, name: str, queue: str) -> list[Pause]:
+        """Return the pauses of the tenant and those that select a task, given its stored name and queue."""
+        queue = broker_queue(queue) or default_queue(self.workers or ())
+        applying = [pause for pause in self._pauses if pause.scope.tenant_id in {"", self.store.tenant_id}]
+        return [one for one in applying if one.scope.kind is PauseKind.TENANT or one.scope.holds_task(name, queue)]
 
     def _describe_pause(self, applies: Callable[[Pause], bool]) -> str:
         for pause in self._pauses:

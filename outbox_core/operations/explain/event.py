@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import launch_key, projection_key, split_key
 from outbox_core.common.limits import DONE_TTL, duration_text
+from outbox_core.common.redaction import redact_value
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION
 from outbox_core.effects.states import State
 from outbox_core.errors import EventNotFoundError
@@ -153,7 +154,7 @@ class _EventExplainer:
             attributes=self.entry.attributes,
             recorded_at=self.entry.recorded_at,
             occurred_at=self.entry.occurred_at,
-            data=self.entry.data if self.data else None,
+            data=cast("Mapping[str, Any]", redact_value(self.entry.data)) if self.data else None,
         )
 
     def _drained(self, entries: Sequence[JournalEntry]) -> DrainBatch | None:

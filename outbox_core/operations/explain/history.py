@@ -6,13 +6,15 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.common.redaction import redact_value
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import AttemptSummary, EffectSummary, OperatorAction, RunSummary
 from outbox_core.operations.explain.steps import describe_wait
-from outbox_core.tasks.display import waits_forever
+from outbox_core.tasks.display import run_period, waits_forever
+from outbox_core.tasks.states import RESERVED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -63,6 +65,7 @@ _RUN_ENDS = {
     "reclaim": "its worker was lost",
     "park_hung": "not run, because its worker was lost too often",
     "park_malformed": "not run, because the stored call is damaged",
+    "refuse": "not run, because the stored call is damaged",
 }
 _ENDS = {
     "reclaim": "lease expired; the effect was reclaimed",
@@ -117,7 +120,7 @@ def describe_run(run: Mapping[str, Any]) -> RunSummary:
         worker=stored_text(run, "claimed_by"),
         started_at=stored_time(run, "started_at"),
         finished_at=stored_time(run, "finished_at"),
-        result=run.get("result"),
+        result=redact_value(run.get("result")),
         result_dropped=run.get("result_dropped") is True,
         error=error if isinstance(error, str) else None,
         arguments=tuple(sorted(map(str, arguments))) if isinstance(arguments, Mapping) else (),
@@ -132,6 +135,11 @@ def moment(value: datetime | None) -> str:
 def run_end(attempt: AttemptSummary) -> str:
     """Say in Celery's words how a task's run ended."""
     return _RUN_ENDS.get(attempt.ended, attempt.text)
+
+
+def task_action(action: OperatorAction) -> str:
+    """Say in the words of `outbox tasks` what an operator did."""
+    return action.what.replace("replayed", "retried")
 
 
 def span(duration: timedelta) -> str:
@@ -237,6 +245,8 @@ def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> 
     due = stored_time(document, "not_before")
     ended_at = stored_time(document, "updated_at")
     match document.get("state"):
+        case State.CLAIMED if document.get(RESERVED):
+            return []
         case State.CLAIMED:
             ended = "in hand"
             ended_at = None
@@ -272,6 +282,7 @@ def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> 
             text=text,
             error=error,
             error_class=error_class if error else "",
+            run_time=None if ended == "in hand" else _run_time(document),
         )
     ]
 
@@ -287,7 +298,13 @@ def _attempt(entry: Mapping[str, Any]) -> AttemptSummary:
         text=_ENDS.get(edge, edge),
         error=stored_text(entry, "error"),
         error_class=stored_text(entry, "error_class"),
+        run_time=_run_time(entry),
     )
+
+
+def _run_time(stored: Mapping[str, Any]) -> timedelta | None:
+    period = run_period(stored)
+    return None if period is None else period[1]
 
 
 def _is_operator_action(entry: Mapping[str, Any]) -> bool:

@@ -13,7 +13,7 @@ from outbox_core.events.subscriptions import Term, mismatch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import datetime
+    from datetime import datetime, timedelta
 
     from outbox_core.boards.model import Card
     from outbox_core.effects.model import Attributes
@@ -87,7 +87,7 @@ class DrainBatch:
 class AttemptSummary:
     """One claim of an effect. `ended` is an edge name, or `in hand` while it is still claimed.
 
-    `claimed_at` is None for older claims, whose start is not stored.
+    `claimed_at` is None for older claims, whose start is not stored. `run_time` is how long a task's function took.
     """
 
     worker: str
@@ -98,6 +98,14 @@ class AttemptSummary:
     text: str
     error: str = ""
     error_class: str = ""
+    run_time: timedelta | None = None
+
+    @property
+    def took(self) -> timedelta | None:
+        """The run time if it is stored, or else the time from the claim to its end."""
+        if self.run_time is not None or self.claimed_at is None or self.ended_at is None:
+            return self.run_time
+        return self.ended_at - self.claimed_at
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -239,7 +247,7 @@ class StepSummary:
     """A finished step of a task. A failure is `caught` if the task continued after it.
 
     `value` is redacted JSON, which may be cut. It is "" if the step has none, if it is not stored as JSON, or if the
-    call has `argsrepr` or `kwargsrepr`.
+    call has `argsrepr` or `kwargsrepr`. Steps that an earlier release stored have no `duration`.
     """
 
     label: str
@@ -249,6 +257,7 @@ class StepSummary:
     error: str = ""
     error_class: str = ""
     caught: bool = False
+    duration: timedelta | None = None
 
     @property
     def failure(self) -> str:

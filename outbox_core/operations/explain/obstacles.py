@@ -10,8 +10,10 @@ from outbox_core.common.ids import split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.limits import TENANT_LIMIT
+from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.states import State
-from outbox_core.operations.explain.history import span
+from outbox_core.operations.explain.history import moment, span
+from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import task_state
 
@@ -29,6 +31,12 @@ _BUILT_IN = ("celery.", "outbox.")
 _UNLISTED = "workers of an earlier release, or without the privilege to report, are not listed"
 
 
+class Fault(str):
+    """A reason for a wait that will not end by itself."""
+
+    __slots__ = ()
+
+
 def obstacles(context: ExplainContext, effect: Mapping[str, Any]) -> list[str]:
     """Return what keeps a task from starting now, or will when it is due."""
     state = effect.get("state")
@@ -42,18 +50,23 @@ def obstacles(context: ExplainContext, effect: Mapping[str, Any]) -> list[str]:
     if is_due and not found:
         found += _limits(context, effect)
     if (is_due or context.workers) and (missing := _missing_worker(context, effect)):
-        found.append(missing)
+        found.append(Fault(missing))
     if is_due and not found:
         found.append(_turn(context, effect))
     return found
 
 
 def _pauses(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[str]:
-    own = "" if effect.get("revoked") else context.paused(stored_text(effect, "sub_id"), stored_text(effect, "bot_id"))
-    pauses = [pause for pause in (context.tenant_paused(), own) if pause]
-    yield from (f"{pause}; lift the pause with `outbox resume`" for pause in pauses)
+    pauses = context.task_pauses(stored_text(effect, "bot_id"), stored_text(effect, "queue"))
+    pauses = [pause for pause in pauses if pause.scope.kind is PauseKind.TENANT or not effect.get("revoked")]
+    for pause in pauses:
+        text = f"{pause.scope.as_tasks} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
+        if pause.until:
+            yield f"{text}; that ends at {moment(pause.until)}, or with `{resume_command(pause.scope)}`"
+        else:
+            yield Fault(f"{text}; lift the pause with `{resume_command(pause.scope)}`")
     if effect.get("state") == State.PAUSED and not pauses:
-        yield "no pause is active, so the next sweep will resume it"
+        yield "no pause holds it any more, so a worker will resume it"
 
 
 def _ordering(context: ExplainContext, effect: Mapping[str, Any]) -> str:
@@ -65,7 +78,7 @@ def _ordering(context: ExplainContext, effect: Mapping[str, Any]) -> str:
     holder = context.store.effects.rows([holder["_id"]]).get(holder["_id"], holder)
     task_id = split_key(str(holder["_id"]))[-1]
     if holder.get("state") == State.FAILED:
-        return f"{key} is held by the failed task {task_id}, a dead letter; retry or cancel that task"
+        return Fault(f"{key} is held by the failed task {task_id}; retry or cancel that task")
     return f"{key} is held by task {task_id}, which is {task_state(holder, context.now)} and must finish first"
 
 

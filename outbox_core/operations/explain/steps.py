@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from datetime import datetime
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+from itertools import dropwhile
 from typing import Any
 
 from outbox_core.common.payload import stored_count, stored_text, stored_time
-from outbox_core.common.redaction import redact_value
+from outbox_core.common.redaction import redact_value, without_values
 from outbox_core.effects.ending import waiting_calls
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import SignalSummary, StepSummary, WaitSummary
-from outbox_core.tasks.display import hides_arguments, is_suspended, one_line, read_error, read_message, waits_forever
+from outbox_core.tasks.display import (
+    hidden_in,
+    hides_arguments,
+    is_suspended,
+    one_line,
+    read_error,
+    read_message,
+    waits_forever,
+)
 
 
 def describe_steps(document: Mapping[str, Any], now: datetime | None) -> tuple[StepSummary, ...]:
     """Return the finished steps, in the order in which they were first stored."""
     hidden = hides_arguments(document)
+    secrets = hidden_in(read_message(document.get("message"))) if document.get("steps") else []
     signals = _entries(document, "signals")
     until = stored_time(document, "done_at") or now
     finished = []
@@ -29,20 +39,32 @@ def describe_steps(document: Mapping[str, Any], now: datetime | None) -> tuple[S
                 continue
         elif not step.keys() & {"value", "error", "signal"}:
             continue
-        name = stored_text(step, "name")
-        number = stored_count(step, "number")
+        began = stored_time(step, "began")
         error_class, error = read_error(step["error"]) if "error" in step else ("", "")
         summary = StepSummary(
-            label=one_line(f"{name} #{number}" if number > 1 else name),
+            label=_label(step),
             kind=one_line(stored_text(step, "kind")),
             at=at,
-            value="" if hidden else _step_value(step, signals),
-            error=error,
+            value="" if hidden else _step_value(step, signals, secrets),
+            error=without_values(error, secrets),
             error_class=error_class,
             caught=step.get("caught") is True,
+            duration=max(at - began, timedelta(0)) if at and began else None,
         )
         finished.append(summary)
     return tuple(finished)
+
+
+def positions_from(document: Mapping[str, Any], label: str) -> tuple[int, ...]:
+    """Return the positions of the step with this label and of those that were stored after it, or none."""
+    later = dropwhile(lambda item: _label(item[1]) != label, _entries(document, "steps").items())
+    return tuple(int(position) for position, _step in later if position.isdecimal())
+
+
+def _label(step: Mapping[str, Any]) -> str:
+    name = stored_text(step, "name")
+    number = stored_count(step, "number")
+    return one_line(f"{name} #{number}" if number > 1 else name)
 
 
 def describe_signals(document: Mapping[str, Any]) -> tuple[SignalSummary, ...]:
@@ -82,11 +104,11 @@ def _entries(document: Mapping[str, Any], field: str) -> dict[str, Mapping[str, 
     return {position: stored[position] for position in positions if isinstance(stored[position], Mapping)}
 
 
-def _step_value(step: Mapping[str, Any], signals: Mapping[str, Mapping[str, Any]]) -> str:
+def _step_value(step: Mapping[str, Any], signals: Mapping[str, Mapping[str, Any]], secrets: Sequence[str]) -> str:
     if "signal" in step:
         return _signal_value(signals.get(str(step["signal"]), {}))
     values = read_message(step.get("value")).get("args")
-    return _value_text(values[0], step.get("name")) if isinstance(values, list) and values else ""
+    return _value_text(values[0], step.get("name"), secrets) if isinstance(values, list) and values else ""
 
 
 def _signal_value(signal: Mapping[str, Any]) -> str:
@@ -96,6 +118,6 @@ def _signal_value(signal: Mapping[str, Any]) -> str:
         return ""
 
 
-def _value_text(value: object, name: object) -> str:
+def _value_text(value: object, name: object, secrets: Sequence[str] = ()) -> str:
     """The name counts as the value's key, so the result of a step such as "fetch token" is hidden."""
-    return one_line(json.dumps(redact_value(value, name), ensure_ascii=False))
+    return one_line(without_values(json.dumps(redact_value(value, name), ensure_ascii=False), secrets))

@@ -14,7 +14,7 @@ from outbox_core.operations.explain.history import moment, span, wait_text
 from outbox_core.operations.explain.steps import describe_wait
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks.display import one_line, read_message
-from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.states import RESERVED, TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -83,7 +83,9 @@ def own_reasons(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[
     """Yield the reasons for a delay that are stored with the task: its revocation, its due time or its step."""
     due = effect.get("not_before")
     is_later = isinstance(due, datetime) and due > context.now
-    if effect.get("state") == State.CLAIMED:
+    if effect.get(RESERVED):
+        yield "a worker has reserved it, and starts it when a process is free or else gives it back"
+    elif effect.get("state") == State.CLAIMED:
         yield from _running_reasons(context, effect, has_lease=is_later)
     elif effect.get("state") not in UNFINISHED:
         return

@@ -17,15 +17,14 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.operations.tasks.summary import TaskSummary
     from outbox_core.operations.tasks.workflow import WorkflowView
-
-_NAMES_BUDGET = 800
-"""Index keys to count. The names are found without counting their backlogs."""
+    from outbox_core.operations.tasks.workflow.listing import WorkflowPage
+    from outbox_core.tasks.states import TaskState
 
 
 class TaskOperatorMethods(Wiring):
     """They need only the database: no broker, and no Celery app."""
 
-    def find_tasks(
+    def find_tasks(  # noqa: PLR0913 - the terms of a filter
         self,
         *task_ids: Id,
         tenant: Id | None = None,
@@ -35,27 +34,28 @@ class TaskOperatorMethods(Wiring):
         since: datetime | None = None,
         until: datetime | None = None,
         search: str | None = None,
+        error: str | None = None,
+        error_at: str | None = None,
     ) -> TaskQuery:
-        """Select tasks by id, or by the terms of a filter. Iterate over the result, or call its `page` or `change`.
+        """Select tasks by id, or by the terms of a filter. Iterate over it, or call `page`, `errors` or `change`.
 
         `since` and `until` bound the time of a task's last change, inclusively. `search` is words that its
-        arguments contain. Raises InvalidInputError for an invalid term, and EffectNotFoundError for an unknown id.
+        arguments contain, or its id. `error` and `error_at` select failed and retrying tasks by their exception's class
+        and place. Raises InvalidInputError for an invalid term, and EffectNotFoundError for an unknown id.
         """
         from outbox_core.operations.dead_letters import dead_filter
         from outbox_core.operations.tasks.lookup import find_task
         from outbox_core.operations.tasks.query import TaskQuery
         from outbox_core.operations.tasks.searching import ArgumentSearch
         from outbox_core.tasks.scan import TaskScan
-        from outbox_core.tasks.states import TaskState
 
-        if task_ids and any(term is not None for term in (name, queue, since, until, search)):
+        if task_ids and any(term is not None for term in (name, queue, since, until, search, error, error_at)):
             raise InvalidInputError("give either task ids or a filter, not both")
-        if state not in (None, *TaskState):
-            raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(TaskState)}")
-        if name is not None and not _is_line(name):
-            raise InvalidInputError(f"name: {name!r:.80} is not a task's name")
-        if queue not in (None, "") and not _is_line(queue):
-            raise InvalidInputError(f"queue: {queue!r:.80} is not a queue's name")
+        states = _states(state, with_error=error is not None or error_at is not None)
+        lines = {"name": name, "queue": queue or None, "error": error, "error_at": error_at}
+        for term, text in lines.items():
+            if text is not None and not _is_line(text):
+                raise InvalidInputError(f"{term}: {text!r:.80} must be one line of text")
         times = dead_filter(since=since, until=until)
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         words = None if search is None else ArgumentSearch(search)
@@ -65,29 +65,29 @@ class TaskOperatorMethods(Wiring):
             queues = ("", queue)
         scan = TaskScan(
             now=self.store.maintenance.now(),
-            states=tuple(TaskState) if state is None else (TaskState(state),),
+            states=states,
             since=times.since,
             until=times.until,
             tenant_id=tenant_id,
             name=name and task_bot_id(name),
             queues=queues,
             patterns=words.patterns if words else (),
+            error=error,
+            error_at=error_at,
         )
         return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)))
 
     def task_names(self) -> Sequence[str]:
         """Return the names of the application's tasks that workers know, or that are unfinished or failed."""
-        from outbox_core.tasks.states import is_built_in
+        from outbox_core.operations.tasks.names import task_names
 
-        known = {name for worker in self.store.workers.all() for name in worker.tasks}
-
-        stored = {one.name for one in self.store.metrics.task_counts(None, _NAMES_BUDGET).counts}
-        return sorted(name for name in known | stored if not is_built_in(name))
+        return task_names(self.store)
 
     def default_queue(self) -> str:
         """Return the name of the queue whose tasks are stored without one, as workers last reported it."""
-        workers = sorted(self.store.workers.all(), key=lambda worker: worker.seen_at)
-        return workers[-1].default_queue if workers else "celery"
+        from outbox_core.effects.workers import default_queue
+
+        return default_queue(self.store.workers.all())
 
     def task_summary(self, minutes: int = 60, tenant: Id | None = None) -> TaskSummary:
         """Return the stored tasks, and the runs of the last `minutes` (at most a day), by name and by queue.
@@ -121,6 +121,19 @@ class TaskOperatorMethods(Wiring):
         wanted = as_id(any_id)
         return view_workflow(self.store, self.runtime.limits, wanted, tenant_id) if is_event_id(wanted) else None
 
+    def find_workflows(
+        self, *, state: str | None = None, tenant: Id | None = None, after: str = "", limit: int = 50
+    ) -> WorkflowPage:
+        """Return a page of the workflows that have a task in a state, or any unfinished or failed task.
+
+        A workflow is a canvas, a task with steps, or a task and those that it called. The latest change comes first.
+        """
+        from outbox_core.operations.tasks.workflow.listing import OPEN_STATES, workflow_page
+
+        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        states = OPEN_STATES if state is None else _states(state, with_error=False)
+        return workflow_page(self.store, self.runtime, states, tenant_id, after=after, limit=limit)
+
     def workers(self) -> Sequence[Worker]:
         """Return the workers that have reported in the last day, by name.
 
@@ -130,6 +143,20 @@ class TaskOperatorMethods(Wiring):
         from outbox_core.effects.workers import current_workers
 
         return current_workers(self.store.workers.all())
+
+
+def _states(state: str | None, *, with_error: bool) -> tuple[TaskState, ...]:
+    """Return the states that a filter selects. Raises InvalidInputError."""
+    from outbox_core.tasks.scan import WITH_ERRORS
+    from outbox_core.tasks.states import TaskState
+
+    if state is None:
+        return WITH_ERRORS if with_error else tuple(TaskState)
+    allowed = (*WITH_ERRORS, TaskState.RAISED) if with_error else tuple(TaskState)
+    if state not in allowed:
+        condition = " to select by error" if with_error else ""
+        raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(allowed)}{condition}")
+    return (TaskState(state),)
 
 
 def _is_line(text: object) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import replace
 from enum import StrEnum
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -26,6 +27,7 @@ from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.operations.explain.steps import describe_steps, positions_from
 from outbox_core.operations.replay import PageSettler, with_retries
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.running.stopping import revoke_tasks
@@ -53,6 +55,7 @@ class TaskAction(StrEnum):
     TERMINATE = "terminate"
 
 
+_LISTED_STEPS = 10
 _NOT_RUNNING = (TaskState.WAITING, TaskState.SCHEDULED, TaskState.RETRYING, TaskState.SUSPENDED, TaskState.PAUSED)
 _STATES = {
     TaskAction.RETRY: (TaskState.FAILED,),
@@ -72,6 +75,19 @@ def require_action(action: object) -> TaskAction:
 def states_for(action: TaskAction, *, discard: bool) -> tuple[TaskState, ...]:
     """Return the states that an action changes. With `discard`, cancelling includes failed tasks."""
     return (*_STATES[action], TaskState.FAILED) if discard and action is TaskAction.CANCEL else _STATES[action]
+
+
+def count_with_step(rows: Sequence[Row], label: str) -> SettleReport:
+    """Count the tasks that have finished a step as `settled`, and say of the others which steps they have."""
+    report = SettleReport()
+    for row in rows:
+        if positions_from(row, label):
+            report += SettleReport(settled=1)
+            continue
+        finished = ", ".join(repr(step.label) for step in describe_steps(row, row.get("updated_at"))[-_LISTED_STEPS:])
+        others = f"it has finished {finished}, and a plain retry continues after them" if finished else "it has none"
+        report += SettleReport(failed=1, failures={str(row["_id"]): f"it has no finished step {label!r}; {others}"})
+    return report
 
 
 class _Stopped(NamedTuple):
@@ -107,8 +123,19 @@ class TaskChanger:
         return report
 
     def _settle(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
+        if self._request.from_step:
+            return sum((self._retry_from_step(tenant, row) for row in rows), SettleReport())
+        return self._settle_with(tenant, rows, self._request)
+
+    def _retry_from_step(self, tenant: TenantStore, row: Row) -> SettleReport:
+        positions = positions_from(row, self._request.from_step)
+        if not positions:
+            return count_with_step([row], self._request.from_step)
+        return self._settle_with(tenant, [row], replace(self._request, step_positions=positions))
+
+    def _settle_with(self, tenant: TenantStore, rows: Sequence[Row], request: OperatorRequest) -> SettleReport:
         settling = Settling.REPLAY if self._action is TaskAction.RETRY else Settling.DISCARD
-        settler = PageSettler(tenant, self._runtime, settling, self._request)
+        settler = PageSettler(tenant, self._runtime, settling, request)
         return settler.settle([letter_of_effect(tenant.tenant_id, row) for row in rows])
 
     def change_unfinished(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:

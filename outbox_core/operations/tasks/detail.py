@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import as_id
 from outbox_core.common.payload import stored_text
-from outbox_core.common.redaction import redact, redact_value
+from outbox_core.common.redaction import redact, redact_value, without_values
+from outbox_core.effects.states import State
 from outbox_core.operations.explain import explain_stored
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.tasks.lookup import find_task
-from outbox_core.operations.tasks.model import arguments_text, stored_task
+from outbox_core.operations.tasks.model import arguments_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
-from outbox_core.tasks.display import hides_arguments, read_message
+from outbox_core.tasks.display import hidden_in, hides_arguments, json_text, read_message
+from outbox_core.tasks.started import marked
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -32,7 +33,8 @@ class TaskDetail:
     """A task at server time `now`. `status` is one sentence, and `reasons` say why it has not run or finished.
 
     `arguments`, `result` and `traceback` are whole, without secrets. Only the result backend "outbox" stores a
-    `result`. `explanation` has the runs, steps, signals and operators' actions.
+    `result`. `explanation` has the runs, steps, signals and operators' actions. `log` has the last lines of
+    the run that `traceback` belongs to.
     """
 
     task: StoredTask
@@ -43,12 +45,15 @@ class TaskDetail:
     result: str
     traceback: str
     explanation: EffectExplanation
+    log: str = ""
 
 
 def task_detail(store: Store, limits: Limits, any_id: object, tenant_id: str | None) -> TaskDetail:
     """Describe a task, given its task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
     effect = find_task(store, as_id(any_id), tenant_id)
     context = ExplainContext(store.tenant(effect["tenant_id"]), limits, store.pauses.all(), store)
+    if effect.get("state") == State.CLAIMED:
+        effect = marked(effect, store.search.started(context.now))
     explanation = explain_stored(context, effect["_id"], effect)
     task = stored_task(effect, context.now, progress_of(store, [effect]).get(effect["_id"], ""))
     return TaskDetail(
@@ -58,7 +63,8 @@ def task_detail(store: Store, limits: Limits, any_id: object, tenant_id: str | N
         reasons=explanation.reasons,
         arguments=_printable(arguments_text(effect)),
         result=_printable(_result_text(effect)) if task.state is TaskState.SUCCEEDED else "",
-        traceback="" if task.state is TaskState.SUCCEEDED else _printable(stored_text(effect, "traceback")),
+        traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, "traceback")),
+        log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, "log")),
         explanation=explanation,
     )
 
@@ -72,11 +78,9 @@ def _result_text(effect: Mapping[str, Any]) -> str:
     meta = read_message(stored)
     if "result" not in meta:
         return "(not stored as JSON)"
-    return (
-        json.dumps(redact_value(meta["result"]), ensure_ascii=False, default=str)
-        if meta.get("status") == "SUCCESS"
-        else ""
-    )
+    if meta.get("status") != "SUCCESS":
+        return ""
+    return without_values(json_text(redact_value(meta["result"])), hidden_in(read_message(effect.get("message"))))
 
 
 def _printable(text: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, is_event_id, is_id, split_key
@@ -9,7 +10,7 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.sql.merged import followed
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from outbox_core.store import Store
 
@@ -36,6 +37,15 @@ def find_task(store: Store, any_id: object, tenant_id: str | None) -> Mapping[st
     )
 
 
+def rows_by_id(store: Store, effect_ids: Iterable[str]) -> list[Mapping[str, Any]]:
+    """Return the stored effects with these ids, with one read for each tenant."""
+    by_tenant = defaultdict(list)
+    for effect_id in effect_ids:
+        by_tenant[split_key(effect_id)[0]].append(effect_id)
+    found = (store.tenant(tenant).effects.rows(ids) for tenant, ids in by_tenant.items() if is_id(tenant))
+    return [row for rows in found for row in rows.values()]
+
+
 def _parse(any_id: object) -> tuple[str, str]:
     """Return the task id, and the tenant if this is an effect id."""
     if isinstance(any_id, str):
@@ -44,4 +54,4 @@ def _parse(any_id: object) -> tuple[str, str]:
         match split_key(any_id):
             case [tenant_id, kind, task_id] if kind == TASKS and is_id(tenant_id) and is_event_id(task_id):
                 return task_id, tenant_id
-    raise InvalidInputError(f"{any_id!r:.80} is neither a task id nor a task's effect id, such as tenant|{TASKS}|id")
+    raise InvalidInputError(f"{any_id!r:.80} is not a task id")

@@ -10,6 +10,7 @@ from outbox_core.common.redaction import redact_value
 from outbox_core.effects.states import State
 from outbox_core.operations.explain.steps import describe_steps
 from outbox_core.tasks.display import hides_arguments, json_text, one_line, read_message
+from outbox_core.tasks.states import RESERVED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -24,7 +25,7 @@ def progress_of(store: Store, effects: Iterable[Mapping[str, Any]]) -> dict[str,
 
     It is what this run last passed to `update_state` with the result backend "outbox", or else the last finished step.
     """
-    running = [effect for effect in effects if effect.get("state") == State.CLAIMED]
+    running = [effect for effect in effects if effect.get("state") == State.CLAIMED and not effect.get(RESERVED)]
     values = store.results.values([_key(effect) for effect in running]) if running else {}
     lines = {str(one["_id"]): _reported(one, values.get(_key(one))) or _last_step(one) for one in running}
     return {effect_id: line for effect_id, line in lines.items() if line}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -15,14 +14,18 @@ from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import SettleReport, operator_request, require_rate
 from outbox_core.effects.ending import is_continued
 from outbox_core.effects.order import EPOCH, in_ms
+from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
 from outbox_core.operations.replay import RateLimiter, with_retries
-from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, require_action, states_for
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, count_with_step, require_action, states_for
+from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
+from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.model import TaskPage, stored_task
 from outbox_core.operations.tasks.progress import progress_of
-from outbox_core.tasks.scan import TaskPosition
+from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition
+from outbox_core.tasks.started import marked
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
@@ -88,7 +91,7 @@ class TaskQuery:
         A selective filter ends a page after about half a second, so follow the cursor even if the page is short.
         """
         require_limit(limit)
-        scan = replace(self._scan, now=self._store.maintenance.now(), after=_parse_cursor(after))
+        scan = replace(self._scan_now(), after=_parse_cursor(after))
         deadline = self._runtime.clock.monotonic() + SEARCH_S
         rows: list[Row] = []
         looked = 0
@@ -103,10 +106,33 @@ class TaskQuery:
         if full:
             del rows[limit:]
             position = _position(rows[-1])
+        rows = [marked(row, scan.started) for row in (*self._with_searched_id(scan), *rows)]
         progress = progress_of(self._store, rows)
         tasks = [stored_task(row, scan.now, progress.get(row["_id"], "")) for row in rows]
         cursor = "" if position is None else f"{in_ms(position.at)}@{position.effect_id}"
         return TaskPage(tasks, cursor, looked, bool(cursor) and not full, scan.now)
+
+    def errors(self, *, limit: int = 50) -> ErrorGroups:
+        """Group the matching failed and retrying tasks by name, exception class and the place in the code.
+
+        Pass a group's `name`, `error` and `error_at` to `find_tasks` to list or change its tasks.
+        """
+        require_limit(limit)
+        if self._ids or self._search or self._scan.workflows:
+            raise InvalidInputError("errors cannot be grouped for ids, a search or workflows")
+        states = tuple(state for state in WITH_ERRORS if state in self._scan.states)
+        return error_groups(self._store, replace(self._scan, now=self._store.maintenance.now(), states=states), limit)
+
+    def _scan_now(self) -> TaskScan:
+        now = self._store.maintenance.now()
+        has_claimed = TaskState.RUNNING in self._scan.states or TaskState.WAITING in self._scan.states
+        return replace(self._scan, now=now, started=self._store.search.started(now) if has_claimed else None)
+
+    def _with_searched_id(self, scan: TaskScan) -> Sequence[Row]:
+        """Return the tasks whose id was searched for. They precede the first page, and the scan leaves them out."""
+        if self._search is None or not self._search.task_id or scan.after is not None or not scan.states:
+            return ()
+        return self._store.search.tasks_with_id(replace(scan, patterns=()), self._search.task_id)
 
     def change(  # noqa: PLR0913 - as DeadLetters.replay
         self,
@@ -116,6 +142,7 @@ class TaskQuery:
         why: str,
         rate: int = DEFAULT_RATE,
         from_start: bool = False,
+        from_step: str | None = None,
         dry_run: bool = False,
         as_of: datetime | None = None,
         progress: Callable[[SettleReport], object] | None = None,
@@ -126,17 +153,26 @@ class TaskQuery:
         "retry" replays failed tasks, and "run" makes scheduled and retrying ones due. "cancel" ends tasks that are not
         running, and discards failed ones if they were selected by id or state. "terminate" also stops running tasks.
 
+        A retry `from_step` forgets that finished step and those after it, and leaves alone the tasks without it.
+
         `dry_run` only counts, in `settled`. Pass its report's `until` as `as_of` to leave alone the tasks that were
         called, or that failed, after the count. The other arguments are as in `DeadLetters.replay`.
         """
         wanted = require_action(action)
         request = replace(operator_request(by, why, self._runtime.entropy.token()), from_start=from_start)
+        if from_step is not None and (from_start or wanted is not TaskAction.RETRY):
+            raise InvalidInputError("from_step: applies only to a retry that is not from the start")
+        if from_step is not None:
+            request = replace(request, from_step=require_name(from_step, "from_step"))
         require_callbacks(progress=progress)
         runtime = stopped_by(stopping, self._runtime)
         limiter = RateLimiter(runtime, require_rate(rate))
-        now = self._store.maintenance.now()
-        report = SettleReport(until=as_of or now + _MILLISECOND)
-        scan = self._scan_for(wanted, now, as_of or now + _MILLISECOND)
+        scan = self._scan_now()
+        until = as_of or scan.now + _MILLISECOND
+        report = SettleReport(until=until)
+        scan = self._scan_for(wanted, scan, until)
+        if dry_run and from_step is not None:
+            return sum((count_with_step(rows, from_step) for rows in self._pages(scan, _SEARCHED_ROWS)), report)
         if dry_run:
             return replace(report, settled=self._count(scan))
         forbid_in_observer(f"{wanted} tasks")
@@ -149,12 +185,11 @@ class TaskQuery:
                 progress(report)
         return report
 
-    def _scan_for(self, action: TaskAction, now: datetime, as_of: datetime) -> TaskScan:
+    def _scan_for(self, action: TaskAction, scan: TaskScan, as_of: datetime) -> TaskScan:
         """Scan the oldest first, so that a task that changes meanwhile is still ahead."""
-        scan = self._scan
         chosen = bool(self._ids) or scan.states == (TaskState.FAILED,)
         states = tuple(state for state in states_for(action, discard=chosen) if state in scan.states)
-        scan = replace(scan, now=now, states=states, oldest_first=True, delayed=action is TaskAction.RUN)
+        scan = replace(scan, states=states, oldest_first=True, delayed=action is TaskAction.RUN)
         if action is TaskAction.RUN or states == (TaskState.FAILED,):
             # Otherwise a task that fails again would be found again.
             return replace(scan, until=min(scan.until or as_of, as_of - _MILLISECOND))
@@ -162,7 +197,7 @@ class TaskQuery:
 
     def _count(self, scan: TaskScan) -> int:
         if self._ids or self._search:
-            return sum(len(read.rows) for read in self._reads(scan, _SEARCHED_ROWS))
+            return sum(map(len, self._pages(scan, _SEARCHED_ROWS)))
         count = 0
         while scan.states:
             last = self._store.search.stretch(scan, MAX_STRETCH).last
@@ -174,6 +209,8 @@ class TaskQuery:
 
     def _pages(self, scan: TaskScan, size: int) -> Iterator[Sequence[Row]]:
         """Yield the matches, and an empty page after each command that found none."""
+        if with_id := self._with_searched_id(scan):
+            yield with_id
         for read in self._reads(scan, size, retry=True):
             for start in range(0, max(len(read.rows), 1), size):
                 yield read.rows[start : start + size]
@@ -198,18 +235,15 @@ class TaskQuery:
         most = max(limit, _SEARCHED_ROWS) if self._search else limit
         stretch = search.stretch(scan, size)
         rows = search.tasks(_ending_at(scan, stretch.last), most)
-        found = [row for row in rows if self._search is None or self._search.matches(row)]
+        found = rows
+        if words := self._search:
+            found = [row for row in rows if words.matches(row) and row.get("event_id") != words.task_id]
         if len(rows) == most:
             return _Read(found, len(rows), _position(rows[-1]))
         return _Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
 
     def _by_id(self, scan: TaskScan) -> _Read:
-        by_tenant = defaultdict(list)
-        for effect_id in self._ids:
-            by_tenant[effect_id.partition("|")[0]].append(effect_id)
-        rows = [
-            row for tenant, ids in by_tenant.items() for row in self._store.tenant(tenant).effects.rows(ids).values()
-        ]
+        rows = [marked(row, scan.started) for row in rows_by_id(self._store, self._ids)]
         found = [row for row in rows if task_state(row, scan.now) in scan.states or _stops_replacement(scan, row)]
         if scan.delayed:
             found = [row for row in found if (stored_task(row, scan.now).due_at or scan.now) > scan.now]
@@ -237,4 +271,4 @@ def _parse_cursor(after: object) -> TaskPosition | None:
     if isinstance(after, str) and is_text(after) and (found := _CURSOR.fullmatch(after)):
         with suppress(OverflowError):
             return TaskPosition(EPOCH + int(found[1]) * _MILLISECOND, found[2])
-    raise InvalidInputError(f"after: {after!r:.80} is not a pagination cursor; use the previous page's next_after")
+    raise InvalidInputError(f"after: {after!r:.80} is not the start of a page; use the previous page's next_after")

@@ -8,9 +8,10 @@ from datetime import timedelta
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.states import TaskState, is_built_in
+from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.meters import REST
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
 from outbox_core.telemetry.task_runs import MAX_SERIES, By, Histogram, Runs, Series, TaskMetrics
@@ -57,6 +58,11 @@ class TaskFigures:
     run_p95: float | None
     chart: Sequence[tuple[int, int]]
     exact: bool = True
+
+    @property
+    def runs(self) -> int:
+        """The runs that ended in the period."""
+        return self.succeeded + self.errors
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

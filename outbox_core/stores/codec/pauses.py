@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
 PAUSES = "pauses"
 
+IS_OVER = {"$and": [{"$eq": [{"$type": "$until"}, "date"]}, {"$lte": ["$until", "$$NOW"]}]}
+"""The expression for whether a pause's duration has passed."""
+
 TENANT_MARKED = ("tenant_slots", "trigger_cursors")
 """The collections in which a paused tenant's document is marked."""
 
@@ -37,6 +40,7 @@ class PauseDocument(StoredDocument):
     at: datetime
     by: Text = ""
     why: Text = ""
+    until: datetime | None = None
     lifted_at: datetime | None = None
     over: bool = False
 
@@ -61,7 +65,7 @@ def active_pauses(documents: Iterable[Mapping[str, Any]], consumers: Iterable[Ma
     """
     recorded = dict(_decoded(documents))
     pauses = [
-        Pause(scope=scope, at=stored.at, by=stored.by, why=stored.why)
+        Pause(scope=scope, at=stored.at, by=stored.by, why=stored.why, until=stored.until)
         for scope, stored in recorded.items()
         if scope.kind is not PauseKind.CONSUMER
     ]

@@ -5,19 +5,21 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import task_key
+from outbox_core.common.ids import OWN_TASKS, task_key
 from outbox_core.effects.flow import queue_prefixes
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, RAISED
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
-from outbox_core.tasks.states import OWN_TASKS, STORED_STATES, TaskState
+from outbox_core.tasks.scan import UNKNOWN_PLACE
+from outbox_core.tasks.states import STORED_STATES, TaskState
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from outbox_core.tasks.scan import TaskScan
+
+ERROR_INDEX = "tasks_by_error"
+IN_WORKFLOW = {"$or": [{field: {"$exists": True}} for field in ("related", "members", "steps")]}
 
 _NOT_SUSPENDED = {"waits_for": {"$not": {"$gt": ""}}}
 _RETRIED = [{"attempts": {"$gt": 0}}, {"retries": {"$gt": 0}}]
@@ -39,7 +41,32 @@ def scan_range(scan: TaskScan) -> dict[str, Any]:
     elif scan.after is not None:
         times = {"$gte": first, "$lte" if scan.after.effect_id else "$lt": scan.after.at}
     stored = sorted({one.value for state in scan.states for one in STORED_STATES[state]})
-    return {"kind": TASK, "state": {"$in": stored}, "updated_at": times}
+    query = {"kind": TASK, "state": {"$in": stored}, "updated_at": times}
+    if scan.is_by_error and scan.error:
+        return {**query, "error_class": scan.error}
+    return {**query, **IN_WORKFLOW} if scan.workflows else query
+
+
+def scan_index(scan: TaskScan) -> str:
+    """Return the index of a scan."""
+    if scan.is_by_error and scan.error:
+        return ERROR_INDEX
+    return "tasks_in_workflows" if scan.workflows else "tasks"
+
+
+def error_filter(scan: TaskScan) -> dict[str, Any]:
+    """Return the filter of a scan of failed and retrying tasks. Without queues, ERROR_INDEX covers it."""
+    query = {**scan_range(scan), "error_class": {"$gt": ""}, **_terms(scan)}
+    retrying = [{**_NOT_SUSPENDED, **counted} for counted in _RETRIED]
+    query["$or"] = [{"state": State.FAILED.value}, *retrying]
+    return {"$and": [query, scan_filter(scan)]} if scan.queues else query
+
+
+def _terms(scan: TaskScan) -> dict[str, Any]:
+    terms = {} if scan.tenant_id is None else prefix_range(task_key(scan.tenant_id, ""))
+    place = {"$not": {"$gt": ""}} if scan.error_at == UNKNOWN_PLACE else scan.error_at
+    given = {"bot_id": scan.name, "error_class": scan.error, "error_at": place}
+    return terms | {field: value for field, value in given.items() if value is not None}
 
 
 def scan_filter(scan: TaskScan) -> dict[str, Any]:
@@ -49,18 +76,15 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
     if scan.after is not None and scan.after.effect_id:
         passed = {"$lte" if scan.oldest_first else "$gte": scan.after.effect_id}
         excluded.append({"updated_at": scan.after.at, "_id": passed})
-    if scan.tenant_id is not None:
-        query |= prefix_range(task_key(scan.tenant_id, ""))
+    query |= _terms(scan)
     if scan.name is None:
         excluded.append({"bot_id": {"$regex": OWN_TASKS.pattern}, "state": {"$ne": State.FAILED.value}})
-    else:
-        query["bot_id"] = scan.name
     for state in TaskState:
         shares_stored_state = not {one.value for one in STORED_STATES[state]}.isdisjoint(query["state"]["$in"])
         if shares_stored_state and state not in scan.states:
-            excluded.append(_in_state(state, scan.now))
+            excluded.append(_in_state(state, scan))
     if scan.queues:
-        excluded.append({"$nor": [clause for queue in scan.queues for clause in _in_queue(queue)]})
+        excluded.append({"$nor": [clause for queue in scan.queues for clause in in_queue(queue)]})
     excluded += [{"$nor": [{"message": {"$regex": f"(?i){pattern}"}}]} for pattern in scan.patterns]
     if scan.called_before is not None:
         excluded.append({"created_at": {"$gte": scan.called_before}})
@@ -69,13 +93,20 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
     return {**query, "$nor": excluded} if excluded else query
 
 
-def _in_state(state: TaskState, now: datetime) -> dict[str, Any]:
+def _in_state(state: TaskState, scan: TaskScan) -> dict[str, Any]:
+    now = scan.now
+    running: dict[str, Any] = {"state": State.CLAIMED.value}
+    reserved = []
+    if scan.started is not None:
+        reserved.append({**running, "_id": {"$nin": sorted(scan.started)}})
+        running["_id"] = {"$in": sorted(scan.started)}
     pending = {"state": State.PENDING.value}
     new = {**pending, **_NOT_SUSPENDED, "$nor": _RETRIED}
     blocked = {"state": State.BLOCKED.value}
     done = {"state": State.DONE.value}
     filters: dict[TaskState, dict[str, Any]] = {
-        TaskState.WAITING: {"$or": [{**new, "not_before": {"$not": {"$gt": now}}}, blocked]},
+        TaskState.WAITING: {"$or": [{**new, "not_before": {"$not": {"$gt": now}}}, blocked, *reserved]},
+        TaskState.RUNNING: running,
         TaskState.SCHEDULED: {**new, "not_before": {"$gt": now}},
         TaskState.RETRYING: {**pending, **_NOT_SUSPENDED, "$or": _RETRIED},
         TaskState.SUSPENDED: {**pending, "waits_for": {"$gt": ""}},
@@ -86,6 +117,7 @@ def _in_state(state: TaskState, now: datetime) -> dict[str, Any]:
     return filters[state]
 
 
-def _in_queue(queue: str) -> list[dict[str, Any]]:
+def in_queue(queue: str) -> list[dict[str, Any]]:
+    """Return the alternatives that match the tasks of one of the application's queues."""
     others = [{"queue": {"$regex": "^" + re.escape(prefix)}} for prefix in queue_prefixes(queue)]
     return [{"queue": queue or None}, *others]

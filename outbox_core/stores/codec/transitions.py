@@ -31,10 +31,10 @@ from outbox_core.stores.codec.effects import call_fields
 from outbox_core.stores.codec.steps import failed_steps_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.effects.model import NewTask
-    from outbox_core.effects.outcomes import TransitionValues
+    from outbox_core.effects.outcomes import RunPeriod, TransitionValues
     from outbox_core.effects.steps import Wait
 
 NOW = "$$NOW"
@@ -96,8 +96,13 @@ def edge_filter(
     return query
 
 
-def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
-    """Return an edge's update pipeline. Strings use $literal, so a leading $ is not read as a field path."""
+def edge_update(
+    edge: Edge, values: TransitionValues, ran: Mapping[str, RunPeriod] | None = None
+) -> list[dict[str, Any]]:
+    """Return an edge's update pipeline. Strings use $literal, so a leading $ is not read as a field path.
+
+    `ran` has the period of each effect's run, by id.
+    """
     # Always a pipeline: plain operators save only about 5 µs per effect and would need a second form of each edge.
     fields: dict[str, Any] = {"state": edge.target.value, "updated_at": NOW}
     if edge.fence is Fence.MINT:
@@ -122,16 +127,33 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     if edge is RECLAIM:
         fields |= _reclaim(values)
     fields |= _given(values)
+    fields |= _restart(edge, values)
+    if ran:
+        fields["ran"] = _own_period(ran)
+    if edge.remembered:
+        fields["history"] = _history(edge, values, fields.get("ran"))
+    return [{"$set": fields}]
+
+
+def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Return the fields with which an effect starts again."""
+    fields: dict[str, Any] = {}
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
+    if edge is REPLAY and values.failed_steps:
+        fields["waits_for"] = "$$REMOVE"
     if edge in (REPLAY, RERUN) and values.operation:
         fields["replay"] = {"$cond": ["$set_aside", {"$literal": values.operation}, "$$REMOVE"]}
     if edge is RERUN:  # It is a new call, from which `expires` counts.
         fields |= {"outcome": "$$REMOVE", "created_at": NOW}
-    if edge.remembered:
-        fields["history"] = _history(edge, values)
-    return [{"$set": fields}]
+    return fields
+
+
+def _own_period(ran: Mapping[str, RunPeriod]) -> dict[str, Any]:
+    """Return an expression for an effect's own entry, or null if it has none."""
+    periods = {"$literal": [*map(list, ran.values()), None]}
+    return {"$arrayElemAt": [periods, {"$indexOfArray": [{"$literal": list(ran)}, "$_id"]}]}
 
 
 def _retry_fields(retry: NewTask) -> dict[str, Any]:
@@ -151,7 +173,8 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         fields["outcome"] = {"$literal": values.outcome}
     if values.error:
         fields |= {"last_error": {"$literal": values.error}, "error_class": {"$literal": values.error_class}}
-        fields["traceback"] = {"$literal": values.traceback} if values.traceback else "$$REMOVE"
+        details = {"traceback": values.traceback, "error_at": values.error_at, "log": values.log}
+        fields |= {name: {"$literal": text} if text else "$$REMOVE" for name, text in details.items()}
     if values.result:
         fields["result"] = {"$literal": values.result}
     if values.from_start:
@@ -209,16 +232,18 @@ def _flags(edge: Edge) -> dict[str, Any]:
     return {name: to if flag is Flag.SET else off for flag, name, to, off in columns if flag is not Flag.KEEP}
 
 
-def _history(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+def _history(edge: Edge, values: TransitionValues, ran: object) -> dict[str, Any]:
     """Return the history with the current claim and its outcome appended, limited to MAX_HISTORY entries."""
     failure = {"error": values.error[:MAX_HISTORY_ERROR_CHARS], "error_class": values.error_class}
     request = {"by": values.by, "why": values.why, "operation": values.operation}
-    entry = {
+    entry: dict[str, Any] = {
         "edge": edge.name,
         "at": NOW,
         **{name: f"${name}" for name in ("claimed_by", "claimed_at", "claim_id")},
         **{name: {"$literal": text} for name, text in {**failure, **request}.items() if text},
     }
+    if ran:
+        entry["ran"] = ran
     previous = {"$cond": [{"$isArray": "$history"}, "$history", []]}
     return {"$slice": [{"$concatArrays": [previous, [entry]]}, -MAX_HISTORY]}
 
@@ -230,7 +255,7 @@ def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401, P
             return None
         case NotBefore.NOW:
             kept = {"$cond": [{"$eq": ["$error_class", RESTORED]}, "$not_before", NOW]}
-            if values.from_start:  # The step that a restored task waited in is forgotten.
+            if values.from_start or values.failed_steps:  # The step that a restored task waited in is forgotten.
                 kept = {"$cond": ["$waits_for", NOW, kept]}
             return {"$max": [kept, NOW]} if edge is REPLAY else NOW
         case NotBefore.AT_LEAST_NOW:

@@ -43,6 +43,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         pool=stored_text(document, "pool"),
         concurrency=stored_count(document, "concurrency"),
         running=stored_count(document, "running"),
+        ordinary=stored_count(document, "ordinary"),
         stopped=stopped,
         topics=_names(document.get("topics")),
         full=document.get("full") is True,

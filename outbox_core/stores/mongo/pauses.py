@@ -10,7 +10,9 @@ from outbox_core.common.ids import TASKS, is_id
 from outbox_core.effects.pauses import (
     AUDIT_PAUSED,
     AUDIT_RESUMED,
+    MARKS,
     SUBSCRIPTION_MARKS,
+    TASK_KINDS,
     LiftedPause,
     Pause,
     PauseKind,
@@ -23,6 +25,7 @@ from outbox_core.effects.states import State
 from outbox_core.errors import InvariantError, SubscriptionNotFoundError
 from outbox_core.stores.codec.lifecycle import CURSORS
 from outbox_core.stores.codec.pauses import (
+    IS_OVER,
     PAUSES,
     SUBSCRIPTION_KINDS,
     TENANT_MARKED,
@@ -90,29 +93,31 @@ class MongoPauses:
         self._entropy = entropy
         self._transactions = transactions
 
-    def pause(self, scope: Scope, request: OperatorRequest) -> bool:
+    def pause(self, scope: Scope, request: OperatorRequest, duration: timedelta | None = None) -> bool:
         def write(transaction: Transaction) -> None:
             with translated():
                 marked = _mark(transaction, scope)
                 active = _find_active(transaction, scope)
-                if active is not None:
+                if active is not None and duration is None and "until" not in active:
                     raise _NoChangeError(done=active.get("operation") == request.operation)
                 if _was_audited(transaction, scope, AUDIT_PAUSED, request):
                     raise _NoChangeError(done=True)
                 if not marked and scope.kind is PauseKind.SUBSCRIPTION:
                     raise SubscriptionNotFoundError(f"tenant {scope.tenant_id} has no subscription {scope.name!r}")
-                write_pause(transaction, scope, request)
+                write_pause(transaction, scope, request, duration)
 
         paused = self._changed(write)
         if paused and scope.kind is PauseKind.BOT:
             self._mark_late(scope)
         return paused
 
-    def resume(self, scope: Scope, request: OperatorRequest) -> bool:
+    def resume(self, scope: Scope, request: OperatorRequest, *, if_over: bool = False) -> bool:
         def write(transaction: Transaction) -> None:
             with translated():
                 _unmark(transaction, scope)
                 active = _find_active(transaction, scope)
+                if active is not None and if_over and not active["over"]:
+                    active = None
                 if active is None or _was_audited(transaction, scope, AUDIT_RESUMED, request):
                     raise _NoChangeError(done=_was_audited(transaction, scope, AUDIT_RESUMED, request))
                 write_resumption(transaction, scope, request, active["now"])
@@ -208,6 +213,8 @@ class MongoPauses:
         """Yield the tenants' subscriptions in these scopes that have no pause marker. Takes one read per index."""
         branches: dict[str, list[dict[str, Any]]] = {}
         for scope in scopes:
+            if scope.kind not in SUBSCRIPTION_KINDS:
+                continue
             query, hint = _subscriptions_in(scope)
             if not scope.tenant_id:
                 query["tenant_id"] = {"$in": list(tenants)}
@@ -313,12 +320,16 @@ def _was_audited(transaction: Transaction, scope: Scope, code: str, request: Ope
     return bool(audited(transaction, scope.auditor, [scope.audit_key(code, request.operation)]))
 
 
-def write_pause(transaction: Transaction, scope: Scope, request: OperatorRequest) -> None:
+def write_pause(
+    transaction: Transaction, scope: Scope, request: OperatorRequest, duration: timedelta | None = None
+) -> None:
     """Write a pause and its audit record."""
-    literals = {name: {"$literal": text} for name, text in pause_document(scope, request).items()}
+    fields: dict[str, Any] = {name: {"$literal": text} for name, text in pause_document(scope, request).items()}
+    if duration is not None:
+        fields["until"] = {"$add": [NOW, round(1_000 * duration.total_seconds())]}
     stored = transaction.database[PAUSES].find_one_and_update(
         {"_id": scope.key},
-        [{"$replaceWith": {**literals, "at": NOW}}],
+        [{"$replaceWith": {**fields, "at": NOW}}],
         upsert=True,
         return_document=ReturnDocument.AFTER,
         hint=BY_ID,
@@ -333,7 +344,7 @@ def write_resumption(transaction: Transaction, scope: Scope, request: OperatorRe
     """Mark a pause as lifted and write the audit record."""
     pauses = transaction.database[PAUSES]
     session = session_of(transaction)
-    if scope.kind in SUBSCRIPTION_KINDS:
+    if scope.kind in {*SUBSCRIPTION_KINDS, *TASK_KINDS}:
         pauses.update_one({"_id": scope.key}, [{"$set": {"lifted_at": NOW}}], hint=BY_ID, session=session)
     else:
         pauses.delete_one({"_id": scope.key}, hint=BY_ID, session=session)
@@ -343,7 +354,7 @@ def write_resumption(transaction: Transaction, scope: Scope, request: OperatorRe
 def _find_active(transaction: Transaction, scope: Scope) -> dict[str, Any] | None:
     """Return the pause document with the server time, or None if the pause is not active."""
     query = {"_id": scope.key, **_ACTIVE}
-    wanted = {"operation": 1, "now": NOW}
+    wanted = {"operation": 1, "until": 1, "now": NOW, "over": IS_OVER}
     session = session_of(transaction)
     found: dict[str, Any] | None = transaction.database[PAUSES].find_one(query, wanted, session=session, hint=BY_ID)
     return found
@@ -368,6 +379,8 @@ def _mark(transaction: Transaction, scope: Scope, subscription: Subscription | N
 
     Existing markers are overwritten so that a concurrent pause and resume conflict.
     """
+    if scope.kind not in MARKS:
+        return False
     session = session_of(transaction)
     if scope.kind is PauseKind.TENANT:
         change = {"tenant_id": {"$literal": scope.tenant_id}, mark_of(scope): NOW}
@@ -394,14 +407,16 @@ def _mark_if_active(transaction: Transaction, scope: Scope, subscription: Subscr
 
 
 def _unmark(transaction: Transaction, scope: Scope) -> None:
+    if scope.kind not in MARKS:
+        return
     session = session_of(transaction)
     change = [{"$unset": mark_of(scope)}]
     if scope.kind is PauseKind.TENANT:
         for name in TENANT_MARKED:
             transaction.database[name].update_one({"_id": scope.tenant_id}, change, hint=BY_ID, session=session)
-        return
-    query, hint = _subscriptions_in(scope)
-    transaction.database[_SUBSCRIPTIONS].update_many(query, change, hint=hint, session=session)
+    else:
+        query, hint = _subscriptions_in(scope)
+        transaction.database[_SUBSCRIPTIONS].update_many(query, change, hint=hint, session=session)
 
 
 def _subscriptions_in(scope: Scope) -> tuple[dict[str, Any], str]:

@@ -19,7 +19,7 @@ from outbox_core.effects.flow import broker_queue, limited_queue, queue_prefixes
 from outbox_core.effects.states import State
 from outbox_core.effects.workers import MEMBER_FOR
 from outbox_core.errors import AccessDeniedError
-from outbox_core.stores.codec.pauses import PAUSES, scopes_of
+from outbox_core.stores.codec.pauses import IS_OVER, PAUSES, scopes_of
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 from outbox_core.stores.codec.workers import WORKERS, decode_member
 from outbox_core.stores.mongo.client import estimated_now
@@ -68,7 +68,7 @@ class Polled:
 
     `waiting` is a sample. If it is complete only up to a stored queue, `cut_at` names that queue. `undrained` and
     `blocked` hold up to SAMPLE tenants with new events and changed ordering keys, and whether no worker seems to be
-    handling them. `ticks` holds the time until each tick is due.
+    handling them. `ticks` holds the time until each tick is due. If `pause_is_over`, a pause must be lifted.
     """
 
     waiting: Sequence[Waiting]
@@ -78,6 +78,7 @@ class Polled:
     undrained: Mapping[str, bool]
     blocked: Mapping[str, bool]
     ticks: Mapping[str, timedelta]
+    pause_is_over: bool = False
 
 
 class Polling:
@@ -108,6 +109,7 @@ class Polling:
             waiting=_waiting(sample),
             cut_at=_cut_at(sample),
             pauses=scopes_of(found[PAUSES]),
+            pause_is_over=bool(scopes_of(one for one in found[PAUSES] if one["over"])),
             members=[decode_member(one) for one in found[WORKERS]],
             undrained=_neglected(found["event_sequences"]),
             blocked=_neglected(found["blocked"]),
@@ -120,7 +122,7 @@ class Polling:
         now = estimated_now(self._database)
         pipeline = [
             *_sample(queues, now + horizon),
-            _union(PAUSES, [{"$match": {"lifted_at": None}}, {"$project": {"_id": 1}}]),
+            _union(PAUSES, [{"$match": {"lifted_at": None}}, {"$project": {"over": IS_OVER}}]),
             _union("ticks", [{"$match": {"_id": {"$in": ["drain", "sweep"]}}}, {"$set": {"now": NOW}}]),
             _union("event_sequences", _undrained(patience)),
             _union(_EFFECTS, _blocked(patience), source="blocked"),

@@ -493,6 +493,34 @@ _CHUNKS = (
     Collection(name="chords", indexes=(_index("by_chunk", "chunks", **_WITH_CHUNKS),)),
 )
 
+_CAUSES = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Lists of the failed and retrying tasks with one error class. The keys also cover the groups of all errors.
+            _index(
+                "tasks_by_error",
+                *("error_class", "state", "updated_at", "_id", "bot_id", "error_at"),
+                *("waits_for", "attempts", "retries", "tenant_id", "kind"),
+                partialFilterExpression={
+                    "kind": TASK,
+                    "error_class": {"$gt": ""},
+                    "state": {"$in": [State.PENDING.value, State.FAILED.value]},
+                },
+            ),
+            # The list of workflows. Other tasks are not in it.
+            _index(
+                "tasks_in_workflows",
+                *("state", "updated_at", "_id", "kind", "bot_id"),
+                partialFilterExpression={
+                    "kind": TASK,
+                    "$or": [{field: {"$exists": True}} for field in ("related", "members", "steps")],
+                },
+            ),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG),
     SchemaStep(number=2, name="drain", collections=_DRAIN),
@@ -511,6 +539,7 @@ STEPS = (
     SchemaStep(number=15, name="operating", collections=(*_OPERATING, *_TASK_STATISTICS, *_WORKFLOWS)),
     SchemaStep(number=16, name="polling", collections=_POLLING),
     SchemaStep(number=17, name="chunks", collections=_CHUNKS),
+    SchemaStep(number=18, name="causes", collections=_CAUSES),
 )
 
 

@@ -6,15 +6,18 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.model import LAUNCH, PROJECTION
 from outbox_core.effects.states import State
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
 from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.tasks import scan_filter, scan_order, scan_range
+from outbox_core.stores.codec.tasks import ERROR_INDEX, error_filter, scan_filter, scan_index, scan_order, scan_range
+from outbox_core.stores.mongo.claimed import read_claimed
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import STATE_INDEX
-from outbox_core.tasks.scan import Stretch
+from outbox_core.tasks.scan import UNKNOWN_PLACE, ErrorCount, Stretch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -23,7 +26,7 @@ if TYPE_CHECKING:
 
     from outbox_core.tasks.scan import TaskScan
 
-_TASKS = "tasks"
+_MAX_ERROR_GROUPS = 2_000
 
 
 class MongoSearch:
@@ -36,19 +39,47 @@ class MongoSearch:
         effects = self._database[EFFECTS]
         query = scan_range(scan)
         with translated():
-            keys = effects.find(query, {"_id": 0, "updated_at": 1}, sort=scan_order(scan), hint=_TASKS)
+            keys = effects.find(query, {"_id": 0, "updated_at": 1}, sort=scan_order(scan), hint=scan_index(scan))
             for last in keys.skip(size - 1).limit(1):
                 return Stretch(size, last["updated_at"])
-            return Stretch(effects.count_documents(query, hint=_TASKS), None)
+            return Stretch(effects.count_documents(query, hint=scan_index(scan)), None)
 
     def tasks(self, scan: TaskScan, limit: int) -> Sequence[Mapping[str, Any]]:
         with translated():
-            found = raw(self._database[EFFECTS]).find(scan_filter(scan), sort=scan_order(scan), hint=_TASKS)
+            found = raw(self._database[EFFECTS]).find(scan_filter(scan), sort=scan_order(scan), hint=scan_index(scan))
             return [readable(document) for document in found.limit(limit).batch_size(limit)]
 
     def count_tasks(self, scan: TaskScan) -> int:
         with translated():
-            return self._database[EFFECTS].count_documents(scan_filter(scan), hint=_TASKS)
+            return self._database[EFFECTS].count_documents(scan_filter(scan), hint=scan_index(scan))
+
+    def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[Mapping[str, Any]]:
+        with translated():
+            found = raw(self._database[EFFECTS]).find({**scan_filter(scan), "event_id": task_id}, hint="by_task_id")
+            return [readable(document) for document in found]
+
+    def started(self, now: datetime) -> frozenset[str] | None:
+        return read_claimed(self._database, now).started
+
+    def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
+        group = {
+            "_id": {"name": "$bot_id", "error": "$error_class", "at": "$error_at", "state": "$state"},
+            "tasks": {"$sum": 1},
+            "first_at": {"$min": "$updated_at"},
+            "last_at": {"$max": "$updated_at"},
+            "example": {"$last": "$_id"},
+        }
+        stages = [{"$match": error_filter(scan)}, {"$group": group}, {"$sort": {"tasks": -1}}]
+        pipeline: list[dict[str, Any]] = [*stages, {"$limit": _MAX_ERROR_GROUPS}]
+        with translated():
+            found = list(self._database[EFFECTS].aggregate(pipeline, hint=ERROR_INDEX, batchSize=_MAX_ERROR_GROUPS))
+        return [_error_count(one) for one in found]
+
+    def count_failed_bots(self, tenant_id: str | None) -> int:
+        kinds = [LAUNCH, PROJECTION]
+        query = {"tenant_id": tenant_id or {"$gt": ""}, "state": State.FAILED.value, "kind": {"$in": kinds}}
+        with translated():
+            return self._database[EFFECTS].count_documents(query, hint=STATE_INDEX[State.FAILED])
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         time = FINISHED_AT.get(state, "not_before")
@@ -89,3 +120,17 @@ class MongoSearch:
         with translated():
             found = self._database[OWNED[kind]].distinct("tenant_id", {"tenant_id": {"$gt": after}})
         return sorted(filter(is_id, found))[:limit]
+
+
+def _error_count(group: Mapping[str, Any]) -> ErrorCount:
+    key = group["_id"]
+    return ErrorCount(
+        name=stored_text(key, "name"),
+        error=stored_text(key, "error"),
+        error_at=stored_text(key, "at") or UNKNOWN_PLACE,
+        failed=key["state"] == State.FAILED,
+        tasks=group["tasks"],
+        first_at=group["first_at"],
+        last_at=group["last_at"],
+        example=str(group["example"]),
+    )

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.payload import stored_text
 from outbox_core.common.system import SystemClock
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
+from outbox_core.stores.mongo.claimed import Claimed, read_claimed
+from outbox_core.tasks.started import marked
 from outbox_core.tasks.states import TaskState, task_state
 from outbox_core.telemetry.task_runs import TaskCount, TaskCounts
 
@@ -43,8 +47,9 @@ class TaskCounter:
         Each state is read in pages. The next page skips the rest of the last name, so a backlog hides no other name.
         The skipped names are counted again at the end, with equal shares of the budget.
         """
-        counts = self._count(State.CLAIMED, {"$gte": ""}, self._budget)
-        complete = _total(counts) < self._budget
+        claimed = read_claimed(self._effects.database, self._now)
+        counts = self._count_claimed(claimed)
+        complete = claimed.started is not None
         skipped: list[tuple[State, list[TaskCount]]] = []
         for state in _INDEXED_STATES:
             names = {"$gte": ""}
@@ -64,6 +69,14 @@ class TaskCounter:
                 complete = False
         return TaskCounts(self._now, counts + self._count_again(skipped), complete)
 
+    def _count_claimed(self, claimed: Claimed) -> list[TaskCount]:
+        counted: Counter[tuple[str, str, str]] = Counter()
+        for row in claimed.rows:
+            if row.get("kind") == TASK and self._tenant_id in {None, stored_text(row, "tenant_id")}:
+                state = task_state(marked({**row, "state": State.CLAIMED}, claimed.started), self._now)
+                counted[stored_text(row, "bot_id"), stored_text(row, "queue"), state.value] += 1
+        return [TaskCount(name, queue, state, tasks) for (name, queue, state), tasks in counted.items()]
+
     def _count_again(self, skipped: list[tuple[State, list[TaskCount]]]) -> list[TaskCount]:
         """Count the names that filled less of their page first, because they may leave some of their share."""
         counts: list[TaskCount] = []
@@ -80,21 +93,14 @@ class TaskCounter:
         query: dict[str, Any] = {"state": state.value, "kind": TASK, "bot_id": names}
         if self._tenant_id is not None:
             query["tenant_id"] = self._tenant_id
-        pipeline: list[dict[str, Any]]
-        if state is State.CLAIMED:
-            index = "live"
-            pipeline = [{"$match": {"tenant_id": {"$gt": ""}, **query}}]
-        else:
-            index = "tasks_by_name"
-            pipeline = [{"$match": query}, {"$sort": {"bot_id": 1}}]
-        pipeline.append({"$limit": limit})
+        pipeline: list[dict[str, Any]] = [{"$match": query}, {"$sort": {"bot_id": 1}}, {"$limit": limit}]
         group: dict[str, Any] = {"name": "$bot_id", "queue": "$queue"}
         if state is State.PENDING:
             group["state"] = self._pending_state()
         pipeline.append({"$group": {"_id": group, "tasks": {"$sum": 1}}})
         default = task_state({"state": state.value}, self._now).value
         counts = []
-        for found in self._effects.aggregate(pipeline, hint=index, batchSize=_ONE_BATCH):
+        for found in self._effects.aggregate(pipeline, hint="tasks_by_name", batchSize=_ONE_BATCH):
             key = found["_id"]
             queue = str(key.get("queue") or "")
             counts.append(TaskCount(str(key["name"]), queue, key.get("state", default), found["tasks"]))

@@ -10,18 +10,20 @@ import threading
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from celery import signals, states
 from celery.app.task import Context
-from celery.app.trace import LOG_IGNORED, TraceInfo
+from celery.app.trace import TraceInfo
 from celery.canvas import signature
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from celery.utils.functional import maybe_list
 
 from outbox_core.common.limits import RUN_TTL
+from outbox_core.common.redaction import hidden_values
 from outbox_core.common.system import retry_transient
+from outbox_core.common.tracebacks import place_of
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.chords import ChordKept, check_call
 from outbox_core.effects.chunks import is_large
@@ -47,13 +49,14 @@ from outbox_core.tasks.canvas.signatures import chord_mark
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.running.logs import RunLog
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.steps.numbers import OverlapError
 from outbox_core.tasks.steps.stored import StoredStepLog
 from outbox_core.tasks.task import around_body, outbox_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.model import NewTask
@@ -95,6 +98,8 @@ class Attempt:
         self._steps: StoredStepLog | None = None
         self._chunks: list[Chunk] = []
         self._lock = threading.Lock()
+        self._log = RunLog()
+        self._request: Mapping[str, Any] = {}
 
     @property
     def is_ending(self) -> bool:
@@ -106,6 +111,11 @@ class Attempt:
     def is_replacing(self) -> bool:
         """Whether what is stored now takes the task's place."""
         return self._replacing
+
+    @cached_property
+    def hidden(self) -> Sequence[str]:
+        """The values of the call's secret arguments."""
+        return hidden_values(self._request.get("args", ()), self._request.get("kwargs"), self.task.outbox_parameters)
 
     def steps(self) -> StoredStepLog:
         """Return the run's steps. Raises ConfigurationError outside the task's body."""
@@ -220,11 +230,13 @@ class Attempt:
 
     def trace(self, tracer: Callable[..., Any], request: dict[str, Any]) -> Outcome:
         """Run the task. Raises if its transaction was fenced out or its commit is unclear."""
+        self._request = request
         if self.run.call.debounce_key:
             self._arguments = repr((request["args"], request["kwargs"]))
         try:
             extend_backend(self.task.backend)
-            with assigned(current_attempt, self), assigned(around_body, (self.task, self._around_body)):
+            around = (self.task, self._around_body)
+            with assigned(current_attempt, self), assigned(around_body, around), self._log.capturing():
                 traced = tracer(request["id"], request["args"], request["kwargs"], request)
                 self.traced = traced
                 if self._outcome is None:  # `before_start` raised.
@@ -234,7 +246,7 @@ class Attempt:
         except BaseException as error:
             reraise_shutdown(error)
             _logger.exception("task %s[%s] raised outside Celery's error handling", self.task.name, request["id"])
-            self._outcome = self._outcome or failure_from_exception(error)
+            self._outcome = self._outcome or self._failure(error)
         return self._conclude(self._outcome)
 
     def fail(self, request: dict[str, Any], error: Exception) -> Outcome:
@@ -452,7 +464,7 @@ class Attempt:
 
     def _outcome_of(self, error: BaseException) -> Outcome:
         if isinstance(error, Retry) and self._retry is not None:
-            return Retried(self._retry, failure_from_exception(error.exc or error))
+            return Retried(self._retry, self._failure(error.exc or error, error))
         if isinstance(error, Ignore):
             return Dropped(DropReason.IGNORED)
         if isinstance(error, Reject) and error.requeue:
@@ -460,7 +472,13 @@ class Attempt:
         is_expected = isinstance(error, tuple(maybe_list(self.task.throws) or ())) and not isinstance(
             error, Retry | Reject
         )
-        return replace(failure_from_exception(error), definitive=True, expected=is_expected)
+        return replace(self._failure(error), definitive=True, expected=is_expected)
+
+    def _failure(self, error: BaseException, retry: Retry | None = None) -> Failed:
+        """An exception that was only passed to `retry` has the place of that call."""
+        module = self.task.__module__
+        place = place_of(error, module) or (place_of(retry, module) if retry else "")
+        return replace(failure_from_exception(error, self.hidden), error_at=place, log=self._log.text(self.hidden))
 
 
 def time_limits(
@@ -475,11 +493,3 @@ def time_limits(
         ceiling = outbox_of(task).runtime.limits.transactional_time_limit
         hard = min(hard or ceiling, ceiling)
     return hard, soft
-
-
-def describe_ignored(record: logging.LogRecord) -> bool:
-    """Make Celery's tracer log why a run ended, instead of "ignored", if the outbox raised `Ignore` to end it."""
-    attempt = current_attempt.get()
-    if attempt and attempt.ended_as and record.msg == LOG_IGNORED.strip() and isinstance(record.args, dict):
-        record.args["description"] = attempt.ended_as
-    return True

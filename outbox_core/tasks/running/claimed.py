@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
-from outbox_core.effects.flow import Placement, limited_bot, limited_queue
+from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.pauses import holds
@@ -42,8 +42,10 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
     handler = handler_of(runtime, job)
     if effect.call is not None and effect.call.revoked:
         return Dropped(DropReason.REVOKED) if handler is None else None
-    if holds(pauses, effect.sub_id, effect.bot_id):
-        return Paused()
+    if pauses:
+        name, queue = handler.name_and_queue(effect.queue) if handler else (effect.bot_id, broker_queue(effect.queue))
+        if holds(pauses, effect.sub_id, effect.bot_id) or any(scope.holds_task(name, queue) for scope in pauses):
+            return Paused()
     if handler is None:
         return _unknown(effect.bot_id)
     if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.

@@ -26,9 +26,11 @@ from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.internals import default_options
-from outbox_core.tasks.running.attempt import Attempt, describe_ignored
+from outbox_core.tasks.running.attempt import Attempt
 from outbox_core.tasks.running.claimed import drop_reason, has_expired
+from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.sending.calls import RESULTS_OF, build_call, custom_headers
 from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
@@ -110,6 +112,10 @@ class Handler:
         self.task = task
         self.flow = task.outbox_flow
         self._worker = worker
+
+    def name_and_queue(self, queue: str) -> tuple[str, str]:
+        """Return Celery's names for the task and for a stored queue."""
+        return self.task.name, broker_queue(queue) or self.task.app.conf.task_default_queue
 
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
@@ -205,7 +211,7 @@ class Handler:
 
     @cached_property
     def _tracer(self) -> Any:
-        trace.logger.addFilter(describe_ignored)
+        trace.logger.addFilter(adjust_tracer_record)
         app = _WithoutDeduplication(self.task.app)
         return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=app)
 
@@ -221,6 +227,7 @@ class Handler:
     def request(self, run: ClaimedTask, *, outline: bool = False) -> dict[str, Any]:
         """Return the fields of `Task.request`. An `outline` has placeholders for large arguments."""
         stored = decode_outline(run.call.message) if outline else self._decode(run.call.message)
+        stored.pop(PARAMETERS, None)
         task_id = run.effect.event_id
         if expires := expiry(run.effect.created_at, stored.get("expires")):
             stored["expires"] = expires.isoformat()

@@ -18,11 +18,12 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import chord_members, held_keys, walk
 from outbox_core.tasks.current import current_canvas
-from outbox_core.tasks.display import ENCODED
+from outbox_core.tasks.display import EMBEDDED, ENCODED, PARAMETERS
+from outbox_core.tasks.sending.misspelt import warn_of_call_options
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, expected_route, routed
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, refuse_unique
-from outbox_core.tasks.serialization import EMBEDDED, encode_call, require_shallow
+from outbox_core.tasks.serialization import encode_call, require_shallow
 from outbox_core.tasks.task import is_durable, outbox_of
 
 if TYPE_CHECKING:
@@ -59,7 +60,8 @@ RESULTS_OF = "outbox_results"
 _INTERNAL_FIELDS = frozenset({*EMBEDDED, ENCODED, LARGE, OUTLINED_ARGS, RESULTS_OF, "delivery_info"})
 _RESERVED_HEADERS = frozenset({*_INTERNAL_FIELDS, "expires", "timelimit"})
 _NOT_CUSTOM = frozenset(
-    {*_RESERVED_HEADERS, *dir(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"} - {"headers"}
+    {*_RESERVED_HEADERS, *dir(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression", PARAMETERS}
+    - {"headers"}
 )
 _HEADER_TYPES = (str, int, float, list, dict)
 
@@ -134,6 +136,8 @@ def _build(
         embedded = {name: value for name, value in embedded.items() if value is not None}
     if results:
         request[RESULTS_OF] = results.chord_id
+    if parameters := task.outbox_parameters[: len(args)]:
+        request[PARAMETERS] = parameters
     runtime = outbox_of(task).runtime
     fields = {**request, **embedded, "args": args, "kwargs": kwargs}
     serializer = options.get("serializer") or task.serializer
@@ -222,6 +226,7 @@ def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[
 
 def _check(task: DurableTask, tenant_id: str, options: Mapping[str, Any]) -> None:
     """Check the routed options of a call, and its follow-on tasks."""
+    warn_of_call_options(task.name, options.keys() - _KNOWN, is_durable=True)
     if "task_id" in options:
         require_event_id(as_id(options["task_id"]), "task_id")
     if "ordering_key" in options:

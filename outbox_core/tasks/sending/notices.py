@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery.utils.saferepr import saferepr
 
-from outbox_core.common.redaction import redact_value
+from outbox_core.common.redaction import redact_arguments, redact_value
 from outbox_core.effects.flow import broker_queue
 from outbox_core.tasks.internals import sent_events
 from outbox_core.tasks.serialization import read_headers, without_object_ids
@@ -45,7 +45,7 @@ def send_sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any, op
 
 def _sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any) -> dict[str, Any]:
     amqp = task.app.amqp
-    args = redact_value(without_object_ids(args or ()))
+    args = redact_arguments(without_object_ids(args or ()), task.outbox_parameters)
     kwargs = redact_value(without_object_ids(kwargs or {}))
     headers = read_headers(call.message)
     expires = headers.get("expires")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from celery import signals
 from celery.utils.saferepr import saferepr
 
-from outbox_core.tasks.serialization import EMBEDDED
+from outbox_core.tasks.display import EMBEDDED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -9,9 +9,9 @@ from celery.app.routes import Router
 from celery.exceptions import QueueNotFound
 from kombu.common import Broadcast
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.effects.flow import is_queue_name
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.states import is_built_in
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

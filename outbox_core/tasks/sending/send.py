@@ -10,6 +10,7 @@ from celery.backends.base import DisabledBackend
 from celery.utils.nodenames import anon_nodename
 from kombu.utils.uuid import uuid
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
@@ -29,12 +30,12 @@ from outbox_core.tasks.internals import (
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
+from outbox_core.tasks.sending.misspelt import warn_of_call_options
 from outbox_core.tasks.sending.notices import send_sent_event
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected, warn_once
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, expect_merge, refuse_unique
-from outbox_core.tasks.states import is_built_in
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.task import calling_task, is_durable, outbox_of, remote_task
 
@@ -79,6 +80,7 @@ def send_task(
             raise InvalidInputError(f"task {name} cannot have an ordering key, because it is not durable")
         refuse_unique(name, options.get("task_type"), options)
         if canvas is None:
+            warn_of_call_options(name, options, is_durable=False)
             return publish(name, args, kwargs, *rest, **options)
     options = {**dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
     if task is None and canvas is not None:

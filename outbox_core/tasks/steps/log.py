@@ -118,7 +118,8 @@ class StepLog:
         if (name, number) not in self._known and len(self._known) >= MAX_STEPS:
             raise InvalidInputError(f"a task has at most {MAX_STEPS} steps; continue in another with self.replace")
         self._known.add((name, number))
-        step = self._steps.get((name, number)) or StoredStep(name=name, number=number, kind=kind, at=self.now())
+        now = self.now()
+        step = self._steps.get((name, number)) or StoredStep(name=name, number=number, kind=kind, at=now, began=now)
         if step.kind is not kind and {step.kind, kind} != _WITH_FUNCTION:
             raise InvalidInputError(f"step {step.label!r} was stored by {step.kind}, not {kind}; give it a new name")
         return step

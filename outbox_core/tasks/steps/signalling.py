@@ -180,7 +180,7 @@ def _require_unfinished(recipient: Recipient) -> None:
     if not recipient.open:
         raise InvalidInputError(f"task {recipient.task_id} has finished, so it takes no signals")
     if recipient.state == State.FAILED:
-        raise InvalidInputError(f"task {recipient.task_id} has failed; replay it before you send a signal")
+        raise InvalidInputError(f"task {recipient.task_id} has failed; retry it before you send a signal")
 
 
 def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) -> None:

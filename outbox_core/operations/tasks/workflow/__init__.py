@@ -1,11 +1,13 @@
-"""Show the chain, group, chord or calling task that an id belongs to, and where it is stuck."""
+"""Show the chain, group, chord or calling task that an id belongs to, and what it waits for."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.states import State
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.operations.explain.obstacles import Fault
 from outbox_core.operations.tasks.detail import task_detail
 from outbox_core.operations.tasks.workflow.graph import build_graph
 from outbox_core.operations.tasks.workflow.model import Node, WorkflowView
@@ -29,6 +31,8 @@ def view_workflow(store: Store, limits: Limits, any_id: str, tenant_id: str | No
     if records is None:
         return None
     now = store.maintenance.now()
+    if any(task.get("state") == State.CLAIMED for task in records.tasks.values()):
+        records.note_started(store.search.started(now))
     items = outline(build_graph(records, now), records)
     if len(items) <= 1:
         return None
@@ -46,4 +50,6 @@ def _with_reason(store: Store, limits: Limits, node: Node) -> Node:
         reasons = task_detail(store, limits, node.task.effect_id, None).reasons
     except (EffectNotFoundError, InvalidInputError):  # It has expired meanwhile, or is malformed.
         return node
-    return replace(node, note="; ".join(filter(None, (node.note, *reasons[:1]))))
+    faults = [reason for reason in reasons if isinstance(reason, Fault)]
+    note = "; ".join(filter(None, (node.note, *(faults or reasons)[:1])))
+    return replace(node, note=note, needs_operator=bool(faults))

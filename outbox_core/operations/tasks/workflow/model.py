@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from outbox_core.tasks.states import TaskState
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
@@ -26,6 +24,14 @@ NEVER = "never"
 
 MAX_NODES = 200
 
+GONE = ("expired or ordinary", "not read")
+"""The notes of a task that has run and whose document was not found, in an exact view and in any other."""
+
+
+def state_label(state: str) -> str:
+    """Return a node's state in an operator's words."""
+    return {NOT_STORED: "not started", NEVER: "will not run"}.get(state, state)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
@@ -34,7 +40,7 @@ class Node:
     `state` is a TaskState value, NOT_STORED, ORDINARY or NEVER. `after` has the node that it waits for, and `parent`
     the group or chord that it is in, or the task that called it. Both name only nodes of the view. A link has no id
     until it is called; its `id` is then only a key within the view, and `has_id` is False. The rest of the workflow
-    waits for a node that is `stuck`.
+    waits for a node that is `stuck`. That is normal, unless it `needs_operator`.
     """
 
     id: str
@@ -48,11 +54,17 @@ class Node:
     stuck: bool
     parent: str = ""
     has_id: bool = True
+    needs_operator: bool = False
 
     @property
     def on_time(self) -> bool:
-        """Whether it is running or not due yet, so that waiting for it is no fault."""
-        return self.state in {TaskState.RUNNING, TaskState.SCHEDULED}
+        """Whether waiting for it is no fault."""
+        return not self.needs_operator
+
+    @property
+    def label(self) -> str:
+        """The state in an operator's words."""
+        return "unknown" if self.state == NOT_STORED and self.note.endswith(GONE) else state_label(self.state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

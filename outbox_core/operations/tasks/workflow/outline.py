@@ -7,7 +7,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from outbox_core.operations.tasks.workflow.graph import ERROR_LINK
-from outbox_core.operations.tasks.workflow.model import NEVER, NOT_STORED, ORDINARY
+from outbox_core.operations.tasks.workflow.model import GONE, NEVER, NOT_STORED, ORDINARY, state_label
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ class _Outline:
             return
         elif not has_called:
             return
-        gone = "expired or ordinary" if self._records.exact else "not read"
+        gone = GONE[0] if self._records.exact else GONE[1]
         item.note = "ordinary task" if item.ordinary else gone
 
     def _leave(self, item: Item) -> None:
@@ -206,7 +206,9 @@ class _Outline:
             self._blame.pop(group, None)
         states = [state for state in _BY_URGENCY if counts[state]]
         group.state = _SUCCEEDED if ended else states[0] if states else NOT_STORED
-        group.note = ", ".join(f"{counts[state]:,} {state}" for state in (*states, "not read") if counts[state])
+        group.note = ", ".join(
+            f"{counts[state]:,} {state_label(state)}" for state in (*states, "not read") if counts[state]
+        )
         if group.state == _SUCCEEDED and group.id in self._records.chords and not ended:
             group.state = TaskState.WAITING.value
             if group not in self._blame and not self._is_held(group) and not counts["not read"]:

@@ -10,6 +10,7 @@ from heapq import nsmallest
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordState, end_task_id
 from outbox_core.effects.model import DEFAULT_TENANT
@@ -20,6 +21,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
 from outbox_core.tasks.display import read_message
+from outbox_core.tasks.started import marked
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -36,7 +38,7 @@ _SMALL_MESSAGE_CHARS = 10_000
 _OUTLINE = ("event_id", "bot_id", "state", "outcome", "waits_for", "attempts", "retries", "not_before", "place")
 _DETAIL = (
     *_OUTLINE, "_id", "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
-    "done_at",
+    "done_at", "ran", "error_class", "error_at",
 )  # fmt: skip
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
@@ -88,6 +90,7 @@ class Records:
         self._reported: set[str] = set()
         self._chars_left = _MAX_MESSAGE_CHARS
         self._plans_left = MAX_NODES
+        self._started: frozenset[str] | None = None
 
     def collect(self, tasks: Sequence[Mapping[str, Any]], chords: Sequence[Mapping[str, Any]]) -> None:
         """Follow the ids in these documents until no new ones appear."""
@@ -98,6 +101,12 @@ class Records:
             if not (self._read_related() or self._read_ids() or self._read_plans() or self._read_reports()):
                 return
         self.exact = False
+
+    def note_started(self, started: frozenset[str] | None) -> None:
+        """Mark the claimed tasks that are not among these effects as reserved."""
+        self._started = started
+        for task in list(self.tasks.values()):
+            self._update(task)
 
     def read_details(self, task_ids: Iterable[str]) -> None:
         """Read what a StoredTask needs. Messages are left out once too much has been read."""
@@ -218,7 +227,7 @@ class Records:
 
     def _update(self, task: Mapping[str, Any]) -> None:
         if stored_text(task, "event_id") in self.tasks:
-            self.tasks[task["event_id"]] = task
+            self.tasks[task["event_id"]] = marked(task, self._started, task_key(self.tenant_id, task["event_id"]))
 
     def _add_plan(self, task_id: str) -> None:
         task = self.tasks[task_id]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.operations.tasks.workflow.model import MAX_NODES, NEVER, NOT_STORED, ORDINARY, Node, WorkflowView
 from outbox_core.tasks.display import one_line
-from outbox_core.tasks.states import TaskState, is_built_in
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
 
 _MAPS = {"outbox.map": "celery.map", "outbox.starmap": "celery.starmap"}
 _ACCUMULATE = "celery.accumulate"
+_WILL_NOT_CONTINUE = (TaskState.FAILED, TaskState.RAISED, TaskState.CANCELLED, TaskState.SUCCEEDED)
+"""A task that has succeeded holds up the rest only if it raised `Ignore`."""
+
 _NEAR = 10
 _MAX_SUCCEEDED = 10
 _MAX_UNSTORED = 30
@@ -50,6 +54,7 @@ def show(items: list[Item], records: Records, now: datetime) -> WorkflowView:
             task=stored_task(records.tasks[item.id], now) if item.stored else None,
             note=one_line("; ".join(filter(None, (item.role, item.note, gap)))),
             stuck=item.stuck,
+            needs_operator=item.stuck and item.state in _WILL_NOT_CONTINUE,
             parent=nodes[above].id if above else "",
             has_id=item.has_id,
         )

@@ -22,6 +22,7 @@ from outbox_core.effects.dead_letters import (
 from outbox_core.effects.model import DEAD_EVENT, TASK
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
 from outbox_core.effects.states import State
+from outbox_core.effects.steps import FailedSteps
 from outbox_core.errors import ContentionError
 from outbox_core.stores.codec.audit import audit_document
 from outbox_core.stores.codec.base import document_id
@@ -71,11 +72,14 @@ class AuditedChange:
             why=request.why,
             operation=request.operation,
             from_start=request.from_start,
+            failed_steps=FailedSteps(request.step_positions, ()) if request.step_positions else None,
         )
 
     def detail(self, effect: Mapping[str, Any]) -> dict[str, str | int]:
         """Return the detail of an effect's audit record."""
-        restart = {"from_start": 1} if self.request.from_start else {}
+        restart: dict[str, str | int] = {"from_start": 1} if self.request.from_start else {}
+        if self.request.from_step:
+            restart["from_step"] = self.request.from_step
         return {**settled_detail(effect), **self.extra_detail, **restart, "operation": self.request.operation}
 
 
@@ -194,7 +198,7 @@ class Changes(EffectCollections):
             for effect in effects
         ]
         if result.matched_count != len(effects) or not write_audits(transaction, records):
-            raise ContentionError("a dead letter was settled concurrently")
+            raise ContentionError("another operator changed it at the same time")
         return already_settled | {document_id(effect) for effect in effects}
 
     def _already_audited(

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.ids import OWN_TASKS
 from outbox_core.effects import states
 from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.tasks import in_queue
 from outbox_core.stores.codec.transitions import DUE
 from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections
@@ -29,10 +32,10 @@ class Pausing(EffectCollections):
         ids = [one["_id"] for one in held if one["_id"] not in locked]
         return self._move(states.PAUSE_DUE, ids, TransitionValues())
 
-    def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
+    def resume(self, sub_id: str, limit: int, but: Collection[Scope] = (), default_queue: str = "") -> int:
         query: dict[str, Any] = {"tenant_id": self._tenant, "sub_id": sub_id, "state": State.PAUSED.value}
         if but:
-            query["bot_id"] = {"$nin": list(but)}
+            query["$nor"] = [_selected_by(scope, default_queue) for scope in but]
         while True:
             paused = self._find(
                 EFFECTS, query, ["_id"], hint="paused", sort=OLDEST_DUE, limit=limit, batch_size=limit + 1
@@ -41,3 +44,14 @@ class Pausing(EffectCollections):
             # If another process resumed this batch, more paused effects may remain.
             if resumed or not paused:
                 return resumed
+
+
+def _selected_by(scope: Scope, default_queue: str) -> dict[str, Any]:
+    """Return the filter that corresponds to `Scope.holds_task`."""
+    if scope.kind is PauseKind.BOT:
+        return {"bot_id": scope.name}
+    own = {"bot_id": {"$regex": OWN_TASKS.pattern}}
+    if scope.kind is PauseKind.PATTERN:
+        return {"bot_id": {"$regex": scope.regex}, "$nor": [own]}
+    queues = (scope.name, "") if scope.name == default_queue else (scope.name,)
+    return {"$or": [clause for queue in queues for clause in in_queue(queue)], "$nor": [own]}

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 from pymongo import UpdateMany, UpdateOne
 from pymongo.errors import BulkWriteError
 
+from outbox_core.common.ids import effect_label
 from outbox_core.effects import states
-from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.outcomes import Settlement
 from outbox_core.effects.states import State
 from outbox_core.effects.store import Settled
 from outbox_core.errors import ClaimLostError, TransientError
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import Claim, Effect
-    from outbox_core.effects.outcomes import RunRecord, Settlement
+    from outbox_core.effects.outcomes import RunPeriod, RunRecord, TransitionValues
     from outbox_core.effects.states import Edge
 
     _Run = tuple[str, Effect, Claim, RunRecord]
@@ -36,18 +37,22 @@ class OutcomeWrites(EffectCollections):
     """Settles effects, in batches or inside a transaction."""
 
     def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
-        groups: dict[tuple[str, Edge, TransitionValues], list[str]] = defaultdict(list)
+        groups: dict[tuple[str, Edge, TransitionValues], dict[str, Settlement]] = defaultdict(dict)
         expected: dict[str, tuple[str, State]] = {}
         for claim, settlements in claims:
             for effect_id, settlement in settlements.items():
-                groups[claim.claim_id, settlement.edge, settlement.transition_values()].append(effect_id)
+                groups[claim.claim_id, settlement.edge, settlement.transition_values()][effect_id] = settlement
                 expected[effect_id] = (claim.claim_id, settlement.edge.target)
         if not expected:
             return Settled(frozenset(), frozenset())
         self._write_runs(claims)
         writes = [
-            UpdateMany(edge_filter(edge, self._tenants, ids, claim_id), edge_update(edge, values), hint={"_id": 1})
-            for (claim_id, edge, values), ids in groups.items()
+            UpdateMany(
+                edge_filter(edge, self._tenants, group, claim_id),
+                edge_update(edge, values, _periods(group)),
+                hint={"_id": 1},
+            )
+            for (claim_id, edge, values), group in groups.items()
         ]
         try:
             with translated():
@@ -64,7 +69,7 @@ class OutcomeWrites(EffectCollections):
         found = self._find(EFFECTS, query, ["state", "claim_id"], hint=BY_ID, batch_size=len(expected) + 1)
         current = {one["_id"]: one["state"] for one in found if one.get("claim_id") == expected[one["_id"]][0]}
         if State.CLAIMED.value in current.values():
-            raise error or TransientError("some effects of this claim were not settled")
+            raise error or TransientError("some outcomes were not stored")
         owned = {effect_id for effect_id, state in current.items() if state == expected[effect_id][1].value}
         return Settled(frozenset(owned), frozenset(expected) - owned)
 
@@ -89,7 +94,7 @@ class OutcomeWrites(EffectCollections):
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         with translated():
-            self._transition_in(transaction, states.MARK_CONSUMED, claim, effect_id, TransitionValues())
+            self._transition_in(transaction, claim, effect_id, Settlement(edge=states.MARK_CONSUMED))
 
     def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
         session = session_of(transaction)
@@ -98,7 +103,7 @@ class OutcomeWrites(EffectCollections):
             if settlement.run is not None:
                 self._runs.bulk_write([_run_update(self._tenant, effect, claim, settlement.run)], session=session)
             # The state change comes last. If it matches no effect, the transaction must not commit.
-            return self._transition_in(transaction, settlement.edge, claim, effect_id, settlement.transition_values())
+            return self._transition_in(transaction, claim, effect_id, settlement)
         except BulkWriteError as error:
             if is_contention(error) or not only_duplicates(error):
                 raise as_outbox_error(error) from error
@@ -106,20 +111,22 @@ class OutcomeWrites(EffectCollections):
         except DRIVER_ERRORS as error:
             raise as_outbox_error(error) from error
 
-    def _transition_in(
-        self, transaction: Transaction, edge: Edge, claim: Claim, effect_id: str, values: TransitionValues
-    ) -> bool:
+    def _transition_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
         """Apply a transition to one effect, and return whether it was revoked. Raises ClaimLostError."""
         found = self._effects.find_one_and_update(
-            edge_filter(edge, self._tenant, [effect_id], claim.claim_id),
-            edge_update(edge, values),
+            edge_filter(settlement.edge, self._tenant, [effect_id], claim.claim_id),
+            edge_update(settlement.edge, settlement.transition_values(), _periods({effect_id: settlement})),
             ["revoked"],
             hint=BY_ID,
             session=session_of(transaction),
         )
         if found is None:
-            raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
+            raise ClaimLostError(f"the claim no longer holds {effect_label(effect_id)}")
         return bool(found.get("revoked"))
+
+
+def _periods(settlements: Mapping[str, Settlement]) -> dict[str, RunPeriod]:
+    return {effect_id: settlement.ran for effect_id, settlement in settlements.items() if settlement.ran}
 
 
 def _run_update(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> UpdateOne:

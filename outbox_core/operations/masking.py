@@ -1,0 +1,120 @@
+"""A stored effect without its secrets, for the commands that print every field."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from outbox_core.common.redaction import redact_arguments, redact_text, redact_value, without_values
+from outbox_core.effects.steps import DELIVER
+from outbox_core.tasks.display import (
+    EMBEDDED,
+    hidden_in,
+    hides_arguments,
+    json_text,
+    parameters_of,
+    read_error,
+    read_message,
+    waits_forever,
+)
+
+_HIDDEN = "(hidden)"
+_TEXTS = ("last_error", "traceback", "log")
+
+
+def for_display(effect: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a stored effect without secrets, what `argsrepr` hides, or the due time of an endless wait."""
+    shown = dict(effect)
+    hidden = hides_arguments(effect)
+    if "message" in effect:
+        shown["message"] = _message(effect)
+    if effect.get("result"):  # With `result_extended`, a result also contains the arguments.
+        shown["result"] = _HIDDEN if hidden else _result(effect)
+    for field in effect.keys() & {"steps", "signals"}:
+        if isinstance(effect[field], Mapping):
+            shown[field] = {position: _entry(entry, hidden=hidden) for position, entry in effect[field].items()}
+        else:
+            shown[field] = _HIDDEN
+    if isinstance(effect.get("set_aside"), list):
+        shown["set_aside"] = [_entry(entry, hidden=hidden) for entry in effect["set_aside"]]
+    for field in effect.keys() & {"run", "history"}:
+        shown[field] = redact_value(effect[field])
+    secrets = hidden_in(read_message(effect.get("message")))
+    for field in _TEXTS:
+        if isinstance(shown.get(field), str):
+            shown[field] = redact_text(shown[field], secrets)
+    if waits_forever(effect):
+        shown["not_before"] = None
+    return shown
+
+
+def call_for_display(effect: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `args` and `kwargs` of a stored call without secrets, and its other fields as they are."""
+    call = read_message(effect.get("message"))
+    args = call.get("args")
+    if isinstance(args, list) and effect.get("bot_id") == DELIVER:
+        # The last argument is a signal's value, and this call does not say whether its recipient hides values.
+        args = [*args[:-1], _HIDDEN]
+    if args:
+        call["args"] = redact_arguments(args, parameters_of(call)) if isinstance(args, list) else redact_value(args)
+    if call.get("kwargs"):
+        call["kwargs"] = redact_value(call["kwargs"])
+    return call
+
+
+def _message(effect: Mapping[str, Any]) -> str:
+    call = call_for_display(effect)
+    if not call:
+        return _HIDDEN if effect["message"] else ""
+    for field in call.keys() & set(EMBEDDED):
+        call[field] = _without_arguments(call[field])
+    return json_text(redact_value(call))
+
+
+def _without_arguments(value: object) -> object:
+    """Hide the positional arguments of later tasks, because the names of their parameters are not stored yet."""
+    if isinstance(value, list):
+        return list(map(_without_arguments, value))
+    if not isinstance(value, dict):
+        return value
+    shown = {name: _without_arguments(item) for name, item in value.items()}
+    options = value.get("options")
+    if "task" in value and value.get("args"):
+        shown["args"] = _HIDDEN
+    if "task" in value and isinstance(options, dict) and "kwargsrepr" in options:
+        shown["kwargs"] = _HIDDEN
+    return shown
+
+
+def _result(effect: Mapping[str, Any]) -> str:
+    meta = read_message(effect["result"])
+    if not meta:
+        return "(not stored as JSON)"
+    call = read_message(effect.get("message"))
+    if isinstance(meta.get("args"), list):
+        meta["args"] = redact_arguments(meta["args"], parameters_of(call))
+    return without_values(json_text(redact_value(meta)), hidden_in(call))
+
+
+def _entry(entry: object, *, hidden: bool) -> object:
+    """Return a step or signal. Like `last_error`, a failure is shown without its attributes."""
+    if not isinstance(entry, Mapping):
+        return _HIDDEN
+    shown = dict(entry)
+    if "value" in entry:
+        shown["value"] = _HIDDEN if hidden else _value(entry)
+    if "error" in entry:
+        shown["error"] = ": ".join(read_error(entry["error"]))
+    return shown
+
+
+def _value(entry: Mapping[str, Any]) -> str:
+    """The name of a step or signal counts as its value's key."""
+    if "signal_id" not in entry:
+        stored = read_message(entry["value"])
+        return json_text({**stored, "args": redact_value(stored.get("args"), entry.get("name"))})
+    try:
+        return json_text(redact_value(json.loads(str(entry["value"])), entry.get("name")))
+    except (ValueError, RecursionError):
+        return _HIDDEN

@@ -1,0 +1,50 @@
+"""Read what the workers hold, for operators."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.effects.states import State
+from outbox_core.errors import AccessDeniedError
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.workers import WORKERS, decode_workers
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.tasks.started import started_ids
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+    from pymongo.database import Database
+
+    from outbox_core.effects.workers import Worker
+
+MAX_CLAIMED = 25_000
+_FIELDS = ["tenant_id", "kind", "bot_id", "queue", "claimed_by", "claimed_at", "rank", "due_at"]
+
+
+class Claimed(NamedTuple):
+    """Up to MAX_CLAIMED claimed effects, and the ids of those that have `started`. That is None if there are more."""
+
+    rows: Sequence[Mapping[str, Any]]
+    started: frozenset[str] | None
+
+
+def read_claimed(database: Database[dict[str, Any]], now: datetime) -> Claimed:
+    """Read the claimed effects of all tenants, and the reports of their workers. Raises TransientError."""
+    database = database.with_options(codec_options=TOLERANT)
+    with translated():
+        found = database[EFFECTS].find({"state": State.CLAIMED.value}, _FIELDS, hint="due")
+        rows = list(found.limit(MAX_CLAIMED).batch_size(MAX_CLAIMED))
+    if len(rows) == MAX_CLAIMED:
+        return Claimed(rows, None)
+    return Claimed(rows, started_ids(rows, _workers(database, now) if rows else (), now))
+
+
+def _workers(database: Database[dict[str, Any]], now: datetime) -> Sequence[Worker]:
+    try:
+        with translated():
+            return decode_workers(database[WORKERS].find({}, {"tasks": 0}), now)
+    except AccessDeniedError:
+        return ()

@@ -1,0 +1,51 @@
+"""Tell the claimed tasks that have started from those that wait in their worker for a free process.
+
+No write records a start, because it would cost every task a command. A worker starts its claims in order, so the first
+ones, up to the number of its processes, have started.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.payload import stored_text, stored_time
+from outbox_core.effects.states import State
+from outbox_core.tasks.states import RESERVED
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.effects.workers import Worker
+
+    Row = Mapping[str, Any]
+
+_LONGEST_WAIT = timedelta(seconds=15)
+"""A worker releases a claim that has not started well within this time."""
+
+
+def started_ids(claimed: Iterable[Row], workers: Sequence[Worker], now: datetime) -> frozenset[str]:
+    """Return the ids of those claimed effects that have started. For a worker that does not report, all have."""
+    processes = {worker.worker_id: worker.concurrency - worker.ordinary for worker in workers}
+    by_worker = defaultdict(list)
+    for row in claimed:
+        claimed_at = stored_time(row, "claimed_at") or now
+        rank = row["rank"] if isinstance(row.get("rank"), int) else 0
+        by_worker[stored_text(row, "claimed_by")].append(
+            (claimed_at, rank, stored_time(row, "due_at") or now, str(row["_id"]))
+        )
+    started = set()
+    for worker_id, claims in by_worker.items():
+        for position, (claimed_at, _rank, _due_at, effect_id) in enumerate(sorted(claims)):
+            if position < processes.get(worker_id, len(claims)) or now - claimed_at > _LONGEST_WAIT:
+                started.add(effect_id)
+    return frozenset(started)
+
+
+def marked(row: Row, started: Container[str] | None, effect_id: str = "") -> Row:
+    """Return a stored task, with the key RESERVED if it is claimed and not among the `started` ones."""
+    if started is None or row.get("state") != State.CLAIMED or row.get("_id", effect_id) in started:
+        return row
+    return {**row, RESERVED: True}

@@ -1,0 +1,164 @@
+"""A failed run explains itself, without its secrets."""
+
+import json
+import logging
+import time
+
+import pytest
+
+from outbox_core.common.redaction import redact_text
+from outbox_core.tasks.running.logs import MAX_LINE_CHARS, MAX_LINES
+
+pytestmark = pytest.mark.promise("O12")
+WHY = ("--why", "test")
+logger = logging.getLogger("shop")
+
+
+def parse(text):
+    return json.loads(text)
+
+
+def line_of(function, offset=1):
+    return f"tests/tasks/test_failed_runs.py:{function.__code__.co_firstlineno + offset}"
+
+
+def test_the_traceback_starts_at_the_task_and_the_place_is_its_innermost_own_line(app, work, cli):
+    @app.task(name="load", bind=True, autoretry_for=(ValueError,), max_retries=0)
+    def load(self, text):
+        self.step.run("parse", parse, text)
+
+    result = load.delay("{")
+    work()
+    detail = app.outbox.task(result.id)
+    assert (detail.arguments, detail.task.error_at) == ('text="{"', line_of(parse))
+    frames = [line for line in detail.traceback.splitlines() if line.startswith("  File")]
+    assert __file__ in frames[0]
+    assert [line for line in frames if "celery" in line or "outbox_core" in line] == []
+    assert f"--error JSONDecodeError --error-at {line_of(parse)}" in cli("tasks", "errors")
+
+
+def test_an_exception_that_is_only_passed_to_retry_has_the_place_of_that_call(app, work):
+    def sync(self):
+        raise self.retry(exc=ConnectionError("503"), countdown=600)
+
+    app.task(name="sync", bind=True)(sync).delay()
+    work()
+    (group,) = app.outbox.find_tasks().errors().groups
+    assert (group.error, group.error_at, group.retrying) == ("ConnectionError", line_of(sync), 1)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_failure_keeps_its_own_last_lines_and_a_success_none(app, work, cli, is_async):
+    def talk(fails):
+        cart = []
+        for number in range(100):
+            logger.warning("line %d of %s %s", number, cart, "x" * 1_000)
+            cart += [0] * (number == 98)
+        logger.debug("not at the worker's level")
+        assert not fails
+
+    async def atalk(fails):
+        talk(fails)
+
+    task = app.task(name="talk")(atalk if is_async else talk)
+    handlers = list(logging.root.handlers)
+    good, bad = task.delay(fails=False), task.delay(fails=True)
+    work()
+    lines = app.outbox.task(bad.id).log.splitlines()
+    assert (len(lines), max(map(len, lines))) == (MAX_LINES, MAX_LINE_CHARS)
+    assert " WARNING line 98 of [] " in lines[-2]
+    assert " WARNING line 99 of [0] " in lines[-1]
+    assert "line 99" in cli("tasks", "show", bad.id)
+    assert "log" not in app.outbox.effect(f"default|#task|{good.id}")
+    assert logging.root.handlers == handlers
+
+
+def test_a_kept_line_is_what_the_applications_filter_made_of_it(app, work, monkeypatch):
+    def scrub(record):
+        record.msg, record.args = "(scrubbed)", ()
+        return True
+
+    monkeypatch.setattr(logger, "filters", [scrub])
+    result = app.task(name="card")(lambda: logger.error("card %s", "4242") or 1 / 0).delay()
+    work()
+    assert app.outbox.task(result.id).log.endswith("ERROR (scrubbed)")
+
+
+def test_no_command_and_no_line_of_the_tracer_shows_a_secret(app, work, cli, caplog):
+    app.conf.update(result_backend="outbox", result_extended=True)
+    app.backend_cls = "outbox"
+    caplog.set_level(logging.INFO)
+    secret = "hunter" + "2-of-ann"
+
+    @app.task(name="log_in", bind=True)
+    def log_in(self, source, password, *, fails):
+        self.step.run("session", lambda: {"access_token": secret + "-step", "user": "ann"})
+        logger.warning("trying %s with %s", source, password)
+        if fails:
+            raise PermissionError(f"{password} is wrong for {source}")
+        return {"api_key": secret + "-result"}
+
+    call = log_in.si(f"sftp://ann:{secret}-url@host/stock", secret)
+    log_in.apply_async(call.args, {"fails": True}, task_id="bad", link=call)
+    log_in.apply_async(call.args, {"fails": False}, task_id="good")
+    work()
+    commands = [("tasks", "list"), ("tasks", "errors"), ("dead", "list"), ("dead", "show", "default|#task|bad")]
+    for task_id in ("bad", "good"):
+        commands += [("tasks", "show", task_id), ("effects", "show", task_id), ("explain", "task", task_id)]
+    for words in commands:
+        assert secret not in cli(*words) + json.dumps(cli(*words, "--json")), words
+    assert 'password="***"' in cli("tasks", "show", "bad")
+    assert "*** is wrong for sftp://***@host/stock" in cli("tasks", "show", "bad")
+    others = [logging.Formatter().format(record) for record in caplog.records if record.name != "shop"]
+    assert any("raised unexpected" in line for line in others)
+    assert secret not in "\n".join(others)
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("GET /a?api_key=abc&page=2", "GET /a?api_key=***&page=2"),
+        ("{'password': 'a b', 'user': 'ann'}", "{'password': '***', 'user': 'ann'}"),
+        ('{"refresh_token": "a\\"b", "n": 1}', '{"refresh_token": "***", "n": 1}'),
+        ("Authorization: Basic YW5uOnB3", "Authorization: ***"),
+        ("sent Bearer abcdefghijklmnopqrstuvwxyz", "sent Bearer ***"),
+        ("InvalidTokenError: it has expired", None),
+        ("KeyError: 'password'", None),
+        ("if token==expected:", None),
+    ],
+)
+def test_text_loses_only_the_values_of_secret_names(text, shown):
+    assert redact_text(text) == (shown or text)
+
+
+def test_a_run_time_leaves_out_the_wait_behind_other_claimed_tasks(app, work):
+    nap = app.task(name="nap", ignore_result=True)(lambda seconds: time.sleep(seconds))  # noqa: PLW0108
+    slow, quick = nap.apply_async((0.3,), task_id="a"), nap.apply_async((0,), task_id="b")
+    work()
+    first, second = (app.outbox.task(result.id) for result in (slow, quick))
+    assert first.task.run_time.total_seconds() >= 0.3
+    assert second.task.started_at >= first.task.started_at + first.task.run_time - first.task.run_time / 100
+    assert second.explanation.row.tries[0].took == second.task.run_time
+
+
+def test_steps_have_durations_and_a_retry_from_a_step_repeats_it_and_the_later_ones(timed, kit, cli):
+    @timed.flow
+    def order(self):
+        for name in ("pick", "pack"):
+            self.step.run(name, timed.do, name)
+        self.step.sleep("rest", "1h")
+        self.step.run("label", timed.do, "label")
+        self.step.run("ship", timed.do, "ship")
+
+    timed.broken.add("ship")
+    result = order.delay()
+    kit.run_to_the_end("2h")
+    assert [step.duration.total_seconds() for step in kit.outbox.task(result.id).explanation.steps] == [0, 0, 3_600, 0]
+    timed.broken.clear()
+    refused = cli("tasks", "retry", result.id, "--from-step", "ship", *WHY, code=1)
+    assert "no finished step 'ship'; it has finished 'pick', 'pack', 'rest', 'label'" in refused
+    assert "from_step" in cli("tasks", "retry", result.id, "--from-step", "pack", "--from-start", *WHY, code=2)
+    assert "1 task retried" in cli("tasks", "retry", "--error", "OSError", "--from-step", "pack", "--yes", *WHY)
+    kit.run_to_the_end(7_200)
+    assert timed.ran("value") == ["pick", "pack", "label", "pack", "label", "ship"]
+    assert "retried from the step 'pack'" in cli("tasks", "show", result.id)
