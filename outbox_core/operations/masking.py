@@ -16,6 +16,7 @@ from outbox_core.tasks.display import (
     parameters_of,
     read_error,
     read_message,
+    run_period,
     waits_forever,
 )
 
@@ -25,7 +26,7 @@ _TEXTS = ("last_error", "traceback", "log")
 
 def for_display(effect: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a stored effect without secrets, what `argsrepr` hides, or the due time of an endless wait."""
-    shown = dict(effect)
+    shown = _with_period(effect)
     hidden = hides_arguments(effect)
     if "message" in effect:
         shown["message"] = _message(effect)
@@ -40,12 +41,22 @@ def for_display(effect: Mapping[str, Any]) -> Mapping[str, Any]:
         shown["set_aside"] = [_entry(entry, hidden=hidden) for entry in effect["set_aside"]]
     for field in effect.keys() & {"run", "history"}:
         shown[field] = redact_value(effect[field])
+    if isinstance(history := shown.get("history"), list):
+        shown["history"] = [_with_period(entry) if isinstance(entry, dict) else entry for entry in history]
     secrets = hidden_in(read_message(effect.get("message")))
     for field in _TEXTS:
         if isinstance(shown.get(field), str):
             shown[field] = redact_text(shown[field], secrets)
     if waits_forever(effect):
         shown["not_before"] = None
+    return shown
+
+
+def _with_period(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an effect or an entry of its history with `ran` as text, if it is current."""
+    shown = {name: value for name, value in stored.items() if name != "ran"}
+    if period := run_period(stored):
+        shown["ran"] = f"{period[1].total_seconds()} s from {period[0].isoformat(timespec='milliseconds')}"
     return shown
 
 

@@ -58,6 +58,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/sending/notices.py": (2, "each broker transport has its own errors"),
     "outbox_core/worker/beat.py": (1, "a look into a queue: beat sends as it would without one"),
     "outbox_core/flower/base.py": (1, "an operator's action: its page shows the error"),
+    "outbox_core/tasks/running/logs.py": (1, "formatting a task's log record"),
     "outbox_core/worker/health.py": (1, "any broker error makes the process not ready"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "outbox_core/worker/control.py": (1, "a thread's error is passed to the thread that waits for it"),
@@ -181,7 +182,10 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "raised",  # As above, the alarms.
         "read",  # Numbers alone.
     }
-    assert port_methods(Search) == ("stretch", "tasks", "count_tasks", "heads", "locate", "owners")  # Reads only.
+    assert port_methods(Search) == (  # Reads only.
+        *("stretch", "tasks", "count_tasks", "tasks_with_id", "started", "count_errors", "count_failed_bots"),
+        *("heads", "locate", "owners"),
+    )
     # Celery finds a result by its task's id alone.
     assert port_methods(ResultStore) == ("tasks", "forget", "values", "put", "delete")
     assert set(port_methods(PauseStore)) == {

@@ -267,7 +267,7 @@ def test_a_confirmation_names_the_bot_and_warns_about_an_unknown_one(app, flower
     client, (letter,) = flower(**BASIC), app.outbox.dead_letters()
     assert "<dd>mail</dd>" in loaded(client, f"/outbox/action?do=discard&id={letter.letter_id}")
     pages = [loaded(client, f"/outbox/action?do=pause&kind=bot&name={name}") for name in ("typo", "outbox.prune")]
-    assert ["Check its spelling" in page for page in pages] == [True, False]
+    assert ["is known" in page for page in pages] == [True, False]
 
 
 @pytest.mark.parametrize("depth", [900, 5_000])

@@ -122,7 +122,7 @@ def test_a_search_finds_arguments_and_ids(client, send):
     send("a", order=17)
     send("b", order=170)
     page = loaded(client, "/outbox/tasks?search=17")
-    assert (listed(page), links(page, "17")[0]) == (["a"], "/outbox/task?id=17")
+    assert (listed(page), links(page, "17")[0]) == (["17", "a"], "/outbox/task?id=17")
     assert client.get("/outbox/tasks?search=b").headers["location"] == "/outbox/task?id=b"
     assert "No  tasks match" in loaded(client, "/outbox/tasks?search=absent")
 
@@ -203,8 +203,8 @@ def test_a_step_that_is_not_stored_opens_its_chain(client, celery_app):
 
     chain(step.s().set(task_id="first"), step.s().set(task_id="second")).delay()
     page = loaded(client, client.get("/outbox/tasks?search=second").headers["location"])
-    assert "This task is not stored" in page
-    assert re.findall(r'class="outbox-stuck".*?title="(\w+)"', page, re.DOTALL) == ["first"]
+    assert ("not started" in page, "not stored" in page) == (True, False)
+    assert re.findall(r'class="outbox-stuck".*?title="(\w+)"', page, re.DOTALL) == ["first"]  # No worker is running.
 
 
 def test_a_step_that_is_not_due_is_not_called_stuck(client, celery_app):

@@ -80,14 +80,22 @@ def test_pages_have_every_match_once_and_the_latest_change_first(harness, outbox
     for number, at in enumerate(times):
         queue = (None, "mail", "mail#limit:n0", "mail2", "#limit:n0")[number % 5]
         state = ("pending", "failed")[number % 2]
-        put(number, number % 4, tenant=f"t{number % 3}", name=f"n{number % 7}", queue=queue, state=state, updated_at=at)
+        put(
+            number,
+            100 + number % 4,
+            tenant=f"t{number % 3}",
+            name=f"n{number % 7}",
+            queue=queue,
+            state=state,
+            updated_at=at,
+        )
     for filters, matches in [
         ({}, lambda _: True),
         ({"name": "n3"}, lambda number: number % 7 == 3),
         ({"tenant": "t1", "state": "failed"}, lambda number: number % 3 == 1 and number % 2),
         ({"queue": "mail"}, lambda number: number % 5 in {1, 2}),
         ({"queue": "celery"}, lambda number: number % 5 in {0, 4}),
-        ({"search": "2"}, lambda number: number % 4 == 2),
+        ({"search": "102"}, lambda number: number % 4 == 2),
         ({"since": times[6], "until": times[20]}, lambda number: 6 <= number <= 20),
     ]:
         tasks = outbox.find_tasks(**filters)
@@ -105,8 +113,8 @@ def test_a_search_that_stops_early_says_how_far_it_looked(harness, outbox, put, 
     monkeypatch.setattr(query, "SEARCH_S", 0)
     start = harness.now() - DAY
     for number in range(8):
-        put(number, number, updated_at=start + timedelta(seconds=number))
-    tasks = outbox.find_tasks(search="0")
+        put(number, 100 + number, updated_at=start + timedelta(seconds=number))
+    tasks = outbox.find_tasks(search="100")
     first = tasks.page()
     assert (first.tasks, first.looked, first.stopped_early) == ([], 5, True)
     second = tasks.page(after=first.next_after)

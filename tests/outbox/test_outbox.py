@@ -208,6 +208,6 @@ def test_a_database_that_is_away_is_a_transient_error_that_a_tick_logs_in_one_li
         outbox.drain_tick()
     outbox.close()
     (record,) = [record for record in caplog.records if record.name == "outbox.bootstrap"]
-    assert "the drain tick ended early" in record.getMessage()
+    assert "the check for new events ended early" in record.getMessage()
     assert "\n" not in record.getMessage()
     assert "hunter2" not in caplog.text

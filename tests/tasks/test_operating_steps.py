@@ -51,7 +51,7 @@ def test_signal_refuses_bad_input_and_writes_nothing(flows, cli):
     result = start(flows, lambda self: self.step.wait_for("go"))
     for value in (HUSH, "", "[" * 100_000):
         said = cli("signal", result.id, "go", value, code=2)
-        assert (said.count("\n"), "VALUE is not JSON" in said, HUSH in said) == (1, True, False)
+        assert (said.count("\n"), "the value is not JSON" in said, HUSH in said) == (1, True, False)
     assert "the signal's value" in cli("signal", result.id, "go", "NaN", code=2)
     assert "a signal's name" in cli("signal", result.id, "", code=2)
     assert "there is no task" in cli("signal", "absent", "go", code=1)

@@ -122,7 +122,10 @@ def test_pausing_one_task_leaves_the_others(app, outbox, echo, work, tenant):
     assert (other.state, outbox.tenant("default").effects.counts()["paused"]) == ("SUCCESS", 300)
     cursor = list_effects(outbox.tenant("default"), state="paused", limit=299).next_after
     assert len(list_effects(outbox.tenant("default"), state="paused", after=cursor).rows) == 1
-    assert "bot echo was paused" in outbox.explain("default", task=paused[0].id).verdict
+    assert (
+        f"task echo{f' of tenant {tenant}' if tenant else ''} was paused"
+        in outbox.explain("default", task=paused[0].id).verdict
+    )
     assert outbox.resume_bot("echo", tenant=tenant, **OPERATOR).rows == 300
     work()
     assert {result.state for result in paused} == {"SUCCESS"}

@@ -110,7 +110,7 @@ def test_the_holder_of_the_ordering_key_is_the_reason(flows, outbox):
     outbox.tenant("default").effects.unblock()
     assert reason(outbox, second).startswith(f"its ordering key '17' is held by task {first.id}, which is waiting")
     flows.work()
-    assert f"held by the failed task {first.id}, a dead letter; retry or cancel" in reason(outbox, second)
+    assert f"held by the failed task {first.id}; retry or cancel" in reason(outbox, second)
     failed = outbox.task(first.id)
     assert (failed.status.startswith("failed "), failed.reasons) == (True, ())
     assert "in fail" in failed.traceback
@@ -121,7 +121,7 @@ def test_a_pause_is_the_reason(flows, outbox):
     result = define(flows).delay()
     outbox.store.workers.record(report())
     outbox.pause_bot("job", **OPERATOR)
-    assert re.fullmatch(r"bot job was paused at .* by ann: the bank is down; lift .*", reason(outbox, result))
+    assert re.fullmatch(r"task job was paused at .* by ann: the bank is down; lift .*", reason(outbox, result))
 
 
 def test_each_kind_of_delay_is_named(flows, outbox):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
-from outbox_core.effects.pauses import holds
+from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.running import acting_for, contended, running
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
@@ -42,10 +42,8 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
     handler = handler_of(runtime, job)
     if effect.call is not None and effect.call.revoked:
         return Dropped(DropReason.REVOKED) if handler is None else None
-    if pauses:
-        name, queue = handler.name_and_queue(effect.queue) if handler else (effect.bot_id, broker_queue(effect.queue))
-        if holds(pauses, effect.sub_id, effect.bot_id) or any(scope.holds_task(name, queue) for scope in pauses):
-            return Paused()
+    if pauses and _is_paused(effect, handler, pauses):
+        return Paused()
     if handler is None:
         return _unknown(effect.bot_id)
     if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.
@@ -54,6 +52,16 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
         # The sender did not know the limit. An expired call needs no permit.
         return Rerouted(Placement(limited_queue(effect.queue, effect.bot_id), effect.rank))
     return None
+
+
+def _is_paused(effect: Effect, handler: TaskHandler | None, pauses: frozenset[Scope]) -> bool:
+    """A long name is stored shortened, and the default queue without its name, so the handler gives both."""
+    selecting = [scope for scope in pauses if scope.kind in {PauseKind.PATTERN, PauseKind.QUEUE}]
+    if selecting:
+        name, queue = handler.name_and_queue(effect.queue) if handler else (effect.bot_id, broker_queue(effect.queue))
+        if any(scope.holds_task(name, queue) for scope in selecting):
+            return True
+    return holds(pauses, effect.sub_id, effect.bot_id)
 
 
 def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:

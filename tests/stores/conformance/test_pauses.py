@@ -263,8 +263,8 @@ def test_due_rows_of_paused_rules_lie_down_together_and_keep_their_place(harness
 def test_rows_of_bots_that_are_paused_still_stay_where_their_rule_is_gone(harness: Harness) -> None:
     rows = [new_effect(number, bot_id=bot_id, paused=True) for number, bot_id in ((1, "bot"), (2, "another"))]
     harness.acme.effects.materialize(rows, harness.now())
-    assert harness.acme.effects.resume("sub", 10, ["bot"]) == 1
-    assert harness.acme.effects.resume("sub", 10, ["bot"]) == 0
+    assert harness.acme.effects.resume("sub", 10, [Scope(PauseKind.BOT, "", "bot")]) == 1
+    assert harness.acme.effects.resume("sub", 10, [Scope(PauseKind.BOT, "", "bot")]) == 0
     assert harness.row("acme|e1|sub")["state"] == "paused"
 
 
