@@ -44,9 +44,9 @@ PAGES = (
 )  # fmt: skip
 COMMANDS = (
     "tasks", "tasks list", "tasks list --state retrying", "tasks list --name absent", "tasks list --search absent",
-    "tasks show 7", "dead list --bot absent", "tasks errors", "tasks errors --queue celery", "tasks list --error Absent",
+    "tasks show 7", "dead list --bot absent", "tasks errors", "tasks errors --queue celery",
     "tasks retry --error OSError --error-at shop.py:1 --name task-3 --dry-run", "tasks list --search 999999",
-    "tasks paused", "tasks resume task-3",
+    "tasks list --error Absent", "tasks paused", "tasks resume task-3",
 )  # fmt: skip
 
 

@@ -170,7 +170,7 @@ def test_a_worker_of_the_users_app_gets_advice_that_fits_it(site):
     )
     log = site.worker(app="shop", OUTBOX_BOTS="", PYTHONPATH=str(site.folder)).log
     wait_until(lambda: "outbox ready" in log.read_text(), 60, "the worker")
-    assert "bots: none; observers" in log.read_text()
+    assert "bots" not in log.read_text()
     assert "OUTBOX_BROKER_URL is for the ready-made app" in log.read_text()
 
 

@@ -119,7 +119,7 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
     def touched(commands):
         """Return the commands on sharded collections, except the polls and change streams for work of any tenant."""
         ours = [one for one in commands if one.get("appName") == "outbox" and one["ns"].partition(".")[2] in SHARD_KEYS]
-        any_tenant = re.compile(r"'(tenant_id|queue)': {'\$gt'|\$changeStream|hint': 'due'")
+        any_tenant = re.compile(r"'(tenant_id|queue)': {'\$gt'|\$changeStream|hint': 'due'|^{'getMore'.*maxTimeMS")
         return [one for one in ours if not any_tenant.search(str(one.get("originatingCommand", one["command"])))]
 
     assert len(touched(own)) > 8

@@ -77,7 +77,7 @@ def test_the_schema_command_names_the_roles_that_validators_and_roles_need(admin
     stricter = {"$and": [admin.outbox.runs.options()["validator"], {"region": "eu"}]}
     admin.outbox.command("collMod", "runs", validator=stricter)
     admin.outbox.command("grantRolesToUser", "app", roles=["dbAdmin"])
-    assert schema().output == "applied: validator of trigger_effects\n"
+    assert schema().output == "applied: 1 migration\n"
     assert admin.outbox.trigger_effects.options() == admin.outbox.board_events.options()
     assert admin.outbox.runs.options()["validator"] == stricter
     assert schema().output == "the schema is up to date\n"
