@@ -107,6 +107,7 @@ def test_no_command_and_no_line_of_the_tracer_shows_a_secret(app, work, cli, cap
         commands += [("tasks", "show", task_id), ("effects", "show", task_id), ("explain", "task", task_id)]
     for words in commands:
         assert secret not in cli(*words) + json.dumps(cli(*words, "--json")), words
+    assert secret not in app.outbox.effect("default|#task|bad")["log"]
     assert 'password="***"' in cli("tasks", "show", "bad")
     assert "*** is wrong for sftp://***@host/stock" in cli("tasks", "show", "bad")
     others = [logging.Formatter().format(record) for record in caplog.records if record.name != "shop"]

@@ -63,7 +63,7 @@ def test_overlapping_pauses_are_independent_and_one_can_be_for_a_tenant(shop, cl
     cli("tasks", "pause", "--queue", "celery", "--tenant", "acme", "--yes", *WHY)
     assert (shop(), shop(tenant="acme")) == (["charge"], [])
     assert "still paused: every task matching shop.send_*" in cli("tasks", "resume", "shop.send_sms", code=1)
-    cli("tasks", "resume", "shop.send_*")
+    assert "3 tasks resumed" in cli("tasks", "resume", "shop.send_*")
     assert sorted(task.name for task in app.outbox.find_tasks(state="paused")) == ["shop.charge", "shop.send_sms"]
     assert shop.run("acme") == ["send_mail"]
 
