@@ -61,7 +61,9 @@ _INSTEAD = {
 def change_commands() -> list[click.Command]:
     """Return a command for each action."""
     from_start = click.option("--from-start", is_flag=True, help="Run finished steps again. Signals are kept.")
-    from_step = click.option("--from-step", metavar="STEP", help="Run this finished step and the later ones again.")
+    from_step = click.option(
+        "--from-step", metavar="STEP", help="Run this step again, and those that finished after it."
+    )
     return [_command(action, *[from_start, from_step] * (action is TaskAction.RETRY)) for action in TaskAction]
 
 

@@ -24,8 +24,13 @@ _SIGNING_SECRET = re.compile(r"whsec_[A-Za-z0-9+/=]{8,}", re.ASCII)
 _SENSITIVE = r"passw|secret|token|authorization|credential|cookie|(?:api|access|private).?key"
 _SENSITIVE_KEY = re.compile(_SENSITIVE, re.IGNORECASE)
 _QUOTED = r"""b?'(?:[^'\\\n]|\\.)*+'|b?"(?:[^"\\\n]|\\.)*+\""""
+_ESCAPED = r"""\\"[^"\n]*+\""""
+_NESTED = r"\[[^\[\]\n]*+\]|\{[^{}\n]*+\}"
+_UNCLOSED = r"""['"][^\s,:)\]}][^'"\n]*+$"""
+_BARE = r"""[^\s,;&'"()\[\]{}]++(?:\([^\s()]*+\)[^\s,;&'"()\[\]{}]++)*+"""
 _NAMED_SECRET = re.compile(
-    rf"""((?:{_SENSITIVE})[\w-]{{0,40}}+(?:=(?!=)|['"]: ?))({_QUOTED}|[^\s,;&'"()\[\]{{}}]++)""", re.IGNORECASE
+    rf"""((?:{_SENSITIVE})[\w-]{{0,40}}+(?:=(?!=)|\\?['"]: ?))({_QUOTED}|{_ESCAPED}|{_NESTED}|{_UNCLOSED}|{_BARE})""",
+    re.IGNORECASE,
 )
 """`password=x`, or `'password': 'x'`. A bare colon does not count, because it also follows `InvalidTokenError`."""
 
@@ -65,7 +70,9 @@ def _secret_pattern(secret: str) -> str:
     Each escaping doubles backslashes, so a run of them matches any length. The match is possessive (`++`) because
     backtracking through a long run would take minutes.
     """
-    return "".join(map(_char_pattern, re.sub(r"\\+", r"\\", secret)))
+    pattern = "".join(map(_char_pattern, re.sub(r"\\+", r"\\", secret)))
+    # A match starts with the first of a run of backslashes. Trying each of them would take quadratic time.
+    return r"(?!(?<=\\)\\)" + pattern
 
 
 def _char_pattern(char: str) -> str:
@@ -108,6 +115,8 @@ def without_values(text: str, hidden: Iterable[str]) -> str:
 
 def _without_value(found: re.Match[str]) -> str:
     quote = found[2][-1] if found[2][-1] in "'\"" else ""
+    if quote and found[2].startswith("\\"):
+        quote = "\\" + quote
     return f"{found[1]}{quote}{REDACTED}{quote}"
 
 
@@ -125,6 +134,8 @@ def hidden_values(args: Sequence[object], kwargs: object, parameters: Sequence[s
     waiting: list[tuple[object, bool]] = [([named, args[len(named) :], kwargs], False)]
     while waiting and len(found) < _MAX_HIDDEN:
         value, is_secret = waiting.pop()
+        if isinstance(value, int) and value.bit_length() <= _LONGEST_ARGUMENT:
+            value = str(value)
         if isinstance(value, str):
             if is_secret and _SHORTEST_ARGUMENT <= len(value) <= _LONGEST_ARGUMENT:
                 found.add(value)

@@ -28,22 +28,24 @@ def for_display(effect: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a stored effect without secrets, what `argsrepr` hides, or the due time of an endless wait."""
     shown = _with_period(effect)
     hidden = hides_arguments(effect)
+    secrets = hidden_in(read_message(effect.get("message")))
     if "message" in effect:
         shown["message"] = _message(effect)
     if effect.get("result"):  # With `result_extended`, a result also contains the arguments.
         shown["result"] = _HIDDEN if hidden else _result(effect)
     for field in effect.keys() & {"steps", "signals"}:
         if isinstance(effect[field], Mapping):
-            shown[field] = {position: _entry(entry, hidden=hidden) for position, entry in effect[field].items()}
+            shown[field] = {
+                position: _entry(entry, secrets, hidden=hidden) for position, entry in effect[field].items()
+            }
         else:
             shown[field] = _HIDDEN
     if isinstance(effect.get("set_aside"), list):
-        shown["set_aside"] = [_entry(entry, hidden=hidden) for entry in effect["set_aside"]]
+        shown["set_aside"] = [_entry(entry, secrets, hidden=hidden) for entry in effect["set_aside"]]
     for field in effect.keys() & {"run", "history"}:
         shown[field] = redact_value(effect[field])
     if isinstance(history := shown.get("history"), list):
         shown["history"] = [_with_period(entry) if isinstance(entry, dict) else entry for entry in history]
-    secrets = hidden_in(read_message(effect.get("message")))
     for field in _TEXTS:
         if isinstance(shown.get(field), str):
             shown[field] = redact_text(shown[field], secrets)
@@ -108,15 +110,15 @@ def _result(effect: Mapping[str, Any]) -> str:
     return without_values(json_text(redact_value(meta)), hidden_in(call))
 
 
-def _entry(entry: object, *, hidden: bool) -> object:
+def _entry(entry: object, secrets: list[str], *, hidden: bool) -> object:
     """Return a step or signal. Like `last_error`, a failure is shown without its attributes."""
     if not isinstance(entry, Mapping):
         return _HIDDEN
     shown = dict(entry)
     if "value" in entry:
-        shown["value"] = _HIDDEN if hidden else _value(entry)
+        shown["value"] = _HIDDEN if hidden else without_values(_value(entry), secrets)
     if "error" in entry:
-        shown["error"] = ": ".join(read_error(entry["error"]))
+        shown["error"] = without_values(": ".join(read_error(entry["error"])), secrets)
     return shown
 
 

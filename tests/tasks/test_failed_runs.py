@@ -84,6 +84,50 @@ def test_a_kept_line_is_what_the_applications_filter_made_of_it(app, work, monke
     assert app.outbox.task(result.id).log.endswith("ERROR (scrubbed)")
 
 
+def test_a_logged_exception_keeps_its_message_and_a_malformed_one_changes_no_outcome(app, work, monkeypatch):
+    monkeypatch.setattr(logger, "propagate", False)
+    monkeypatch.setattr(logger, "handlers", [logging.NullHandler()])
+
+    @app.task(name="noisy", bind=True)
+    def noisy(self):
+        error = ValueError("real cause")
+        error.add_note("a note")
+        logger.error("oops", exc_info=error)
+        logger.error("odd", exc_info=(ValueError, "text", None))
+        raise self.retry(countdown=600)
+
+    result = noisy.delay()
+    work()
+    detail = app.outbox.task(result.id)
+    assert detail.task.state == "retrying"
+    assert "oops (ValueError: real cause a note)" in detail.log
+
+
+def test_a_numeric_secret_is_hidden_in_progress_and_in_the_error(app, work):
+    app.conf.update(result_backend="outbox")
+    app.backend_cls = "outbox"
+    progress = []
+
+    @app.task(name="pin", bind=True)
+    def pin(self, password):
+        self.update_state(state="PROGRESS", meta={"note": f"trying {password}"})
+        progress.append(app.outbox.task(self.request.id).task.progress)
+        raise ValueError(f"bad {password}")
+
+    result = pin.delay(12345678)
+    work()
+    assert progress == ['PROGRESS note="trying ***"']
+    assert app.outbox.task(result.id).task.error == "ValueError: bad ***"
+
+
+@pytest.mark.parametrize(("search", "found"), [("order_id=17", 1), ("order", 1), ("YWJj==", 1), ("17", 2)])
+def test_a_search_tells_names_from_values(app, search, found):
+    task = app.task(name="note")(lambda order_id, text: None)
+    task.delay(1, "order_id=17, x")
+    task.delay(17, "YWJj==")
+    assert len(app.outbox.find_tasks(search=search).page().tasks) == found
+
+
 def test_no_command_and_no_line_of_the_tracer_shows_a_secret(app, work, cli, caplog):
     app.conf.update(result_backend="outbox", result_extended=True)
     app.backend_cls = "outbox"
@@ -93,6 +137,7 @@ def test_no_command_and_no_line_of_the_tracer_shows_a_secret(app, work, cli, cap
     @app.task(name="log_in", bind=True)
     def log_in(self, source, password, *, fails):
         self.step.run("session", lambda: {"access_token": secret + "-step", "user": "ann"})
+        self.step.run("note", lambda: f"used {password}")
         logger.warning("trying %s with %s", source, password)
         if fails:
             raise PermissionError(f"{password} is wrong for {source}")
@@ -125,6 +170,10 @@ def test_no_command_and_no_line_of_the_tracer_shows_a_secret(app, work, cli, cap
         ("sent Bearer abcdefghijklmnopqrstuvwxyz", "sent Bearer ***"),
         ("InvalidTokenError: it has expired", None),
         ("KeyError: 'password'", None),
+        ("{'token': ['a', 'b'], 'credentials': {'pw': 'c'}}", "{'token': ***, 'credentials': ***}"),
+        ('{\\"password\\": \\"a b\\", \\"n\\": 1}', '{\\"password\\": \\"***\\", \\"n\\": 1}'),
+        ('password="abc def', "password=***"),
+        ("f(password=ab(cd)ef)", "f(password=***)"),
         ("if token==expected:", None),
     ],
 )

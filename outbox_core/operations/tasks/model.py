@@ -146,17 +146,25 @@ def arguments_text(effect: Mapping[str, Any]) -> str:
     return _arguments_text(call_for_display(effect))
 
 
-def _arguments_text(call: Mapping[str, Any]) -> str:
+def unnamed_arguments_text(effect: Mapping[str, Any]) -> str:
+    """Return `arguments_text` without the names of positional arguments."""
+    return _arguments_text(call_for_display(effect), named=False)
+
+
+def _arguments_text(call: Mapping[str, Any], *, named: bool = True) -> str:
     args = call.get("args") or []
     kwargs = call.get("kwargs") or {}
     if isinstance(args, list):
-        prefixes = chain((f"{name}=" for name in parameters_of(call)), repeat(""))
+        names = parameters_of(call) if named else ()
+        prefixes = chain((f"{name}=" for name in names), repeat(""))
         positional = [prefix + json_text(value) for value, prefix in zip(args, prefixes, strict=False)]
     else:
         positional = [_unwrapped(str(args))]
-    named = [f"{name}={json_text(value)}" for name, value in kwargs.items()] if isinstance(kwargs, dict) else [kwargs]
+    keywords = (
+        [f"{name}={json_text(value)}" for name, value in kwargs.items()] if isinstance(kwargs, dict) else [kwargs]
+    )
     # For another serializer, both are the same placeholder.
-    return ", ".join(map(str, named if positional == named else [*positional, *named]))
+    return ", ".join(map(str, keywords if positional == keywords else [*positional, *keywords]))
 
 
 def _unwrapped(argsrepr: str) -> str:

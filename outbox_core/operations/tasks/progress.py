@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
-from outbox_core.common.redaction import redact_value
+from outbox_core.common.redaction import redact_value, without_values
 from outbox_core.effects.states import State
 from outbox_core.operations.explain.steps import describe_steps
-from outbox_core.tasks.display import hides_arguments, json_text, one_line, read_message
+from outbox_core.tasks.display import hidden_in, hides_arguments, json_text, one_line, read_message
 from outbox_core.tasks.states import RESERVED
 
 if TYPE_CHECKING:
@@ -46,8 +46,10 @@ def _reported(effect: Mapping[str, Any], value: StoredValue | None) -> str:
     if info is None or hides_arguments(effect):
         return one_line(state)
     if isinstance(info, dict):
-        return one_line(f"{state} " + ", ".join(f"{name}={json_text(item)}" for name, item in info.items()))
-    return one_line(f"{state} {json_text(info)}")
+        text = ", ".join(f"{name}={json_text(item)}" for name, item in info.items())
+    else:
+        text = json_text(info)
+    return one_line(without_values(f"{state} {text}", hidden_in(read_message(effect.get("message")))))
 
 
 def _last_step(effect: Mapping[str, Any]) -> str:

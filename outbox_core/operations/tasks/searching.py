@@ -8,14 +8,15 @@ from uuid import UUID
 
 from outbox_core.common.ids import is_event_id
 from outbox_core.errors import InvalidInputError
-from outbox_core.operations.tasks.model import arguments_text
+from outbox_core.operations.tasks.model import arguments_text, unnamed_arguments_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 _MAX_CHARS = 200
 _TERM = re.compile(r'(?:"[^"]*"|\S)+')
-_NAME = re.compile(r"[\w.-]+")
+_PAIR = re.compile(r"([\w.-]+)=(?!=*$)(.+)", re.DOTALL)
+_STRING = r'"(?:[^"\\]|\\.)*+"'
 _UUID_DIGITS = re.compile(r"(?![0-9]+$)[0-9a-f]{32}", re.IGNORECASE)
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _WORD = re.compile(r"[A-Za-z0-9]+")
@@ -35,7 +36,9 @@ class ArgumentSearch:
             raise InvalidInputError(f"search: give from 1 to {_MAX_CHARS} characters")
         terms = [_with_dashes(term) for term in _TERM.findall(text)]
         self.task_id = text.strip() if is_event_id(text.strip()) else ""
-        self._terms = [re.compile(_term_pattern(term), re.IGNORECASE) for term in terms]
+        pairs = [pair for term in terms if (pair := _PAIR.fullmatch(term))]
+        self._pairs = [re.compile(_pair_pattern(pair[1], pair[2]), re.IGNORECASE) for pair in pairs]
+        self._terms = [re.compile(_term_pattern(term), re.IGNORECASE) for term in terms if not _PAIR.fullmatch(term)]
         whole = {value for term in terms if (value := term.rpartition("=")[2]).isdigit()}
         words = (word for term in terms for word in _WORD.findall(term))
         self.patterns = tuple(f"{_STORED_START}{word}(?![A-Za-z0-9])" if word in whole else word for word in words)
@@ -43,8 +46,11 @@ class ArgumentSearch:
 
     def matches(self, effect: Mapping[str, Any]) -> bool:
         """Return whether a stored task has these arguments."""
-        arguments = arguments_text(effect)
-        return all(term.search(arguments) for term in self._terms)
+        values = unnamed_arguments_text(effect) if self._terms else ""
+        if not all(term.search(values) for term in self._terms):
+            return False
+        arguments = arguments_text(effect) if self._pairs else ""
+        return all(any(found["pair"] for found in pair.finditer(arguments)) for pair in self._pairs)
 
 
 def _with_dashes(term: str) -> str:
@@ -53,12 +59,14 @@ def _with_dashes(term: str) -> str:
     return f"{name}{equals}{UUID(value)}" if _UUID_DIGITS.fullmatch(value) else term
 
 
+def _pair_pattern(name: str, value: str) -> str:
+    """Also finds `"order": 17` in a dict, and the `'order': '17'` of a `kwargsrepr`. Other strings are skipped whole."""
+    value = _text_pattern(value)
+    key = rf"""(?<![\w-]){re.escape(name)}=|["']{re.escape(name)}["']: """
+    return rf"""(?P<pair>(?:{key})(?:"{value}"|'{value}'|{value}(?=[,\]}})]|$)))|{_STRING}"""
+
+
 def _term_pattern(term: str) -> str:
-    name, _, value = term.partition("=")
-    if value and _NAME.fullmatch(name):
-        # It also finds `"order": 17` in a dict, and the `'order': '17'` of a `kwargsrepr`.
-        value = _text_pattern(value)
-        return rf"""(?<![\w-]){re.escape(name)}(?:=|["']: )(?:"{value}"|'{value}'|{value}(?=[,\]}})]|$))"""
     if term.isdigit():
         return rf"(?<![A-Za-z0-9]){term}(?![A-Za-z0-9])"
     return _text_pattern(term) + ("(?![0-9])" if term[-1].isdigit() else "")

@@ -86,8 +86,10 @@ def _format(line: _Line, hidden: Sequence[str]) -> str:
     record = line.record
     is_unchanged = record.msg is line.template and record.args is line.args
     message = line.message if is_unchanged else _message(record)
-    if isinstance(record.exc_info, tuple) and record.exc_info[1] is not None:
-        message += f" ({traceback.format_exception_only(record.exc_info[1])[-1].strip()})"
+    if isinstance(record.exc_info, tuple):
+        for error in record.exc_info[1:2]:
+            if isinstance(error, BaseException):
+                message += f" ({''.join(traceback.format_exception_only(error)).strip()})"
     message = " ".join(redact_text(message, hidden).split())
     text = f"{time.strftime('%H:%M:%S', time.gmtime(record.created))} {record.levelname} {message}"
     text = text.encode(errors="backslashreplace").decode()
