@@ -15,7 +15,7 @@ from tests.harness.examples import claim, done, materialize, new_effect, subscri
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at
 from tests.simulation.play import append, cursor_of, drain_whole, run_turn, run_whole, until_all_settled
 
-pytestmark = [pytest.mark.promise("E51"), pytest.mark.long_on_mongo]
+pytestmark = [pytest.mark.promise("E52"), pytest.mark.long_on_mongo]
 LENIENT = TOLERANT.with_options(document_class=RawBSONDocument)
 TENANTS = ["a", "b", "c"]
 CALLS = ["group.read", "effects.materialize", "group.commit", "group.clear_undrained"]
@@ -222,7 +222,7 @@ def test_a_group_reaches_only_the_tenants_that_it_names(three):
         group.effects.materialize([new_effect(9, "s")], harness.now())
 
 
-@pytest.mark.promise("E51")
+@pytest.mark.promise("E52")
 def test_a_cursor_that_cannot_be_written_does_not_stall_a_neighbours_backlog(mongo_harness):
     three = Deployment(mongo_harness)
     mongo_harness.change("trigger_cursors", "b", journal=None)

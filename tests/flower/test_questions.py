@@ -154,7 +154,7 @@ def test_errors_workflows_signals_and_pauses_can_be_operated(page, stack):  # no
         look(tab)
     expect(row(page, "Errors", "ConnectionError").get_by_role("link", name="6 retrying")).to_be_visible()
     row(page, "Errors", "TimeoutError").get_by_role("link", name="did not answer").click()
-    expect(page.get_by_label("Log", exact=True)).to_contain_text("card_token='***'")
+    expect(page.get_by_label("Log", exact=True)).to_contain_text("charging order 900 with card_token=***")
     expect(page.locator("pre").last).to_contain_text(re.compile(r"last\):\s+File \S+shop.py"))
     look("failed-task")
     visit("Errors")

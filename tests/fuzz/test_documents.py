@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from pymongo.errors import WriteError
 
 from outbox_core.effects.chords import ChordStarted
+from outbox_core.effects.chunks import Chunk
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.pauses import PauseKind, Scope
@@ -123,6 +124,7 @@ class World:
         chord = ChordStarted("chord", "{}", ["member"])
         harness.acme.effects.enqueue([stored_call("member", chord_write=chord)])
         self.outbox.enqueue(stored_call("unique", unique=Unique(key="key")))
+        harness.acme.effects.store_chunks([Chunk(f"{ACME}|chunk", "{}")])
         harness.store.results.put("result", "{}", None)
         harness.store.workers.record(report())
         self.outbox.schedule(ACME, "yearly", "@yearly")

@@ -192,7 +192,8 @@ def test_many_steps_and_signals_are_summarized(flows, cli, mongo_harness):
 ODD = [None, 7, "\x1b[2J", "[" * 5_000, '{"args": ["\\ud800"], "classes": []}', [7], {"0": 7}]
 FIELDS = ("name", "kind", "at", "number", "value", "signal", "error", "until", "children", "signal_id")
 DAMAGE = [
-    *(dict.fromkeys(("steps", "signals", "waits_for", "updated_at"), odd) for odd in ODD),
+    # MongoDB refuses arrays in both `waits_for` and `updated_at`, because they share an index.
+    *(dict.fromkeys(("steps", "signals", field), odd) for odd in ODD for field in ("waits_for", "updated_at")),
     *({name: {"0": dict.fromkeys(FIELDS, odd), "x": {"value": odd}} for name in ("steps", "signals")} for odd in ODD),
     {"waits_for": "call:x", "steps": {"0": {"name": "x", "children": ODD}, "1": {"kind": "sleep"}}},
     {"waits_for": "\x1b[2J", "updated_at": None},

@@ -60,7 +60,7 @@ def _with_dashes(term: str) -> str:
 
 
 def _pair_pattern(name: str, value: str) -> str:
-    """Also finds `"order": 17` in a dict, and the `'order': '17'` of a `kwargsrepr`. Other strings are skipped whole."""
+    """Also finds `"order": 17` in a dict, and the `'order': '17'` of a `kwargsrepr`. Other strings are skipped."""
     value = _text_pattern(value)
     key = rf"""(?<![\w-]){re.escape(name)}=|["']{re.escape(name)}["']: """
     return rf"""(?P<pair>(?:{key})(?:"{value}"|'{value}'|{value}(?=[,\]}})]|$)))|{_STRING}"""

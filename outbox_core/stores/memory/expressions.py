@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import operator
+import zlib
 from datetime import UTC, datetime, timedelta
 from functools import reduce
 from typing import TYPE_CHECKING, Any
@@ -104,7 +105,13 @@ def _date_diff(operand: Document, document: Document, variables: Variables) -> A
     return _subtract(end, start)
 
 
+def _rand(_operand: Document, document: Document, _variables: Variables) -> float:
+    """Return a number from 0 to 1 that depends on the document's id, so that tests are repeatable."""
+    return zlib.crc32(repr(document.get("_id")).encode()) / 2**32
+
+
 _LAZY: dict[str, Callable[[Any, Document, Variables], Any]] = {
+    "$rand": _rand,
     "$and": lambda operands, *scope: all(is_true(evaluate(item, *scope)) for item in operands),
     "$cond": _cond,
     "$convert": _convert,
@@ -206,7 +213,6 @@ _EAGER: dict[str, Callable[..., Any]] = {
     "$ne": _compared(operator.ne),
     "$not": lambda value: not is_true(value),
     "$objectToArray": _unless_null(lambda fields: [{"k": name, "v": value} for name, value in fields.items()]),
-    "$rand": lambda _options: 0.5,  # Tests must be repeatable.
     "$setUnion": _unless_null(_union),
     "$size": lambda items: len(_array(items)),
     "$slice": _unless_null(_slice),
