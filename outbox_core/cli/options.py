@@ -54,7 +54,9 @@ required_audit_options = stacked(
 def page_options(cursor: str = "CURSOR") -> Decorator:
     """Return --after and --limit. `cursor` is the placeholder for the value of --after."""
     return stacked(
-        click.option("--after", default="", metavar=cursor, help="Continue from next_after from the previous page."),
+        click.option(
+            "--after", default="", metavar=cursor, help="Continue after the previous page, which prints this value."
+        ),
         click.option(
             "--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Maximum results."
         ),

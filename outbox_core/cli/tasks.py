@@ -90,7 +90,9 @@ def _minutes(outbox: Outbox, since: str) -> int:
 
 @tasks.command("list")
 @filter_options
-@click.option("--after", default="", metavar="CURSOR", help="Continue from next_after of the previous page.")
+@click.option(
+    "--after", default="", metavar="CURSOR", help="Continue after the previous page, which prints this value."
+)
 @click.option("--limit", type=click.IntRange(1, 10_000), default=20, show_default=True, help="Maximum results.")
 @json_option
 def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
+from functools import partial
 from itertools import chain, repeat
 from typing import TYPE_CHECKING
+from urllib.parse import quote, quote_plus
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -20,9 +22,14 @@ SHORTEST_SECRET = 8
 
 # The user and password in a URL. A JSON string ends at a quote; a backslash may escape a character.
 _CREDENTIALS = re.compile(r"(?<=://)[^\s/?#\"']+@", re.ASCII)
+_NOT_A_PORT = r"""(?!\d*+(?:[\s/?#,;.:'")\]>\\]|$))"""
+_UNESCAPED_CREDENTIALS = re.compile(rf"""(?<=://)[\w.%~+-]{{0,200}}+:{_NOT_A_PORT}[^\s"'@]{{1,200}}+@""", re.ASCII)
+_PASSWORD_WITHOUT_HOST = re.compile(rf"""(://[\w.%~+-]{{1,200}}+:){_NOT_A_PORT}[^\s/?#"']+""", re.ASCII)
 _SIGNING_SECRET = re.compile(r"whsec_[A-Za-z0-9+/=]{8,}", re.ASCII)
-_SENSITIVE = r"passw|secret|token|authorization|credential|cookie|(?:api|access|private).?key"
+_SENSITIVE = r"passw|(?<![a-z])pwd|secret|token|authorization|credential|cookie|(?:api|access|private).?key"
 _SENSITIVE_KEY = re.compile(_SENSITIVE, re.IGNORECASE)
+_COUNT_KEY = re.compile(r"tokens|token.?(?:count|limit)", re.IGNORECASE)
+_HEADER_NAME = re.compile(r"[\w-]{0,40}(?:authorization|cookie|api.?key|-token)", re.IGNORECASE)
 _QUOTED = r"""b?'(?:[^'\\\n]|\\.)*+'|b?"(?:[^"\\\n]|\\.)*+\""""
 _ESCAPED = r"""\\"[^"\n]*+\""""
 _NESTED = r"\[[^\[\]\n]*+\]|\{[^{}\n]*+\}"
@@ -34,12 +41,17 @@ _NAMED_SECRET = re.compile(
 )
 """`password=x`, or `'password': 'x'`. A bare colon does not count, because it also follows `InvalidTokenError`."""
 
+_REFUSAL = r"(?:denied|failed|missing|required|invalid|expired|not?)\b"
 _SECRET_HEADER = re.compile(
-    r"((?:authorization|cookie|api-key): )[^\n'\"]+|\b(Bearer )[\w.~+/=-]{16,}", re.IGNORECASE | re.ASCII
+    rf"""((?:authorization|cookie|api-key)(?:: |['"], ['"]))(?!{_REFUSAL})[^\n'"]+|\b(Bearer )[\w.~+/=-]{{16,}}""",
+    re.IGNORECASE | re.ASCII,
 )
+_SOURCE_LINE = re.compile(r'  File "[^\n]*", line \d+, in [^\n]*\n[ |]*    [^\n]*\Z')
+_LONGEST_FRAME = 400
 _SHORTEST_ARGUMENT = 6
 _LONGEST_ARGUMENT = 4_096
 _MAX_HIDDEN = 50
+_URL_ENCODERS = (partial(quote), partial(quote, safe=""), partial(quote_plus))
 _URL_PATH = re.compile(r"\A(https?://[^/?#]*[/?#]).+", re.IGNORECASE | re.DOTALL)
 
 
@@ -93,6 +105,8 @@ def redact(text: str) -> str:
         text = _known.pattern.sub(REDACTED, text)
     if "://" in text:
         text = _CREDENTIALS.sub(REDACTED + "@", text)
+        text = _UNESCAPED_CREDENTIALS.sub(REDACTED + "@", text)
+        text = _PASSWORD_WITHOUT_HOST.sub(rf"\1{REDACTED}", text)
     return _SIGNING_SECRET.sub(REDACTED, text) if "whsec_" in text else text
 
 
@@ -114,10 +128,31 @@ def without_values(text: str, hidden: Iterable[str]) -> str:
 
 
 def _without_value(found: re.Match[str]) -> str:
-    quote = found[2][-1] if found[2][-1] in "'\"" else ""
-    if quote and found[2].startswith("\\"):
-        quote = "\\" + quote
-    return f"{found[1]}{quote}{REDACTED}{quote}"
+    """Hide a named value, unless it is a count, or an expression in a traceback's line of source code."""
+    mark = found[2][-1] if found[2][-1] in "'\"" else ""
+    if found[2].isdigit() and _COUNT_KEY.search(found[1]):
+        return found[0]
+    is_expression = "'" not in found[2] and '"' not in found[2] and not found[2].isdigit()
+    if is_expression and _SOURCE_LINE.search(found.string, max(0, found.start() - _LONGEST_FRAME), found.start()):
+        return found[0]
+    if mark and found[2].startswith("\\"):
+        mark = "\\" + mark
+    return f"{found[1]}{mark}{REDACTED}{mark}"
+
+
+def is_secret(name: object, value: object = None) -> bool:
+    """Return whether the value of a parameter, key, step or signal is hidden. `max_tokens=4096` is not."""
+    if not _SENSITIVE_KEY.search(str(name)):
+        return False
+    return not (isinstance(value, int) and _COUNT_KEY.search(str(name)))
+
+
+def _named_items(values: Sequence[object]) -> Iterable[tuple[object, object]]:
+    """Return a list's items with their names. Only the value in a header such as `("Cookie", "...")` has one."""
+    match values:
+        case [str() as name, value] if _HEADER_NAME.fullmatch(name):
+            return [("", name), (name, value)]
+    return (("", item) for item in values)
 
 
 def redact_arguments(args: Sequence[object], parameters: Sequence[str]) -> list[object]:
@@ -133,16 +168,17 @@ def hidden_values(args: Sequence[object], kwargs: object, parameters: Sequence[s
     named = dict(zip(parameters, args, strict=False))
     waiting: list[tuple[object, bool]] = [([named, args[len(named) :], kwargs], False)]
     while waiting and len(found) < _MAX_HIDDEN:
-        value, is_secret = waiting.pop()
-        if isinstance(value, int) and value.bit_length() <= _LONGEST_ARGUMENT:
+        value, is_hidden = waiting.pop()
+        if is_hidden and isinstance(value, int) and value.bit_length() <= _LONGEST_ARGUMENT:
             value = str(value)
         if isinstance(value, str):
-            if is_secret and _SHORTEST_ARGUMENT <= len(value) <= _LONGEST_ARGUMENT:
+            if is_hidden and _SHORTEST_ARGUMENT <= len(value) <= _LONGEST_ARGUMENT:
                 found.add(value)
         elif isinstance(value, Mapping | list | tuple) and id(value) not in seen:
             seen.add(id(value))
-            items = value.items() if isinstance(value, Mapping) else (("", item) for item in value)
-            waiting += [(item, is_secret or bool(_SENSITIVE_KEY.search(str(name)))) for name, item in items]
+            items = value.items() if isinstance(value, Mapping) else _named_items(value)
+            waiting += [(item, is_hidden or is_secret(name, item)) for name, item in items]
+    found |= {encode(value, errors="replace") for value in found for encode in _URL_ENCODERS}
     return sorted(found, key=len, reverse=True)
 
 
@@ -151,7 +187,7 @@ def redact_value(value: object, key: object = "", within: tuple[int, ...] = ()) 
 
     `within` has the ids of the enclosing containers, to cut off cycles and very deep values.
     """
-    if _SENSITIVE_KEY.search(str(key)):
+    if is_secret(key, value):
         return REDACTED
     if id(value) in within or len(within) > MAX_ARGUMENT_DEPTH + 1:
         return "..."
@@ -159,7 +195,7 @@ def redact_value(value: object, key: object = "", within: tuple[int, ...] = ()) 
     if isinstance(value, Mapping):
         return {redact(str(name)): redact_value(item, name, within) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [redact_value(item, "", within) for item in value]
+        return [redact_value(item, name, within) for name, item in _named_items(value)]
     if isinstance(value, str):
         return redact_text(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
     return value

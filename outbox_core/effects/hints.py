@@ -133,7 +133,9 @@ def unblock(store: TenantStore, hints: Hints, effect_ids: Collection[str] = ()) 
         unblocked = store.effects.unblock(effect_ids)
     except OutboxError as error:
         _log.info(
-            "tenant %s: could not pass on its ordering keys; a periodic check will retry: %s", store.tenant_id, error
+            "tenant %s: could not release the next calls of its ordering keys; a periodic check will retry: %s",
+            store.tenant_id,
+            error,
         )
         return frozenset()
     for queue in sorted(unblocked.queues):

@@ -127,10 +127,14 @@ def resume_work(
 def end_timed_pauses(store: Store, runtime: Runtime) -> None:
     """Lift the pauses whose duration has passed, and begin to resume their effects. Sweeps resume the rest."""
     timed = [pause for pause in store.pauses.all() if pause.until is not None]
-    now = store.maintenance.now() if timed else None
+    if not timed:
+        return
+    now = store.maintenance.now()
     for pause in timed:
+        if pause.until is None or pause.until > now:
+            continue
         request = OperatorRequest(by="outbox", why="its duration has passed", operation=runtime.entropy.token())
-        if now and pause.until and pause.until <= now and store.pauses.resume(pause.scope, request, if_over=True):
+        if store.pauses.resume(pause.scope, request, if_over=True):
             _log.warning("%s is resumed, because the duration of its pause has passed", pause.scope.as_tasks)
             if pause.scope.kind is PauseKind.TENANT:
                 runtime.hints.turn(pause.scope.tenant_id)

@@ -10,7 +10,7 @@ from outbox_core.common.redaction import redact_arguments, redact_text, redact_v
 from outbox_core.effects.steps import DELIVER
 from outbox_core.tasks.display import (
     EMBEDDED,
-    hidden_in,
+    hidden_in_task,
     hides_arguments,
     json_text,
     parameters_of,
@@ -28,11 +28,11 @@ def for_display(effect: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a stored effect without secrets, what `argsrepr` hides, or the due time of an endless wait."""
     shown = _with_period(effect)
     hidden = hides_arguments(effect)
-    secrets = hidden_in(read_message(effect.get("message")))
+    secrets = hidden_in_task(effect)
     if "message" in effect:
         shown["message"] = _message(effect)
     if effect.get("result"):  # With `result_extended`, a result also contains the arguments.
-        shown["result"] = _HIDDEN if hidden else _result(effect)
+        shown["result"] = _HIDDEN if hidden else _result(effect, secrets)
     for field in effect.keys() & {"steps", "signals"}:
         if isinstance(effect[field], Mapping):
             shown[field] = {
@@ -100,14 +100,13 @@ def _without_arguments(value: object) -> object:
     return shown
 
 
-def _result(effect: Mapping[str, Any]) -> str:
+def _result(effect: Mapping[str, Any], secrets: list[str]) -> str:
     meta = read_message(effect["result"])
     if not meta:
         return "(not stored as JSON)"
-    call = read_message(effect.get("message"))
     if isinstance(meta.get("args"), list):
-        meta["args"] = redact_arguments(meta["args"], parameters_of(call))
-    return without_values(json_text(redact_value(meta)), hidden_in(call))
+        meta["args"] = redact_arguments(meta["args"], parameters_of(read_message(effect.get("message"))))
+    return without_values(json_text(redact_value(meta)), secrets)
 
 
 def _entry(entry: object, secrets: list[str], *, hidden: bool) -> object:
@@ -118,7 +117,7 @@ def _entry(entry: object, secrets: list[str], *, hidden: bool) -> object:
     if "value" in entry:
         shown["value"] = _HIDDEN if hidden else without_values(_value(entry), secrets)
     if "error" in entry:
-        shown["error"] = without_values(": ".join(read_error(entry["error"])), secrets)
+        shown["error"] = ": ".join(read_error(entry["error"], secrets))
     return shown
 
 

@@ -395,6 +395,9 @@ def _map(self: _OwnTask, task: Any, it: Any) -> list[Any]:
 
 def _starmap(self: _OwnTask, task: Any, it: Any) -> list[Any]:
     inner = signature(task, app=self.app).type
+    if any(scope.holds_task(inner.name, "") for scope in self.attempt.run.store.subscriptions.pauses()):
+        paused = TransientError(f"task {inner.name} is paused")
+        raise self.retry(exc=paused, countdown=_LONGEST_CHECK_S, max_retries=self.request.retries + 1)
     results = []
     for item in it:
         result = inner(*item)

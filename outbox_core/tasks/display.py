@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from outbox_core.common.payload import stored_text, stored_time
-from outbox_core.common.redaction import hidden_values, redact, redact_value
+from outbox_core.common.redaction import hidden_values, redact, redact_value, without_values
 from outbox_core.effects.chunks import LARGE, without_moved
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
 ENCODED = "outbox_body"
 """The field of a stored call that holds the content type, encoding and Base64 data from another serializer."""
@@ -73,12 +73,27 @@ def hidden_in(call: Mapping[str, Any]) -> list[str]:
     return hidden_values(args if isinstance(args, list) else [], call.get("kwargs"), parameters_of(call))
 
 
-def read_error(stored: object) -> tuple[str, str]:
-    """Return the class name and redacted message of a step's stored failure."""
+def hidden_in_task(effect: Mapping[str, Any]) -> list[str]:
+    """Return the values of a stored task's secret arguments and steps."""
+    hidden = hidden_in(read_message(effect.get("message")))
+    steps = effect.get("steps")
+    for step in steps.values() if isinstance(steps, dict) else ():
+        if isinstance(step, dict) and "value" in step:
+            hidden += hidden_in_step(step.get("name"), step["value"])
+    return hidden
+
+
+def hidden_in_step(name: object, stored: object) -> list[str]:
+    """Return the secrets in a step's stored value. The step's name counts as the value's key."""
+    return hidden_values([read_message(stored).get("args")], None, [str(name)])
+
+
+def read_error(stored: object, hidden: Iterable[str]) -> tuple[str, str]:
+    """Return the class name of a step's stored failure, and its message without secrets."""
     try:
         error = json.loads(str(stored))
         message = ", ".join(str(redact_value(one)) for one in error["args"])
-        return one_line(error["classes"][0].rpartition(".")[2]), one_line(message)
+        return one_line(error["classes"][0].rpartition(".")[2]), one_line(without_values(message, hidden))
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
         return "(unreadable)", ""
 

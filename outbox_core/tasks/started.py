@@ -27,10 +27,16 @@ _LONGEST_WAIT = timedelta(seconds=15)
 
 
 def started_ids(claimed: Iterable[Row], workers: Sequence[Worker], now: datetime) -> frozenset[str]:
-    """Return the ids of those claimed effects that have started. For a worker that does not report, all have."""
+    """Return the ids of those claimed effects that have started, and whose leases have not expired.
+
+    For a worker that does not report, all have started.
+    """
     processes = {worker.worker_id: worker.concurrency - worker.ordinary for worker in workers}
     by_worker = defaultdict(list)
     for row in claimed:
+        lease_end = stored_time(row, "not_before")
+        if lease_end is not None and lease_end <= now:
+            continue
         claimed_at = stored_time(row, "claimed_at") or now
         rank = row["rank"] if isinstance(row.get("rank"), int) else 0
         by_worker[stored_text(row, "claimed_by")].append(

@@ -39,7 +39,7 @@ class TaskState(StrEnum):
 
 
 RESERVED = "reserved"
-"""The key that a reader adds to a claimed task which waits in its worker for a free process. It is not stored."""
+"""The key that a reader adds to a claimed task which waits for a free process, or whose lease has expired."""
 
 STORED_STATES = {
     TaskState.WAITING: (State.PENDING, State.BLOCKED, State.CLAIMED),

@@ -3,10 +3,13 @@
 import json
 import logging
 import time
+from datetime import timedelta
+from urllib.parse import quote
 
 import pytest
 
 from outbox_core.common.redaction import redact_text
+from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.tasks.running.logs import MAX_LINE_CHARS, MAX_LINES
 
 pytestmark = pytest.mark.promise("O12")
@@ -45,6 +48,52 @@ def test_an_exception_that_is_only_passed_to_retry_has_the_place_of_that_call(ap
     work()
     (group,) = app.outbox.find_tasks().errors().groups
     assert (group.error, group.error_at, group.retrying) == ("ConnectionError", line_of(sync), 1)
+
+
+@pytest.mark.parametrize(("max_retries", "error"), [(1, "JSONDecodeError"), (0, "MaxRetriesExceededError")])
+def test_a_bare_retry_has_the_place_of_the_exception_that_it_handles(app, work, max_retries, error):
+    def sync(self):
+        try:
+            parse("{")
+        except ValueError:
+            self.retry(countdown=600)
+
+    app.task(name="sync", bind=True, max_retries=max_retries)(sync).delay()
+    work()
+    (group,) = app.outbox.find_tasks().errors().groups
+    assert (group.error, group.error_at) == (error, line_of(parse))
+
+
+def test_an_error_repeats_no_secret_of_a_step_a_header_or_a_quoted_argument(app, work, cli):
+    @app.task(name="fetch", bind=True)
+    def fetch(self, password, headers, max_tokens):
+        token = self.step.run("get token", lambda: "of-the" + "-step")
+        raise ValueError(f"{token} {quote(password, safe='')} {headers[0][1]} {max_tokens}")
+
+    result = fetch.delay("a/b c&d!", [["X-Api-Key", "of-the-header"]], 409600)
+    work()
+    assert app.outbox.effect(f"default|#task|{result.id}")["last_error"] == "ValueError: *** *** *** 409600"
+    assert 'password="***", headers=[["X-Api-Key", "***"]], max_tokens=409600' in cli("tasks", "show", result.id)
+
+
+@pytest.mark.parametrize("search", ["note=None", "note=null", "path=C:\\new\\a", "new\\a"])
+def test_a_search_takes_values_as_python_writes_them(app, search):
+    task = app.task(name="copy")(lambda path, note: (path, note))
+    wanted = task.delay("C:\\new\\a", None)
+    task.delay("C:/new/a", "None of them")
+    assert [found.task_id for found in app.outbox.find_tasks(search=search)] == [wanted.id]
+
+
+def test_a_task_whose_lease_has_expired_is_not_running(app, echo, mongo_harness):
+    result = echo.delay()
+    now = app.outbox.store.maintenance.now()
+    claim = {"state": "claimed", "claim_id": "c", "claimed_by": "gone", "claimed_at": now - timedelta(minutes=2)}
+    for lease_s, state in [(60, "running"), (-1, "waiting")]:
+        lease = {"not_before": now + timedelta(seconds=lease_s)}
+        mongo_harness.database[EFFECTS].update_one({"event_id": result.id}, {"$set": claim | lease})
+        assert [task.state for task in app.outbox.find_tasks(state=state)] == [state]
+        assert app.outbox.task_summary().total.running == (state == "running")
+    assert "stopped renewing its lease" in " ".join(app.outbox.task(result.id).reasons)
 
 
 @pytest.mark.parametrize("is_async", [False, True])
@@ -175,6 +224,15 @@ def test_no_command_and_no_line_of_the_tracer_shows_a_secret(app, work, cli, cap
         ('password="abc def', "password=***"),
         ("f(password=ab(cd)ef)", "f(password=***)"),
         ("if token==expected:", None),
+        ("cannot use azure://app:Sec~ret-9?tenant=t", "cannot use azure://app:***?tenant=t"),
+        ("postgres://u:Sl/a#sh@db/x", "postgres://***@db/x"),
+        ("https://host:8443/users/ann@example.com, mongodb://a:1,b:2/ and http://host: refused", None),
+        ("UID=u;PWD=Odbc99;", "UID=u;PWD=***;"),
+        ("[('Authorization', 'Basic YW5uOnB3')]", "[('Authorization', '***')]"),
+        ("max_tokens=4096, token=4096", "max_tokens=4096, token=***"),
+        ("Authorization: denied for ann", None),
+        ('  File "a.py", line 3, in run\n    log_in(password=password)', None),
+        ('  File "a.py", line 3, in run\n    f(token="abc")', '  File "a.py", line 3, in run\n    f(token="***")'),
     ],
 )
 def test_text_loses_only_the_values_of_secret_names(text, shown):

@@ -75,6 +75,16 @@ def test_a_pattern_does_not_hold_the_outboxs_own_tasks(flows, app):
     assert flows.result(body) == [1, 2]
 
 
+def test_a_pause_holds_the_chunks_of_its_task_for_as_long_as_it_lasts(timed, kit):
+    kit.outbox.pause_tasks("val*", by="ann", why="test")
+    timed.value.chunks([(1,), (2,), (3,)], 2).apply_async()
+    kit.run_for("2m")
+    assert timed.ran("value") == []
+    kit.outbox.resume_tasks("val*", by="ann", why="test")
+    kit.run_to_the_end(20)
+    assert sorted(timed.ran("value")) == [1, 2, 3]
+
+
 def test_a_pause_ends_after_its_duration_which_a_later_pause_replaces(timed, kit):
     def pause(**options):
         return kit.outbox.pause_tasks("value", by="ann", why="test", **options)
@@ -124,14 +134,18 @@ def test_the_released_commands_warn_and_still_pause_and_lists_report_unknown_ter
 
 
 def test_misspelt_and_misplaced_options_are_reported_by_name(app, caplog):
-    task = app.task(name="book", concurency=1, order_key=str, unique_on=["a"], retry_backoff=True)(lambda: None)
-    task.apply_async(uniqe_key="a", transactional=True, MessageGroupId="g")
+    task = app.task(name="book", concurency=1, order_key=str, unique_on=["a"], retry_backoff=True, ratelimit=1)(
+        lambda: None
+    )
+    task.apply_async(uniqe_key="a", transactional=True, MessageGroupId="g", coutdown=5)
     ordinary = app.task(name="plain", base=Task, ordering_key=str)(lambda: None)
     ordinary.apply_async(tenant="acme")
     warn_of_task_options(type(app.tasks["plain"]), is_durable=False)
-    assert sorted({text for text in caplog.messages if text.startswith("task ")}) == [
+    assert sorted(text for text in caplog.messages if text.startswith("task ")) == [
         "task book: concurency is not an option; did you mean concurrency?",
+        "task book: coutdown is not an option of a call; did you mean countdown?",
         "task book: order_key is not an option; did you mean ordering_key?",
+        "task book: ratelimit is not an option; did you mean rate_limit?",
         "task book: transactional has no effect on a call; pass it to the task's decorator",
         "task book: uniqe_key is not an option of a call; did you mean unique_key?",
         "task plain: ordering_key has no effect, because the task is not durable",

@@ -245,7 +245,7 @@ def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> 
     due = stored_time(document, "not_before")
     ended_at = stored_time(document, "updated_at")
     match document.get("state"):
-        case State.CLAIMED if document.get(RESERVED):
+        case State.CLAIMED if document.get(RESERVED) and due is not None and due > now:
             return []
         case State.CLAIMED:
             ended = "in hand"

@@ -14,7 +14,7 @@ from outbox_core.effects.ending import waiting_calls
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import SignalSummary, StepSummary, WaitSummary
 from outbox_core.tasks.display import (
-    hidden_in,
+    hidden_in_task,
     hides_arguments,
     is_suspended,
     one_line,
@@ -27,7 +27,7 @@ from outbox_core.tasks.display import (
 def describe_steps(document: Mapping[str, Any], now: datetime | None) -> tuple[StepSummary, ...]:
     """Return the finished steps, in the order in which they were first stored."""
     hidden = hides_arguments(document)
-    secrets = hidden_in(read_message(document.get("message"))) if document.get("steps") else []
+    secrets = hidden_in_task(document) if document.get("steps") else []
     signals = _entries(document, "signals")
     until = stored_time(document, "done_at") or now
     finished = []
@@ -40,13 +40,13 @@ def describe_steps(document: Mapping[str, Any], now: datetime | None) -> tuple[S
         elif not step.keys() & {"value", "error", "signal"}:
             continue
         began = stored_time(step, "began")
-        error_class, error = read_error(step["error"]) if "error" in step else ("", "")
+        error_class, error = read_error(step["error"], secrets) if "error" in step else ("", "")
         summary = StepSummary(
             label=_label(step),
             kind=one_line(stored_text(step, "kind")),
             at=at,
             value="" if hidden else _step_value(step, signals, secrets),
-            error=without_values(error, secrets),
+            error=error,
             error_class=error_class,
             caught=step.get("caught") is True,
             duration=max(at - began, timedelta(0)) if at and began else None,

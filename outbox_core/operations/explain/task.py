@@ -83,7 +83,7 @@ def own_reasons(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[
     """Yield the reasons for a delay that are stored with the task: its revocation, its due time or its step."""
     due = effect.get("not_before")
     is_later = isinstance(due, datetime) and due > context.now
-    if effect.get(RESERVED):
+    if effect.get(RESERVED) and is_later:
         yield "a worker has reserved it, and starts it when a process is free or else gives it back"
     elif effect.get("state") == State.CLAIMED:
         yield from _running_reasons(context, effect, has_lease=is_later)

@@ -14,7 +14,7 @@ from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.model import arguments_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
-from outbox_core.tasks.display import hidden_in, hides_arguments, json_text, read_message
+from outbox_core.tasks.display import hidden_in_task, hides_arguments, json_text, read_message
 from outbox_core.tasks.started import marked
 from outbox_core.tasks.states import TaskState
 
@@ -80,7 +80,7 @@ def _result_text(effect: Mapping[str, Any]) -> str:
         return "(not stored as JSON)"
     if meta.get("status") != "SUCCESS":
         return ""
-    return without_values(json_text(redact_value(meta["result"])), hidden_in(read_message(effect.get("message"))))
+    return without_values(json_text(redact_value(meta["result"])), hidden_in_task(effect))
 
 
 def _printable(text: str) -> str:

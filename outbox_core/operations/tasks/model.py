@@ -106,7 +106,7 @@ def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") ->
         name=stored_text(effect, "bot_id"),
         queue=broker_queue(stored_text(effect, "queue")),
         state=state,
-        arguments=one_line(_arguments_text(call)),
+        arguments=one_line(call_text(call)),
         retries=stored_count(effect, "retries")
         + max(0, stored_count(effect, "attempts") - (state is TaskState.FAILED)),
         error=one_line(error_text(effect, "last_error")) if has_error else "",
@@ -143,17 +143,15 @@ def error_text(effect: Mapping[str, Any], field: str) -> str:
 
 def arguments_text(effect: Mapping[str, Any]) -> str:
     """Return a call's arguments as they would stand between its parentheses, with their names and without secrets."""
-    return _arguments_text(call_for_display(effect))
+    return call_text(call_for_display(effect))
 
 
-def unnamed_arguments_text(effect: Mapping[str, Any]) -> str:
-    """Return `arguments_text` without the names of positional arguments."""
-    return _arguments_text(call_for_display(effect), named=False)
-
-
-def _arguments_text(call: Mapping[str, Any], *, named: bool = True) -> str:
+def call_text(call: Mapping[str, Any], *, named: bool = True) -> str:
+    """Return the arguments of a `call_for_display`, with the names of positional ones if `named`."""
     args = call.get("args") or []
     kwargs = call.get("kwargs") or {}
+    if isinstance(args, str) and args == kwargs:  # For another serializer, both are the same placeholder.
+        return _unwrapped(args)
     if isinstance(args, list):
         names = parameters_of(call) if named else ()
         prefixes = chain((f"{name}=" for name in names), repeat(""))
@@ -163,8 +161,7 @@ def _arguments_text(call: Mapping[str, Any], *, named: bool = True) -> str:
     keywords = (
         [f"{name}={json_text(value)}" for name, value in kwargs.items()] if isinstance(kwargs, dict) else [kwargs]
     )
-    # For another serializer, both are the same placeholder.
-    return ", ".join(map(str, keywords if positional == keywords else [*positional, *keywords]))
+    return ", ".join(map(str, [*positional, *keywords]))
 
 
 def _unwrapped(argsrepr: str) -> str:

@@ -8,7 +8,8 @@ from uuid import UUID
 
 from outbox_core.common.ids import is_event_id
 from outbox_core.errors import InvalidInputError
-from outbox_core.operations.tasks.model import arguments_text, unnamed_arguments_text
+from outbox_core.operations.masking import call_for_display
+from outbox_core.operations.tasks.model import call_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -19,6 +20,7 @@ _PAIR = re.compile(r"([\w.-]+)=(?!=*$)(.+)", re.DOTALL)
 _STRING = r'"(?:[^"\\]|\\.)*+"'
 _UUID_DIGITS = re.compile(r"(?![0-9]+$)[0-9a-f]{32}", re.IGNORECASE)
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_SPELLINGS = {"None": "(?:None|null)"}
 _WORD = re.compile(r"[A-Za-z0-9]+")
 _STORED_START = r"(?:(?<![A-Za-z0-9])|(?<=\\u[0-9a-f]{4}))"
 """A stored call is ASCII, so the character before a number may be an escape that ends in a digit."""
@@ -41,15 +43,18 @@ class ArgumentSearch:
         self._terms = [re.compile(_term_pattern(term), re.IGNORECASE) for term in terms if not _PAIR.fullmatch(term)]
         whole = {value for term in terms if (value := term.rpartition("=")[2]).isdigit()}
         words = (word for term in terms for word in _WORD.findall(term))
-        self.patterns = tuple(f"{_STORED_START}{word}(?![A-Za-z0-9])" if word in whole else word for word in words)
+        self.patterns = tuple(
+            f"{_STORED_START}{word}(?![A-Za-z0-9])" if word in whole else _SPELLINGS.get(word, word) for word in words
+        )
         """What the store looks for. It finds more than `matches` accepts."""
 
     def matches(self, effect: Mapping[str, Any]) -> bool:
         """Return whether a stored task has these arguments."""
-        values = unnamed_arguments_text(effect) if self._terms else ""
+        call = call_for_display(effect)
+        values = call_text(call, named=False) if self._terms else ""
         if not all(term.search(values) for term in self._terms):
             return False
-        arguments = arguments_text(effect) if self._pairs else ""
+        arguments = call_text(call) if self._pairs else ""
         return all(any(found["pair"] for found in pair.finditer(arguments)) for pair in self._pairs)
 
 
@@ -75,4 +80,7 @@ def _term_pattern(term: str) -> str:
 def _text_pattern(text: str) -> str:
     is_quoted = len(text) > 1 and text[0] == text[-1] == '"'
     text = text[1:-1] if is_quoted else text
-    return re.escape(text).replace(r"\-", r"\-?") if _UUID.fullmatch(text) else re.escape(text)
+    if _UUID.fullmatch(text):
+        return re.escape(text).replace(r"\-", r"\-?")
+    # JSON doubles a backslash.
+    return _SPELLINGS.get(text) or r"\\++".join(map(re.escape, re.split(r"\\+", text)))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import Worker
 
 MAX_CLAIMED = 25_000
-_FIELDS = ["tenant_id", "kind", "bot_id", "queue", "claimed_by", "claimed_at", "rank", "due_at"]
+_FIELDS = ["tenant_id", "kind", "bot_id", "queue", "claimed_by", "claimed_at", "rank", "due_at", "not_before"]
 
 
 class Claimed(NamedTuple):

@@ -17,7 +17,15 @@ from celery import signals, states
 from celery.app.task import Context
 from celery.app.trace import TraceInfo
 from celery.canvas import signature
-from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import (
+    Ignore,
+    MaxRetriesExceededError,
+    Reject,
+    Retry,
+    SoftTimeLimitExceeded,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from celery.utils.functional import maybe_list
 
 from outbox_core.common.limits import RUN_TTL
@@ -114,7 +122,7 @@ class Attempt:
 
     @cached_property
     def hidden(self) -> Sequence[str]:
-        """The values of the call's secret arguments."""
+        """The values of the call's secret arguments and, after a failure, of its secret steps."""
         return hidden_values(self._request.get("args", ()), self._request.get("kwargs"), self.task.outbox_parameters)
 
     def steps(self) -> StoredStepLog:
@@ -464,7 +472,7 @@ class Attempt:
 
     def _outcome_of(self, error: BaseException) -> Outcome:
         if isinstance(error, Retry) and self._retry is not None:
-            return Retried(self._retry, self._failure(error.exc or error, error))
+            return Retried(self._retry, self._failure(error.exc or error.__context__ or error, error))
         if isinstance(error, Ignore):
             return Dropped(DropReason.IGNORED)
         if isinstance(error, Reject) and error.requeue:
@@ -475,9 +483,15 @@ class Attempt:
         return replace(self._failure(error), definitive=True, expected=is_expected)
 
     def _failure(self, error: BaseException, retry: Retry | None = None) -> Failed:
-        """An exception that was only passed to `retry` has the place of that call."""
-        module = self.task.__module__
-        place = place_of(error, module) or (place_of(retry, module) if retry else "")
+        """An exception that was only passed to `retry` has the place of that call.
+
+        If a bare `retry()` has no retries left, the place is that of the exception that the task was handling.
+        """
+        handled = error.__context__ if isinstance(error, MaxRetriesExceededError) else None
+        places = (place_of(one, self.task.__module__) for one in (handled, error, retry) if one is not None)
+        place = next(filter(None, places), "")
+        if self._steps is not None:
+            self.hidden = [*self.hidden, *self._steps.hidden()]
         return replace(failure_from_exception(error, self.hidden), error_at=place, log=self._log.text(self.hidden))
 
 

@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.app import trace
+from celery.utils.log import current_process_index
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.redaction import redact_text
@@ -43,12 +44,20 @@ class RunLog:
 
     @contextmanager
     def capturing(self) -> Iterator[None]:
-        """Keep the records of this context. A record factory sees them without any change to handlers or levels."""
+        """Keep the records of this context. In a prefork process, also keep those of the task's threads.
+
+        A record factory sees them without any change to handlers or levels.
+        """
         factory = logging.getLogRecordFactory()
         if not isinstance(factory, _CapturingFactory):
             logging.setLogRecordFactory(_CapturingFactory(factory))
-        with assigned(_current, self):
-            yield
+        if current_process_index() is not None:
+            _of_process[:] = [self]
+        try:
+            with assigned(_current, self):
+                yield
+        finally:
+            _of_process.clear()
 
     def add(self, record: logging.LogRecord) -> None:
         """Keep a record, unless it is Celery's report of the outcome."""
@@ -58,10 +67,13 @@ class RunLog:
 
     def text(self, hidden: Sequence[str]) -> str:
         """Return the lines without secrets. Times are in UTC."""
-        return "\n".join(_format(line, hidden) for line in list(self._lines))
+        return "\n".join(
+            _format(line, hidden) for line in list(self._lines) if line.message.strip() or line.record.exc_info
+        )
 
 
 _current: ContextVar[RunLog | None] = ContextVar("outbox_run_log", default=None)
+_of_process: list[RunLog] = []
 
 
 class _CapturingFactory:
@@ -70,7 +82,7 @@ class _CapturingFactory:
 
     def __call__(self, *args: Any, **kwargs: Any) -> logging.LogRecord:
         record = self._create(*args, **kwargs)
-        if log := _current.get():
+        if log := _current.get() or next(iter(_of_process), None):
             log.add(record)
         return record
 

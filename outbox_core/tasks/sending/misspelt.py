@@ -16,8 +16,11 @@ if TYPE_CHECKING:
 
 _TASK_OPTIONS = ("transactional", "concurrency", "per_tenant", "ordering_key", "on_dead_letter", *UNIQUE_OPTIONS)
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
-_IN_CELERY = {"max_attempts": "max_retries", "backoff": "retry_backoff"}
-_CELERYS = frozenset(dir(Task))
+_IN_CELERY = {"max_attempts": "max_retries", "max_retry": "max_retries", "backoff": "retry_backoff"}
+_RETRY_OPTIONS = ("autoretry_for", "dont_autoretry_for", "retry_backoff", "retry_backoff_max", "retry_jitter")
+_CELERY_TASK_OPTIONS = ("max_retries", "rate_limit", "time_limit", "soft_time_limit", *_RETRY_OPTIONS)
+_CELERY_CALL_OPTIONS = ("countdown", "expires", "priority", "time_limit", "soft_time_limit")
+_CELERYS = frozenset({*dir(Task), *_RETRY_OPTIONS})
 _NEAR = 0.82
 
 _logger = logging.getLogger("outbox.run")
@@ -25,6 +28,9 @@ _logger = logging.getLogger("outbox.run")
 
 def warn_of_task_options(cls: Any, *, is_durable: bool) -> None:
     """Warn of a task's attributes that are nearly one of the outbox's options, or are one although it is ordinary."""
+    if "outbox_was_checked" in vars(cls):  # Celery binds a task more than once.
+        return
+    cls.outbox_was_checked = True
     for name in _own_attributes(cls):
         if name in _TASK_OPTIONS:
             if not is_durable and getattr(cls, name):
@@ -32,7 +38,7 @@ def warn_of_task_options(cls: Any, *, is_durable: bool) -> None:
         elif name in _IN_CELERY:
             if is_durable:
                 _logger.warning("task %s: %s has no effect; did you mean %s?", cls.name, name, _IN_CELERY[name])
-        elif near := _nearest(name, _TASK_OPTIONS):
+        elif near := _nearest(name, (*_TASK_OPTIONS, *(_CELERY_TASK_OPTIONS if is_durable else ()))):
             _logger.warning("task %s: %s is not an option; did you mean %s?", cls.name, name, near)
 
 
@@ -56,7 +62,7 @@ def _warn_of_call_option(task_name: str, name: str, *, is_durable: bool) -> None
         return
     elif name in _TASK_OPTIONS:
         _logger.warning("task %s: %s has no effect on a call; pass it to the task's decorator", task_name, name)
-    elif near := _nearest(name, _CALL_OPTIONS):
+    elif near := _nearest(name, (*_CALL_OPTIONS, *(_CELERY_CALL_OPTIONS if is_durable else ()))):
         _logger.warning("task %s: %s is not an option of a call; did you mean %s?", task_name, name, near)
 
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from outbox_core.common.redaction import REDACTED, redact_value
+from outbox_core.common.redaction import is_secret
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.serialization import encode_message
 from outbox_core.tasks.steps.values import decode_value
@@ -199,10 +199,10 @@ class _Encoder:
         node["attributes"] = {name: one for name, one in attributes.items() if one.keys() != {"repr"}}
         pairs = list(value.items()) if callable(getattr(type(value), "items", None)) else None
         if pairs is not None and len(pairs) <= _MAX_ITEMS:
-            node["secret"] = [str(key).lower() for key, _ in pairs if _is_secret(key)]
+            node["secret"] = [str(key).lower() for key, _ in pairs if is_secret(key)]
             if node["secret"]:
                 node["repr"] = node["str"] = f"<{type(value).__name__}>"
-            kept = [pair for pair in pairs if not _is_secret(pair[0])]
+            kept = [pair for pair in pairs if not is_secret(pair[0])]
             node["items"] = [[self._node(one, _MAX_DEPTH) for one in pair] for pair in kept]
             node["ignores_case"] = all(isinstance(key, str) and key.swapcase() in value for key, _ in pairs)
         return node
@@ -223,11 +223,7 @@ def _readable(value: object) -> dict[str, Any]:
     for name in names:
         with suppress(Exception):
             found[name] = getattr(value, name)
-    return {name: one for name, one in found.items() if not (name.startswith("_") or _is_secret(name) or callable(one))}
-
-
-def _is_secret(name: object) -> bool:
-    return redact_value(None, name) == REDACTED
+    return {name: one for name, one in found.items() if not (name.startswith("_") or is_secret(name) or callable(one))}
 
 
 class _Decoder:

@@ -14,6 +14,7 @@ from outbox_core.effects.steps import MAX_STEPS, StepKind, StoredStep, require_n
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.api import current_batch
+from outbox_core.tasks.display import hidden_in_step
 from outbox_core.tasks.steps.errors import decode_error, encode_error
 from outbox_core.tasks.steps.numbers import OverlapError, StepNumbers
 from outbox_core.tasks.steps.values import decode_value, encode_value
@@ -165,6 +166,11 @@ class StepLog:
         if not step.caught:
             self._raised.append(step)
         raise error
+
+    def hidden(self) -> list[str]:
+        """Return the secrets that the finished steps have returned."""
+        steps = list(self._steps.values())
+        return [secret for step in steps if step.value for secret in hidden_in_step(step.name, step.value)]
 
     @contextmanager
     def running(self, step: StoredStep) -> Iterator[None]:
