@@ -274,7 +274,7 @@ def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
         took = "" if step.duration is None else f", in {span(step.duration)}"
         yield f"  {step.label} ({step.kind}) at {moment(step.at)}{took}" + (f": {result}" if result else "")
     if found.signals:
-        yield f"signals that no wait has taken ({len(found.signals)}):"
+        yield f"signals that were received but not used yet, with their values ({len(found.signals)}):"
     for signal in found.signals[:shown]:
         yield f"  {signal.name} (id {signal.signal_id})" + (f": {signal.value}" if signal.value else "")
     if len(found.signals) > shown:

@@ -151,6 +151,8 @@ def _print_report(action: TaskAction, report: SettleReport, *, dry_run: bool, as
         return
     line = f"{counted(report.settled, 'task')} {'would be ' if dry_run else ''}{_DONE[action]}"
     echo(f"{line}; {report.taken} unchanged" if report.taken else line)
+    if dry_run and report.settled:
+        say("to see them, pass the same filter to `outbox tasks list`")
     if report.taken and action is TaskAction.CANCEL and not dry_run:
         say("a task that a worker has reserved or started is not cancelled; `outbox tasks terminate` stops it")
     for effect_id, why in report.failures.items():

@@ -125,7 +125,10 @@ def paused(*, as_json: bool) -> None:
     if as_json:
         print_json({"pauses": list(map(pause_document, pauses))})
     elif pauses:
-        rows = ((one.scope.as_tasks, one.at, one.until, one.by, one.why, resume_command(one.scope)) for one in pauses)
+        rows = (
+            (one.scope.as_tasks, one.at, one.until or "resumed", one.by, one.why, resume_command(one.scope))
+            for one in pauses
+        )
         print_table(
             ("paused", "since", "until", "by", "why", "resume with"), rows, folds=("paused", "why", "resume with")
         )
@@ -140,5 +143,5 @@ def task_pauses(outbox: Outbox) -> Sequence[Pause]:
 
 def pause_text(one: Pause) -> str:
     """Describe a pause in one line, with the command that lifts it."""
-    until = f" until {instant_text(one.until)}" if one.until else ""
-    return f"{one.scope.as_tasks}{until}, by {one.by}: {one.why} (`{resume_command(one.scope)}`)"
+    period = f"from {instant_text(one.at)} until {instant_text(one.until) or 'it is resumed'}"
+    return f"{one.scope.as_tasks}, {period}, by {one.by}: {one.why} (`{resume_command(one.scope)}`)"

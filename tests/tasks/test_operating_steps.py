@@ -98,7 +98,7 @@ def test_explain_shows_steps_signals_and_the_wait(flows, cli):
     assert (found.row.due_at, found.wait.until, found.row.tries[-1].text) == (None, None, "suspended")
     text = explained(cli, result)
     assert "finished steps (4):" in text
-    assert 'signals that no wait has taken (1):\n  other (id spare): {"n": "left-17", "token": "***"}\n' in text
+    assert 'not used yet, with their values (1):\n  other (id spare): {"n": "left-17", "token": "***"}\n' in text
     document = explained(cli, result, "--json")
     assert document["wait"] == {"kind": "wait_for", "name": MARKUP, "until": None, "children": []}
     assert HUSH not in text + json.dumps(document)

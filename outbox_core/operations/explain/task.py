@@ -11,7 +11,7 @@ from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.history import moment, span, wait_text
-from outbox_core.operations.explain.steps import describe_wait
+from outbox_core.operations.explain.steps import describe_signals, describe_wait
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks.display import one_line, read_message
 from outbox_core.tasks.states import RESERVED, TaskState
@@ -119,10 +119,15 @@ def _step_reason(effect: Mapping[str, Any]) -> str:
     if wait is None:
         return ""
     remedies: Mapping[str, str] = {
-        StepKind.WAIT_FOR: "; send the signal to continue it",
+        StepKind.WAIT_FOR: f"{_other_signals(effect)}; send the signal to continue it",
         StepKind.CALL: "; it continues when they have finished",
     }
     return f"it is {wait_text(wait)}{remedies.get(wait.kind, '')}"
+
+
+def _other_signals(effect: Mapping[str, Any]) -> str:
+    names = list(dict.fromkeys(repr(signal.name) for signal in describe_signals(effect)))
+    return f"; it has received {', '.join(names[:3])} instead, which may be misspelt or sent early" if names else ""
 
 
 def _time_reason(effect: Mapping[str, Any], when: str) -> str:
