@@ -69,7 +69,7 @@ def dev(  # noqa: PLR0913 - command options
     Set OUTBOX_MONGO_URL or OUTBOX_BROKER_URL to use an existing server. A process that crashes is restarted after a
     delay; five crashes in a row stop everything with exit code 1.
 
-    Shutdown waits for running bots; a second Ctrl-C or SIGTERM stops immediately. Child processes are cleaned up even
+    Shutdown waits for running tasks; a second Ctrl-C or SIGTERM stops immediately. Child processes are cleaned up even
     after kill -9.
 
     \b

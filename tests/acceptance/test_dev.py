@@ -213,14 +213,14 @@ def test_a_second_signal_stops_at_once_and_the_next_start_waits_for_what_a_kill_
         cli(environment, "ingest", str(EXAMPLES), "--tenant", "t")
         wait_until(began.exists, timeout=30, what="a bot is in hand")
         dev.send(signal.SIGTERM)
-        waits = "waiting for running bots; send Ctrl-C or SIGTERM again to stop immediately\n"
+        waits = "waiting for running tasks; send Ctrl-C or SIGTERM again to stop immediately\n"
         wait_until(lambda: waits in dev.errors, timeout=20, what="it says what it waits for")
         dev.send(signal.SIGTERM)
         assert dev.exit_code() == 0, dev.errors
         dev.await_nothing_left()
         dev._reader.join()
         assert dev.errors[-2:] == [
-            "stopping immediately: interrupted effects are retried when their leases expire\n",
+            "stopping immediately: interrupted work runs again after the next start\n",
             f"stopped; data is kept in {folder}\n",
         ]
 
