@@ -201,6 +201,7 @@ class HeldJobs:
     def take_result(self, job: Job, result: Result) -> Finished | None:
         """Stop holding a running job, and return what must be written, if anything."""
         runtime = self._runtime
+        job.result.has_steps = result.has_steps  # A pool process has set it on its own copy of the job.
         with self._lock:
             if not self._forget(job):
                 return None

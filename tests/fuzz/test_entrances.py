@@ -318,7 +318,7 @@ def opened(door: Door) -> Door:
 
 @pytest.mark.parametrize("entrance", ENTRANCES)
 def test_what_is_given_in_is_refused_in_one_line_or_works_out(entrance: str) -> None:
-    @inputs(60)
+    @inputs(200 if entrance == "letters" else 60)  # Few of its calls are valid.
     @given(act=ENTRANCES[entrance])
     def judge(act: Callable[[Outbox], object]) -> None:
         door = opened(Door(TwinHarness()))

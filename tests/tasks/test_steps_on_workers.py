@@ -123,3 +123,26 @@ def test_a_parent_stays_revoked_when_its_running_child_ends(shop):
     wait_until(lambda: not shop.database["trigger_effects"].count_documents({"state": {"$ne": "done"}}))
     assert (shop.row(result)["outcome"], result.state) == ("revoked", "REVOKED")
     assert "resumed" not in shop.notes(result)
+
+
+LINGERING = """
+import pathlib, time
+from outbox_core import DurableTask
+
+@app.task(name="linger", base=DurableTask, bind=True)
+def linger(self):
+    self.step.run("work", int)
+    while not pathlib.Path("signalled").exists():
+        time.sleep(0.05)
+"""
+
+
+def test_a_signal_that_arrives_during_the_only_run_and_is_never_read_is_logged(shop):
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write(LINGERING)
+    worker = shop.worker()
+    result = send(shop, "linger")
+    wait_until(lambda: shop.row(result).get("steps"))
+    shop.app.outbox.signal(result.id, "late")
+    (shop.folder / "signalled").touch()
+    wait_until(lambda: "without reading 1 of its signals: 'late'" in worker.log.read_text())

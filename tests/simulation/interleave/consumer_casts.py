@@ -102,7 +102,7 @@ class View:
             seen = event["event_id"] in told | passed | parked or event["sequence"] <= max(heads, default=0)
             assert seen, f"{event['event_id']} was skipped: told {told}, passed {passed}, heads {heads}"
         head = self.stage.store.stream.head()
-        cursor = (self.stage.database.get("lifecycle_consumer_cursors", KEY) or {}).get("last_acked_sequence")
+        cursor = (self.stage.database.documents("lifecycle_consumer_cursors").get(KEY) or {}).get("last_acked_sequence")
         assert cursor == head, f"the cursor is {cursor}, the head {head}"
 
     def require_repeats(self, allowed: int = 0) -> None:
@@ -121,12 +121,12 @@ class View:
     def _observe(self, told: Observation) -> None:
         me, event = self.stage.scheduler.current, told.event
         name = me.process if me else "rest"
-        row = self.stage.database.get("lifecycle_consumer_cursors", KEY) or {}
+        row = self.stage.database.documents("lifecycle_consumer_cursors").get(KEY) or {}
         if me and self._strict and not self._holds(row, name):
             self.stage.scheduler.violate(f"{name} observes {event.event_id} without the lease: {row}")
         if me and self._strict and not told.replayed and event.sequence <= (row["last_acked_sequence"] or 0):
             self.stage.scheduler.violate(f"{name} observes {event.event_id}, which is acknowledged: {row}")
-        card = self.stage.database.get("board_cards", f"{ACME}|{event.task_id}") or {}
+        card = self.stage.database.documents("board_cards").get(f"{ACME}|{event.task_id}") or {}
         if told.transaction is None and event.event_type == "task:deleted" and card["deleted_at"] != event.deleted_at:
             self.stage.scheduler.violate(f"{event.event_id} is given, and its card is restored: {card}")
         number = len(self.called)
@@ -149,7 +149,7 @@ class View:
         self.cards = {card.card_id for card in given.cards}
 
     def _watch(self) -> None:
-        row = self.stage.database.get("lifecycle_consumer_cursors", KEY) or {}
+        row = self.stage.database.documents("lifecycle_consumer_cursors").get(KEY) or {}
         old, self._before = self._before, row
         if row is old or not old:
             return
@@ -171,7 +171,7 @@ def whole_stream(stage: Stage) -> None:
 
     def watch() -> None:
         numbers = sorted(row["sequence"] for row in stage.read("lifecycle_outbox"))
-        head = (stage.database.get("lifecycle_sequences", ACME) or {}).get("last_sequence", 0)
+        head = (stage.database.documents("lifecycle_sequences").get(ACME) or {}).get("last_sequence", 0)
         if numbers and numbers != list(range(numbers[0], head + 1)):
             stage.scheduler.violate(f"{numbers} up to {head} have holes")
 
@@ -428,7 +428,7 @@ def a_prune_races_who_is_half_way(stage: Stage) -> Judge:
     _prunes(stage)
 
     def kept() -> None:
-        row = stage.database.get("lifecycle_consumer_cursors", KEY) or {}
+        row = stage.database.documents("lifecycle_consumer_cursors").get(KEY) or {}
         numbers = {one["sequence"] for one in stage.read("lifecycle_outbox")}
         waited_for = set(range((row.get("last_acked_sequence") or 0) + 1, 4))
         if not waited_for <= numbers:
