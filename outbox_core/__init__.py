@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.errors import OutboxError as OutboxError
     from outbox_core.errors import RetryLater as RetryLater
     from outbox_core.errors import RowNotFoundError as RowNotFoundError
+    from outbox_core.errors import ScheduleNotFoundError as ScheduleNotFoundError
     from outbox_core.errors import StepTimeoutError as StepTimeoutError
     from outbox_core.errors import SubscriptionNotFoundError as SubscriptionNotFoundError
     from outbox_core.errors import TransientError as TransientError
@@ -80,7 +81,7 @@ _EXPORTS = {
     "effects.pausing": "Resumed",
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
     "DefinitiveError EffectNotFoundError InvalidInputError OutboxError RetryLater RowNotFoundError "
-    "StepTimeoutError SubscriptionNotFoundError TransientError UnclearCommitError",
+    "ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError UnclearCommitError",
     "events.append": "Appended",
     "events.bots": "Run",
     "events.drain": "DrainReport",

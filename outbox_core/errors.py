@@ -84,6 +84,10 @@ class EffectNotFoundError(DefinitiveError):
     """The tenant has no such effect."""
 
 
+class ScheduleNotFoundError(DefinitiveError):
+    """No task has a schedule with this name."""
+
+
 class ConsumerNotFoundError(DefinitiveError):
     """The consumer is not registered for the tenant."""
 

@@ -26,6 +26,7 @@ from outbox_core.runtime import Runtime
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.stores.memory.store import MemoryStore
+from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 
@@ -85,6 +86,7 @@ class LocalOutbox(Outbox):
         settings = Settings.model_construct(limits=limits or Limits())
         super().__init__(settings, hints=self._turns, offers=self._turns, stopping=lambda: False, tasks=tasks)
         self.stores_directly = True
+        self.entries = Entries()
         self._resources = PerProcess(self._open, survives_patch=True)  # The data exists nowhere else.
 
     def settle_all(self) -> None:
@@ -103,6 +105,7 @@ class LocalOutbox(Outbox):
         for _ in range(_MAX_ROUNDS):
             end_timed_pauses(self.store, self.runtime)
             progressed = fire_schedules(self.store, self.runtime) > 0
+            progressed |= Firing(self.store, self.runtime, self.entries).fire_all() > 0
             for tenant in maintenance.tenants_to_unblock():
                 unblock(self.tenant(tenant), self.runtime.hints)
             for tenant in sorted({*maintenance.undrained_tenants("", _ALL_TENANTS), *maintenance.due_tenants()}):

@@ -14,10 +14,12 @@ from outbox_core.events.append import append_events
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.operations.api import OperatorMethods
 from outbox_core.operations.pausing import PauseMethods
+from outbox_core.operations.schedules.api import ScheduleOperatorMethods
 from outbox_core.operations.tasks.api import TaskOperatorMethods
 from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, load_settings
 from outbox_core.tasks.api import TaskMethods
+from outbox_core.tasks.periodic.api import ScheduleMethods
 from outbox_core.tasks.steps.signalling import SignalMethods
 from outbox_core.worker.api import WorkerMethods
 
@@ -39,9 +41,11 @@ if TYPE_CHECKING:
 class Outbox(
     TaskMethods,
     SignalMethods,
+    ScheduleMethods,
     EventMethods,
     OperatorMethods,
     TaskOperatorMethods,
+    ScheduleOperatorMethods,
     PauseMethods,
     FormerMethods,
     WorkerMethods,

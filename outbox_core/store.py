@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
+    from outbox_core.tasks.periodic.stored import TaskScheduleStore
     from outbox_core.tasks.scan import ErrorCount, Stretch, TaskScan
     from outbox_core.telemetry.metrics import MetricsStore
 
@@ -98,6 +99,10 @@ class Store(Protocol):
     @property
     def schedules(self) -> ScheduleStore:
         """The cron schedules of all tenants."""
+
+    @property
+    def task_schedules(self) -> TaskScheduleStore:
+        """The schedules of tasks, of all tenants."""
 
     @property
     def workers(self) -> WorkerStore:

@@ -17,6 +17,7 @@ from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
 from outbox_core.local import LocalOutbox
 from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.testing_sql import KitCalls
 
 if TYPE_CHECKING:
@@ -116,8 +117,14 @@ class OutboxTest:
         if (app := self._app) is not None:
             self._redirections.enter_context(app.outbox.redirected(self.outbox))
             self._redirections.enter_context(_results_in_memory(app))
+            self._add_entries(app)
         self._redirections.enter_context(self._sql.watching())
         return self
+
+    def _add_entries(self, app: Any) -> None:  # noqa: ANN401 - a Celery app
+        if app.outbox_installation.is_periodic:
+            self.outbox.entries, _reasons = app.outbox_installation.read_entries()
+            EntrySync(self.outbox.store, self.outbox.runtime, self.outbox.entries).sync()
 
     def __exit__(self, *exc: object) -> None:
         self._redirections.close()
@@ -197,7 +204,8 @@ class OutboxTest:
         return [self.now + timedelta(seconds=one.wait_s) for one in limiters if one.wait_s]
 
     def _occurrences(self) -> list[datetime]:
-        return [one["check_at"] for one in self.outbox.twin.storage.documents("schedules").values()]
+        schedules = self.outbox.twin.storage.documents("schedules").values()
+        return [one.get("fire_at") or one["check_at"] for one in schedules]
 
     def _pause_ends(self) -> list[datetime]:
         return [pause.until for pause in self.outbox.paused() if pause.until]

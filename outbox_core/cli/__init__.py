@@ -16,6 +16,7 @@ from outbox_core.errors import OutboxError
 
 _TASK_COMMANDS = {
     "tasks": "outbox_core.cli.tasks:tasks",
+    "schedules": "outbox_core.cli.schedules:schedules",
     "dev": "outbox_core.cli.dev:dev",
     "schema": "outbox_core.cli.deployment:schema",
     "doctor": "outbox_core.cli.deployment:doctor",
@@ -33,7 +34,6 @@ _EVENT_COMMANDS = {
     "stats": "outbox_core.cli.monitoring:stats",
     "ingest": "outbox_core.cli.ingest:ingest",
     "subscriptions": "outbox_core.cli.subscriptions:subscriptions",
-    "schedules": "outbox_core.cli.schedules:schedules",
     "audit": "outbox_core.cli.audit:audit",
     "boards": "outbox_core.cli.boards:boards",
     "cards": "outbox_core.cli.boards:cards",

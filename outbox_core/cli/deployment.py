@@ -144,6 +144,7 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     tasks            names among the first 10,000 unfinished calls, or of
                      subscriptions, that the app does not have
     periodic checks  a check that never ran, or is a minute overdue
+    schedules        with periodic=True: the entries that depend on beat
     alarms           active alarms
     relay            with PostgreSQL: an unreachable server, a missing table
                      or privilege, or calls that have waited ten seconds
@@ -157,7 +158,9 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     app = celery_app() or _default_app(ctx)
     app.loader.import_default_modules()
     installation = app.outbox_installation
-    checks = Doctor(app.outbox, role, partial(installation.without_workers, own=True), installation.missing_settings)
+    periodic = installation.read_entries() if installation.is_periodic else None
+    without_workers = partial(installation.without_workers, own=True)
+    checks = Doctor(app.outbox, role, without_workers, installation.missing_settings, periodic)
     with closing(app.outbox):
         results = {name: result._replace(text=redact(result.text)) for name, result in checks.results()}
     if not celery_app() and installation.dedicated_queues:

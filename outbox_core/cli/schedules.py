@@ -1,24 +1,45 @@
-"""`outbox schedules`: manage a tenant's cron schedules."""
+"""`outbox schedules`: the schedules of tasks, and those that append events."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.options import default_tenant_option, tenant_command
+from outbox_core.cli.options import json_option, options_text, page_options, tenant_command
 from outbox_core.cli.output import instant_text, print_json, print_result, print_table
-from outbox_core.errors import DefinitiveError, InvalidInputError
+from outbox_core.cli.task_schedules import any_tenant_option, pause, print_schedules, resume, run, show
+from outbox_core.common.ids import is_id
+from outbox_core.common.terminal import say
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.errors import DefinitiveError, InvalidInputError, ScheduleNotFoundError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.events.schedules import Schedule
 
 _schedule_id = click.argument("schedule_id", metavar="ID")
 
 
-@click.group(short_help="Append events on a cron schedule.")
-def schedules() -> None:
-    """Manage schedules. A schedule appends one event per occurrence; subscribe a bot or task to its type."""
+@click.group(short_help="List, pause, resume and run periodic tasks.", invoke_without_command=True)
+@json_option
+@click.pass_context
+def schedules(ctx: click.Context, *, as_json: bool) -> None:
+    """Operate the schedules of tasks. Without a command, list them.
+
+    They come from `beat_schedule` under `install(app, periodic=True)`, and from `outbox.schedule_task`. `set` creates
+    the other kind of schedule, which appends an event for each occurrence.
+    """
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_schedules, as_json=as_json)
+
+
+for command in (show, pause, resume, run):
+    schedules.add_command(command)
 
 
 @tenant_command(schedules, "set")
@@ -29,7 +50,7 @@ def schedules() -> None:
 @click.option("--data", default="{}", metavar="JSON", help="Event data, as a JSON object.")
 @click.option("--catch-up", is_flag=True, help="Append missed occurrences instead of skipping them.")
 def set_schedule(*, data: str, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
-    """Create or replace a schedule. Quote CRON, for example "30 6 * * mon-fri".
+    """Create or replace a schedule that appends events. Quote CRON, for example "30 6 * * mon-fri".
 
     \b
     JSON: {"schedule": {"tenant_id", "schedule_id", "cron", "timezone",
@@ -45,18 +66,32 @@ def set_schedule(*, data: str, as_json: bool, **given: Any) -> None:  # noqa: AN
     print_result({"schedule": asdict(schedule)}, text, as_json=as_json)
 
 
-@tenant_command(schedules, "list", default_tenant_option)
-def list_schedules(*, tenant: str, as_json: bool) -> None:
-    """List schedules. Times are in UTC.
+@tenant_command(schedules, "list", any_tenant_option)
+@page_options()
+def list_schedules(*, tenant: str | None, after: str, limit: int, as_json: bool) -> None:
+    """List schedules. Times are in UTC. Without --tenant, those that append events are the default tenant's.
 
     \b
-    JSON: {"schedules": [same as `set`]}
+    JSON: {"task_schedules": [same as `show`], "next_after",
+      "schedules": [same as `set`]}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        found = outbox.schedules(tenant)
+        of_tasks = outbox.task_schedules(tenant, after=after, limit=limit + 1)
+        found = () if after else outbox.schedules(DEFAULT_TENANT if tenant is None else tenant)
+    next_after = of_tasks[limit - 1].schedule_id if len(of_tasks) > limit else ""
     if as_json:
-        print_json({"schedules": [asdict(schedule) for schedule in found]})
+        page = {"task_schedules": [asdict(one) for one in of_tasks[:limit]], "next_after": next_after}
+        print_json({"schedules": [asdict(schedule) for schedule in found], **page})
         return
+    if of_tasks or not found:
+        print_schedules(of_tasks[:limit])
+    if next_after:
+        say(f"for more, add {options_text(after=next_after)}")
+    if found:
+        _print_event_schedules(found)
+
+
+def _print_event_schedules(found: Sequence[Schedule]) -> None:
     missed = {True: "catch up", False: "skip"}
     print_table(
         ("schedule", "cron", "time zone", "type", "if missed", "last", "next"),
@@ -65,15 +100,20 @@ def list_schedules(*, tenant: str, as_json: bool) -> None:
     )
 
 
-@tenant_command(schedules, "remove")
+@tenant_command(schedules, "remove", any_tenant_option)
 @_schedule_id
-def remove_schedule(*, tenant: str, schedule_id: str, as_json: bool) -> None:
-    """Remove a schedule. Its events and their effects remain.
+def remove_schedule(*, tenant: str | None, schedule_id: str, as_json: bool) -> None:
+    """Remove a schedule. What it has stored still runs. An entry of `beat_schedule` returns if a worker has it.
 
     \b
     JSON: {"schedule_id", "changed": true}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        if not outbox.unschedule(tenant, schedule_id):
-            raise DefinitiveError(f"tenant {tenant} has no schedule {schedule_id!r}")
+        if tenant is None or not is_id(schedule_id) or not outbox.unschedule(tenant, schedule_id):
+            try:
+                outbox.store.task_schedules.remove(outbox.task_schedule(schedule_id, tenant).schedule_id)
+            except ScheduleNotFoundError:
+                if tenant is None:
+                    raise
+                raise DefinitiveError(f"tenant {tenant} has no schedule {schedule_id!r}") from None
     print_result({"schedule_id": schedule_id, "changed": True}, f"{schedule_id} is removed", as_json=as_json)

@@ -23,7 +23,7 @@ class WorkerReport:
 
     `queues` are those that it consumes now. `tasks` are the stored names of its durable tasks. `running` also counts
     the `ordinary` tasks. `topics` are the kinds of new work that it can watch for, and it is `full` if it has had no
-    free process for a while.
+    free process for a while. If it is `periodic`, `schedules` are the versions of its `app`'s entries.
     """
 
     worker_id: str
@@ -38,6 +38,9 @@ class WorkerReport:
     topics: Sequence[str] = ()
     full: bool = False
     ordinary: int = 0
+    app: str = ""
+    periodic: bool = False
+    schedules: Sequence[str] = ()
 
     def consumes(self, queue: str) -> bool:
         """Return whether the worker takes a queue's tasks. "" is the default queue."""

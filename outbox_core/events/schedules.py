@@ -7,12 +7,10 @@ log discards the second append by its id.
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol
-from zoneinfo import ZoneInfo
 
-from cronsim import CronSim, CronSimError
-
+from outbox_core.common.cron import cron_times
 from outbox_core.common.ids import join_key, require_id
 from outbox_core.effects.model import SCHEDULE, Attributes
 from outbox_core.errors import InvalidInputError
@@ -20,17 +18,6 @@ from outbox_core.events.model import NewEvent
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-
-
-_FIELDS = 5
-_MAX_CRON_CHARS = 1_000
-_ALIASES = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,20 +57,7 @@ class Schedule:
 
     def after(self, moment: datetime) -> datetime:
         """Return the first occurrence after a time, in UTC. Raises InvalidInputError for a bad expression or zone."""
-        expression = _ALIASES.get(self.cron, self.cron)
-        zone = _zone(self.timezone)
-        try:
-            # cronsim also takes seconds, but then ignores daylight-saving changes.
-            if len(expression.split()) != _FIELDS or len(expression) > _MAX_CRON_CHARS:
-                raise CronSimError("it needs five fields: minute, hour, day of month, month, day of week")  # noqa: TRY301
-            # From within a repeated hour, cronsim can return that hour's first pass.
-            times = (local.astimezone(UTC) for local in CronSim(expression, moment.astimezone(zone)))
-            return next(at for at in times if at > moment)
-        except (CronSimError, StopIteration, ValueError, OverflowError) as error:
-            raise InvalidInputError(
-                f"cron: {self.cron!r:.80} is invalid ({str(error).lower() or 'it never occurs'}); "
-                'use for example "30 6 * * mon-fri" for 06:30 on weekdays'
-            ) from None
+        return next(cron_times(self.cron, self.timezone, moment))
 
     def event(self, at: datetime) -> NewEvent:
         """Return an occurrence's event. Its id is the same whoever appends it."""
@@ -93,17 +67,6 @@ class Schedule:
             data=self.data,
             occurred_at=at,
         )
-
-
-def _zone(name: str) -> ZoneInfo:
-    try:
-        if name != "localtime":  # It differs between machines.
-            return ZoneInfo(name)
-    except (LookupError, ValueError, OSError, ImportError, TypeError, RecursionError):
-        pass
-    raise InvalidInputError(
-        f'timezone: {name!r:.80} is not an IANA time zone; use for example "Europe/Berlin" or "UTC"'
-    )
 
 
 class ScheduleStore(Protocol):

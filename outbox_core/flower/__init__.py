@@ -9,7 +9,7 @@ from flower.app import rewrite_handler
 from tornado.template import Loader, Template
 from tornado.web import url
 
-from outbox_core.flower import actions, pages, task_pages
+from outbox_core.flower import actions, pages, schedule_pages, task_pages
 from outbox_core.flower.base import Background, StaticPage
 
 _ROUTES = {
@@ -19,7 +19,8 @@ _ROUTES = {
     "/errors": task_pages.ErrorsPage,
     "/workflows": task_pages.WorkflowsPage,
     "/workers": task_pages.WorkersPage,
-    "/schedules": task_pages.SchedulesPage,
+    "/schedules": schedule_pages.SchedulesPage,
+    "/schedule": schedule_pages.SchedulePage,
     "/events": pages.OverviewPage,
     "/effects": pages.EffectsPage,
     "/effect": pages.EffectDetailPage,

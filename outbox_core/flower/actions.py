@@ -66,6 +66,15 @@ _TASK_CHANGES = {
 }
 
 
+_SCHEDULE_CHANGES = {
+    "pause": _TaskChange(
+        "Pause", "Paused.", "Its occurrences are skipped until you resume it. Stored calls still run."
+    ),
+    "resume": _TaskChange("Resume", "Resumed.", "It continues with its next occurrence."),
+    "run": _TaskChange("Run now", "A worker will now store the call.", "Its next occurrence does not change."),
+}
+
+
 @dataclass(frozen=True, slots=True)
 class _Action:
     """`run` takes the job, `by` and `why`, and returns a summary. `back` is the page that shows the result.
@@ -96,6 +105,10 @@ class ActionPage(Page):
             caption, _, consequence = _TASK_CHANGES[verb]
             caption = "Cancel the task" + "s" * ("id" not in action.target) if verb == "cancel" else caption
             about = self._about_task(action.target)
+        elif scope == "schedule":
+            caption, _, consequence = _SCHEDULE_CHANGES[verb]
+            schedule = self.outbox.task_schedule(action.target["schedule"])
+            about = {"call": f"{schedule.task}({schedule.arguments})", "when": schedule.when, "state": schedule.state}
         else:
             caption = {"cancel": "Cancel the effect", "signal": "Send the signal"}.get(verb, verb.title())
             consequence = _CONSEQUENCES[verb]
@@ -161,6 +174,8 @@ class ActionPage(Page):
                 return _Action(f"{verb.title()} {noun}", {"id": item}, back, partial(self._change_one, verb, item))
             case "pause" | "resume":
                 return self._change_pause(verb)
+            case "pause-schedule" | "resume-schedule" | "run-schedule":
+                return self._change_schedule(verb.removesuffix("-schedule"))
             case "signal":
                 return self._signal()
             case _:
@@ -186,6 +201,16 @@ class ActionPage(Page):
 
         title = f"{verb.title()} {self.scope_text(scope)}"
         return _Action(title, target, self.link("pauses"), run, paused=scope if verb == "pause" else None)
+
+    def _change_schedule(self, verb: str) -> _Action:
+        schedule = self.outbox.task_schedule(self.given("schedule"))
+        change = getattr(self.outbox, f"{verb}_schedule")
+
+        def run(_job: ActionRun, *, by: str, why: str) -> str:
+            return _SCHEDULE_CHANGES[verb].done if change(schedule.schedule_id, by=by, why=why) else "Unchanged."
+
+        back = self.link("schedule", name=schedule.schedule_id)
+        return _Action(f"{verb.title()} the schedule {schedule.name}", {"schedule": schedule.schedule_id}, back, run)
 
     def _signal(self) -> _Action:
         target = self.filters("id", "tenant", "signal")

@@ -1,4 +1,4 @@
-"""Describe the entries of an app's `beat_schedule`."""
+"""Describe the entries of an app's `beat_schedule` that beat sends."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from outbox_core.common.limits import duration_text
 from outbox_core.common.user_code import positional_parameters
 from outbox_core.operations.tasks.model import arguments_text
 from outbox_core.tasks.display import PARAMETERS, one_line
+from outbox_core.tasks.periodic.entries import entry_key, entry_name
 from outbox_core.worker.beat import TICKS
 
 if TYPE_CHECKING:
@@ -32,17 +33,21 @@ class BeatEntry:
     arguments: str
     schedule: str
     next_at: datetime | None
+    reason: str
+    """Why workers do not fire it, under `periodic=True`."""
 
 
 def beat_entries(app: Celery) -> list[BeatEntry]:
-    """Return the app's periodic tasks by name, without the outbox's ticks."""
+    """Return those entries by name, without the outbox's ticks."""
     ticks = {tick.task for tick in TICKS}
-    entries = sorted(app.conf.beat_schedule.items(), key=lambda item: str(item[0]))
-    return [
-        BeatEntry(str(name), str(entry.get("task")), _arguments(app, entry), *_timing(app, entry.get("schedule")))
-        for name, entry in entries
-        if entry.get("task") not in ticks
-    ]
+    fired, reasons = app.outbox_installation.read_entries()
+    found = []
+    for name, entry in sorted(app.conf.beat_schedule.items(), key=lambda item: str(item[0])):
+        if entry.get("task") not in ticks and entry_key(app, name) not in fired.by_key:
+            timing = _timing(app, entry.get("schedule"))
+            reason = reasons.get(entry_name(name), "")
+            found.append(BeatEntry(entry_name(name), str(entry.get("task")), _arguments(app, entry), *timing, reason))
+    return found
 
 
 def _arguments(app: Celery, entry: Mapping[str, Any]) -> str:

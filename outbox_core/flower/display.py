@@ -32,7 +32,17 @@ if TYPE_CHECKING:
 _MAX_PAYLOAD_CHARS = 20_000
 _BUSIEST = 10
 _PRECISE_BELOW = 10
-_COLORS = {"done": "success", "failed": "danger", "claimed": "info", "paused": "warning", "blocked": "warning"}
+_COLORS = {
+    "active": "success",
+    "overdue": "danger",
+    "failing": "danger",
+    "broken": "danger",
+    "done": "success",
+    "failed": "danger",
+    "claimed": "info",
+    "paused": "warning",
+    "blocked": "warning",
+}
 _COLORS |= {"succeeded": "success", "running": "info", "retrying": "warning"}
 
 

@@ -1,4 +1,4 @@
-"""The tab's read-only pages about tasks, workers and schedules."""
+"""The tab's read-only pages about tasks and workers."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from outbox_core.common.ids import is_event_id
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.workers import current_workers, node_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
-from outbox_core.flower.base import ROWS, Page, PerTenantPage
-from outbox_core.flower.beat import beat_entries
+from outbox_core.flower.base import ROWS, Page
 from outbox_core.flower.timeline import Timeline
 from outbox_core.operations.explain.obstacles import Fault
 from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
@@ -258,13 +257,3 @@ class WorkersPage(_TaskViewPage):
         workers = sorted(self.read_workers(), key=lambda worker: (not worker.alive, worker.name))
         running = self.outbox.find_tasks(state=TaskState.RUNNING).page(after=self.given("after"), limit=ROWS)
         return {"workers": workers, "page": running, "refresh": self.auto_refresh}
-
-
-class SchedulesPage(PerTenantPage):
-    """Celery's `beat_schedule`, and the stored schedules."""
-
-    template = section = "schedules"
-
-    def _variables(self) -> dict[str, Any]:
-        listing = self.listing(lambda tenant: ((one.schedule_id, one) for one in self.outbox.schedules(tenant)))
-        return {**listing, "entries": beat_entries(self.capp)}

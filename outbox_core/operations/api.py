@@ -46,12 +46,16 @@ class OperatorMethods(Wiring):
 
         Raises InvalidInputError if `top` is below 1.
         """
+        from outbox_core.operations.schedules.reading import schedule_health
         from outbox_core.telemetry.metrics import with_consumers
 
         if top < 1:
             raise InvalidInputError(f"top must be at least 1, not {top}")
         first, *others = (database.metrics.read(top) for database in self.databases)
-        return replace(with_consumers(first, others[0]) if others else first, relay=self.relay_backlog())
+        overview = replace(with_consumers(first, others[0]) if others else first, relay=self.relay_backlog())
+        if not self._has_store or overview.schema_steps_pending:
+            return overview
+        return replace(overview, schedules=schedule_health(self.store, overview.now))
 
     def relay_backlog(self) -> RelayBacklog | None:
         """Return the calls that wait in PostgreSQL for the relay, or None if PostgreSQL is not configured.

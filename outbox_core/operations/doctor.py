@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from outbox_core.effects.flow import broker_queue
@@ -11,12 +11,14 @@ from outbox_core.errors import OutboxError
 from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.stores.mongo.admin import bots_in_use, data_members, missing_privileges
+from outbox_core.tasks.periodic.stored import beat_key
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.stores.mongo.store import MongoStore
+    from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.telemetry.metrics import Overview
 
 START_BROKER = "start the broker, let it accept writes, or correct its URL"
@@ -50,7 +52,8 @@ class Doctor:
     """Checks an outbox for a database role.
 
     `without_workers` takes the named queues in use, and returns the queues that no worker consumes, or None if unknown.
-    `missing_settings` returns the Celery settings that the workers need to outlast a fault of their broker.
+    `missing_settings` returns the Celery settings that the workers need to outlast a fault of their broker. With
+    `periodic=True`, `periodic` has the app's entries, and why each of the others depends on beat.
     """
 
     def __init__(
@@ -59,7 +62,9 @@ class Doctor:
         role: str,
         without_workers: Callable[[Sequence[str]], list[str] | None],
         missing_settings: Callable[[], list[str]] = list,
+        periodic: tuple[Entries, Mapping[str, str]] | None = None,
     ) -> None:
+        self._periodic = periodic
         self._outbox = outbox
         self._role = role
         self._without_workers = without_workers
@@ -71,6 +76,8 @@ class Doctor:
         mongo = self._outbox.settings.uses_mongo
         basics = {"replica set": self._replica_set, "privileges": self._privileges} if mongo else {}
         others = {"bots": self._bots, "ticks": self._ticks} if mongo else {}
+        if mongo and self._periodic:
+            others["schedules"] = partial(self._schedules, *self._periodic)
         load_bots(self._outbox.settings.bots)
         named_queues: Sequence[str] = ()
         checks_relay = bool(self._outbox.settings.postgres_url)
@@ -171,6 +178,18 @@ class Doctor:
         if missing == []:
             return "workers are running; check their logs, and that they use this database"
         return "start a worker"
+
+    def _schedules(self, entries: Entries, reasons: Mapping[str, str]) -> CheckResult:
+        """Beat records the entries that only its scheduler stores."""
+        recorded = (self._outbox.store.task_schedules.get(beat_key(entries.app)) or {}).get("sent_by_beat")
+        fired = {entry.definition.name for entry in entries.by_key.values()}
+        others = [str(name) for name in recorded if str(name) not in fired] if isinstance(recorded, list) else []
+        reasons = {**dict.fromkeys(others, "beat's scheduler has it, and beat_schedule does not"), **reasons}
+        listed = "; ".join(f"{name!r} ({reason})" for name, reason in sorted(reasons.items()))
+        if listed:
+            fix = "run exactly one beat, or make them durable entries of beat_schedule, or use schedule_task"
+            return CheckResult("warning", f"these entries still depend on beat: {listed}", fix)
+        return CheckResult("ok", f"workers fire all {len(fired)} entries of beat_schedule")
 
     def _alarms(self) -> CheckResult:
         active = [f"{condition.alarm} ({condition.subject})" for condition in self._overview.conditions]

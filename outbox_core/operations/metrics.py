@@ -151,6 +151,18 @@ GAUGES = (
         lambda overview: {(): float(overview.schema_steps_pending)},
     ),
     Gauge(
+        "outbox_schedule_overdue_seconds",
+        "How long the most overdue schedule of a task has been due without a call.",
+        (),
+        lambda overview: {(): overview.schedules.overdue.total_seconds()},
+    ),
+    Gauge(
+        "outbox_schedules_failing",
+        "Schedules whose last two tasks have failed, or that cannot store their calls.",
+        (),
+        lambda overview: {(): float(overview.schedules.failing)},
+    ),
+    Gauge(
         "outbox_alarms",
         "Active alarm conditions, by alarm.",
         ("alarm",),

@@ -11,6 +11,8 @@ from outbox_core.effects.hints import NoHints
 from outbox_core.errors import TransientError
 from outbox_core.events.drain import drain_step
 from outbox_core.events.scheduling import fire_schedules
+from outbox_core.tasks.periodic.firing import BATCH, Entries, Firing
+from outbox_core.tasks.periodic.saving import readable, write
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -47,6 +49,7 @@ def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, reque
     counts = Counter(counters=sum(map(writer.lift_counters, writer.tenants())), effects=0, consumers=0)
     while fire_schedules(store, runtime, strict=True):
         pass
+    _fire_task_schedules(store, runtime)
     for tenant in map(store.tenant, writer.tenants()):
         writer.lift_counters(tenant.tenant_id)  # A schedule may have created the tenant.
         _drain(tenant, replace(runtime, limits=limits))
@@ -56,6 +59,15 @@ def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, reque
                 tenant.consumers.require_reconcile(consumer.consumer_id, request.by, request.why)
                 counts["consumers"] += 1
     return counts
+
+
+def _fire_task_schedules(store: Store, runtime: Runtime) -> None:
+    """Pause the entries whose calls only a worker can compute, because their last occurrence may have run."""
+    for app in store.task_schedules.earliest():
+        Firing(store, runtime, Entries(app), all_entries=True).fire_all()
+        for read in store.task_schedules.due(app, None, store.maintenance.now(), BATCH, ()):
+            if (schedule := readable(read)) and schedule.definition.is_local:
+                write(store, runtime, read, replace(schedule, paused="by outbox: the database was restored"))
 
 
 def _drain(store: TenantStore, runtime: Runtime) -> None:

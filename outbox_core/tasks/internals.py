@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Celery, Task, _state
 from celery.app import base
+from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import _chain, _chord, group
 from celery.local import PromiseProxy, Proxy
@@ -177,9 +178,16 @@ def change_class(instance: object, cls: type) -> None:
 
 
 def add_attributes(step: object) -> None:
-    """Give every task `step`, and `duplicate` to the results that Celery itself creates, as in a canvas."""
+    """Give every task `step` and `request.scheduled_for`, and `duplicate` to the results that Celery creates."""
     Task.step = step
     AsyncResult.duplicate = None
+    Context.__getattr__ = _missing_attribute
+
+
+def _missing_attribute(_request: object, name: str) -> None:
+    """A class attribute would take the header `scheduled_for` out of `request.headers`, and so out of a retry."""
+    if name != "scheduled_for":
+        raise AttributeError(f"'Context' object has no attribute {name!r}")
 
 
 def wrap_replace(wrap: Callable[[Any], Any]) -> None:

@@ -88,7 +88,7 @@ class Alarm(StrEnum):
     """A named queue has due effects and no worker."""
 
     UNREADABLE_SCHEDULE = "unreadable_schedule"
-    """A stored schedule is invalid, so it appends no events."""
+    """A stored schedule is invalid, so it appends no events or calls no task."""
 
 
 class Meters:

@@ -37,6 +37,14 @@ class RelayBacklog:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ScheduleHealth:
+    """How long the most overdue schedule of a task has been due, and how many are failing or broken."""
+
+    overdue: timedelta = timedelta(0)
+    failing: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
     """Metrics at server time `now`. Per-tenant values list the top tenants, with the others under `REST`.
 
@@ -77,6 +85,7 @@ class Overview:
     counts: Mapping[tuple[str, str], float] = field(default_factory=dict)
     tasks: TaskMetrics = field(default_factory=TaskMetrics)
     relay: RelayBacklog | None = None
+    schedules: ScheduleHealth = field(default_factory=ScheduleHealth)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -160,6 +160,7 @@ class PoolFeeder:
         pool = type(self.consumer.pool).__module__.rpartition(".")[2]
         running = len(state.active_requests)
         own = sum(bool(request.time_start) for request in list(self._requests))
+        entries = self._installation.entries
         return WorkerReport(
             worker_id=worker_id,
             name=self.consumer.hostname,
@@ -170,6 +171,9 @@ class PoolFeeder:
             concurrency=self._concurrency(),
             running=running,
             ordinary=max(0, min(running - own, self._ordinary())),
+            app=entries.app,
+            periodic=entries.is_periodic,
+            schedules=entries.tokens,
         )
 
     def is_stopping(self) -> bool:

@@ -8,7 +8,7 @@ import logging
 import os
 import sys
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -45,25 +45,37 @@ if TYPE_CHECKING:
 
     from outbox_core.runtime import RunScope
     from outbox_core.settings import Settings
+    from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.worker.health import HealthFile
 
 _logger = logging.getLogger("tasks.worker")
 _WORKER = "_OUTBOX_WORKER"
 """The variable that passes a worker's name and time limits to its pool processes, which may be spawned."""
 
-_WORKER_MODULES = ("worker.step", "tasks.running.revoking", "lifecycle.poll", "lifecycle.ticks")
+_WORKER_MODULES = (
+    "worker.step",
+    "tasks.periodic.entries",
+    "tasks.running.revoking",
+    "lifecycle.poll",
+    "lifecycle.ticks",
+)
 """Imported before a worker starts threads. A process forked during an import in another thread could hang."""
 
 
-def install(app: Celery, settings: Settings | None = None, *, durable: str | Iterable[str] = ()) -> Outbox:
+def install(
+    app: Celery, settings: Settings | None = None, *, durable: str | Iterable[str] = (), periodic: bool = False
+) -> Outbox:
     """Add the outbox to a Celery app and return it. It is also available as `app.outbox`.
 
     The app's workers and beat then run durable tasks, bots and observers. This neither connects nor loads the app's
     configuration. `settings` defaults to the OUTBOX_* variables. `durable` holds the names or patterns, such as
-    "shop.*", of tasks to make durable whatever their base class. Raises ConfigurationError.
+    "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of
+    `beat_schedule` instead of beat. Raises ConfigurationError.
     """
     if not isinstance(app, Celery):
         raise ConfigurationError(f"install() takes a Celery app, not {app!r:.80}")
+    if not isinstance(periodic, bool):
+        raise ConfigurationError(f"periodic: {periodic!r:.80} must be True or False")
     patterns = parse_patterns(durable)
     if not hasattr(app, "outbox"):
         if _has_running_worker(app):
@@ -73,6 +85,7 @@ def install(app: Celery, settings: Settings | None = None, *, durable: str | Ite
     if settings is not None and settings != outbox.settings:
         raise ConfigurationError("install() was already called for this app with other settings")
     select_tasks(app, patterns)
+    app.outbox_installation.is_periodic |= periodic
     return outbox
 
 
@@ -109,6 +122,7 @@ class Installation:
 
     def __init__(self, app: Any, settings: Settings | Callable[[], Settings]) -> None:
         self.in_worker = False
+        self.is_periodic = False
         self.dedicated_queues: DutyQueues | None = None
         self.scope: RunScope = self._task_scope
         self.after_loading: Callable[[], None] = lambda: None
@@ -133,6 +147,7 @@ class Installation:
         # It must run first, because a standby RedBeat waits for its lock in a receiver of this signal.
         signals.beat_init.receivers.insert(0, signals.beat_init.receivers.pop())
         self.connect(signals.beat_init, self._schedule_ticks)
+        self.connect(signals.beat_init, self._leave_entries)
         self.connect(signals.worker_ready, self._on_ready)
         self.connect(signals.worker_process_shutdown, self._flush)
         self.connect(signals.worker_shutdown, self._flush)
@@ -154,6 +169,23 @@ class Installation:
         queues = self.app.conf.task_queues
         names = [getattr(queue, "name", queue) for queue in queues or ()]
         return bool(names) and self.app.conf.task_default_queue not in names
+
+    def read_entries(self) -> tuple[Entries, dict[str, str]]:
+        """Return the entries of `beat_schedule` that workers fire, and for the name of each other one the reason."""
+        from outbox_core.tasks.periodic.entries import read_entries
+
+        return read_entries(self.app, is_periodic=self.is_periodic and self.settings.uses_mongo)
+
+    @cached_property
+    def entries(self) -> Entries:
+        """The entries that this worker fires."""
+        from outbox_core.tasks.periodic.entries import NOT_DURABLE
+
+        entries, reasons = self.read_entries()
+        for name, reason in reasons.items():
+            level = logging.INFO if reason == NOT_DURABLE else logging.WARNING
+            _logger.log(level, "the entry %r of beat_schedule still depends on beat: %s", name, reason)
+        return entries
 
     def _task_scope(self, name: str, run_id: str) -> AbstractContextManager[None]:
         if not self.in_worker:
@@ -325,6 +357,12 @@ class Installation:
         if beat.app is self.app and self.dedicated_queues is None:
             entries = ticks(self.settings.limits).values()
             beat.scheduler.update_from_dict({entry["task"]: {**entry, "options": {}} for entry in entries})
+
+    def _leave_entries(self, beat: Any) -> None:
+        if beat.app is self.app and self.is_periodic and self.settings.uses_mongo:
+            from outbox_core.worker.periodic_beat import PeriodicBeat
+
+            PeriodicBeat(self.app, self.outbox, beat.scheduler).start()
 
     def _watch_beat(self, beat: Any) -> None:
         from outbox_core.worker.health import HealthFile

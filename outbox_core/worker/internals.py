@@ -314,6 +314,12 @@ def wrap_tick(scheduler: Any, wrap: Callable[..., Any]) -> None:
     scheduler.tick = partial(wrap, scheduler.tick)
 
 
+def wrap_sending(scheduler: Any, apply_entry: Callable[..., Any], apply_async: Callable[..., Any]) -> None:
+    """Replace the methods that send a due entry in the same way. RedBeat calls only the second."""
+    scheduler.apply_entry = partial(apply_entry, scheduler.apply_entry)
+    scheduler.apply_async = partial(apply_async, scheduler.apply_async)
+
+
 def hide_own_tasks(worker: Any) -> None:
     """List the outbox's own tasks in a worker's banner only when Celery lists its own, at the level DEBUG."""
     listed = getattr(worker, "tasklist", None)

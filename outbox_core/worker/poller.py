@@ -35,7 +35,7 @@ _BACKLOG_COST = 10
 
 
 class Poller:
-    """Passes each result to `on_polled`, and its effects to `on_waiting`.
+    """Passes each result to `on_polled`, and its effects to `on_waiting`. It also finds the due entries of `app`.
 
     Those also receive whether the poll is `thorough`: announcements may have been missed, so new work counts too.
     Otherwise work is left to its listener for `patience_s`. That grows when commands are slow, so that workers do not
@@ -56,6 +56,7 @@ class Poller:
         self._search_at = 0.0
         self._pauses: Sequence[Scope] = ()
         self._pauses_until = 0.0
+        self.app = ""
         self.on_polled: list[Callable[[Polled], object]] = []
         self.on_waiting: Callable[[Sequence[Waiting], bool], object] = lambda *_: None
         self.loop = Loop("polling for work", self.step)
@@ -115,7 +116,7 @@ class Poller:
     def _poll(self, *, thorough: bool) -> None:
         queues = self._pool.duties().queues
         sent_at = self._runtime.clock.monotonic()
-        polled = self._polling.poll(queues, HORIZON, timedelta(seconds=self.patience_s))
+        polled = self._polling.poll(queues, HORIZON, timedelta(seconds=self.patience_s), self.app)
         self._poll_s += _WEIGHT * (min(POLL_S, self._runtime.clock.monotonic() - sent_at) - self._poll_s)
         self._pauses = polled.pauses
         # A pause waits for copies to expire only if it finds a live worker's report.

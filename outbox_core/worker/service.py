@@ -19,6 +19,7 @@ from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.pacing import Spacing, TenantQueue
 from outbox_core.worker.pool_process import PoolCall
 from outbox_core.worker.relaying import Relaying
+from outbox_core.worker.scheduler import Scheduler
 from outbox_core.worker.watcher import Watcher
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.retention import Pass
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.stores.mongo.polling import Polled
+    from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.worker.api import WorkerMethods
     from outbox_core.worker.members import Members
     from outbox_core.worker.pool import Pool
@@ -51,7 +53,12 @@ class WorkerService:
     """
 
     def __init__(
-        self, create_outbox: Callable[[WorkerService], WorkerMethods], pool: Pool, *, drain_in_pool: bool
+        self,
+        create_outbox: Callable[[WorkerService], WorkerMethods],
+        pool: Pool,
+        *,
+        drain_in_pool: bool,
+        entries: Entries,
     ) -> None:
         self.outbox = outbox = create_outbox(self)
         self.pool = pool
@@ -68,6 +75,10 @@ class WorkerService:
             )
             self._loops += self.dispatcher.loops
             self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
+            scheduler = Scheduler(outbox.store, outbox.runtime, entries)
+            self.dispatcher.poller.app = entries.app
+            self.dispatcher.poller.on_polled.append(scheduler.note_polled)
+            self._loops.append(scheduler.loop)
             if settings.postgres_url:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
             if settings.hints and not (settings.postgres_url and settings.postgres_table):

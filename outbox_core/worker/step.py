@@ -51,7 +51,8 @@ class DispatcherStep(bootsteps.StartStopStep):
         feeder = self._feeder
         flows = [bot.flow for bot in registry]
         flows += [task.outbox_flow for task in consumer.app.tasks.values() if is_durable(task)]
-        service = WorkerService(self._create_outbox, feeder, drain_in_pool=any(flow.ordering_key for flow in flows))
+        has_keys = any(flow.ordering_key for flow in flows)
+        service = WorkerService(self._create_outbox, feeder, drain_in_pool=has_keys, entries=self._installation.entries)
         self._service = consumer.outbox_service = service
         feeder.start(service.dispatcher)
         survive_outages(consumer, feeder.flush_pool, self._reconnect)

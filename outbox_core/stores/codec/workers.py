@@ -20,7 +20,7 @@ WORKERS = "workers"
 
 def report_update(report: WorkerReport) -> list[dict[str, Any]]:
     """Return the update that stores a report in the document with its `worker_id`."""
-    lists = {"queues": list(report.queues), "tasks": list(report.tasks), "topics": list(report.topics)}
+    lists = {name: list(getattr(report, name)) for name in ("queues", "tasks", "topics", "schedules")}
     values = asdict(report) | lists
     fields = {name: {"$literal": value} for name, value in values.items() if name != "worker_id"}
     return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
@@ -47,6 +47,9 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         stopped=stopped,
         topics=_names(document.get("topics")),
         full=document.get("full") is True,
+        app=stored_text(document, "app"),
+        periodic=document.get("periodic") is True,
+        schedules=_names(document.get("schedules")),
         started_at=document["started_at"],
         seen_at=document["seen_at"],
         alive=not stopped and now - document["seen_at"] < SILENT_AFTER,

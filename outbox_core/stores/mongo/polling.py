@@ -24,6 +24,7 @@ from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 from outbox_core.stores.codec.workers import WORKERS, decode_member
 from outbox_core.stores.mongo.client import estimated_now
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.task_schedules import SCHEDULES
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -62,6 +63,15 @@ class Waiting:
     delay_s: float
 
 
+@dataclass(frozen=True, slots=True)
+class DueSchedule:
+    """A task's schedule that is due in `delay_s` seconds."""
+
+    key: str
+    is_entry: bool
+    delay_s: float
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Polled:
     """The result of a poll.
@@ -69,6 +79,7 @@ class Polled:
     `waiting` is a sample. If it is complete only up to a stored queue, `cut_at` names that queue. `undrained` and
     `blocked` hold up to SAMPLE tenants with new events and changed ordering keys, and whether no worker seems to be
     handling them. `ticks` holds the time until each tick is due. If `pause_is_over`, a pause must be lifted.
+    `schedules` has the first one that was set at run time, and a sample of the app's entries.
     """
 
     waiting: Sequence[Waiting]
@@ -79,6 +90,7 @@ class Polled:
     blocked: Mapping[str, bool]
     ticks: Mapping[str, timedelta]
     pause_is_over: bool = False
+    schedules: Sequence[DueSchedule] = ()
 
 
 class Polling:
@@ -89,20 +101,19 @@ class Polling:
         self._effects = database[_EFFECTS]
         self._denied_until = 0.0
 
-    def poll(self, queues: Collection[str], horizon: timedelta, patience: timedelta) -> Polled:
+    def poll(self, queues: Collection[str], horizon: timedelta, patience: timedelta, app: str = "") -> Polled:
         """Read, in one command, the effects that are due in these queues within `horizon`, and the rest of `Polled`.
 
         Work that is newer than `patience` is probably being handled by the worker to which it was announced.
         """
         with_members = time.monotonic() >= self._denied_until
         try:
-            found = self._read(queues, horizon, patience, with_members=with_members)
+            found = self._read(queues, horizon, patience, app, with_members=with_members)
         except AccessDeniedError:
             if not with_members:
                 raise
-            found = self._read(
-                queues, horizon, patience, with_members=False
-            )  # The reports need a privilege of their own.
+            # The reports need a privilege of their own.
+            found = self._read(queues, horizon, patience, app, with_members=False)
             self._denied_until = time.monotonic() + _DENIED_RETRY_S
         sample = found[_EFFECTS]
         return Polled(
@@ -114,10 +125,11 @@ class Polling:
             undrained=_neglected(found["event_sequences"]),
             blocked=_neglected(found["blocked"]),
             ticks={one["_id"]: one["next_at"] - one["now"] for one in found["ticks"] if _has_time(one)},
+            schedules=[_due_schedule(one) for one in found[SCHEDULES] if isinstance(one.get("fire_at"), datetime)],
         )
 
     def _read(
-        self, queues: Collection[str], horizon: timedelta, patience: timedelta, *, with_members: bool
+        self, queues: Collection[str], horizon: timedelta, patience: timedelta, app: str, *, with_members: bool
     ) -> Mapping[str, list[dict[str, Any]]]:
         now = estimated_now(self._database)
         pipeline = [
@@ -126,7 +138,10 @@ class Polling:
             _union("ticks", [{"$match": {"_id": {"$in": ["drain", "sweep"]}}}, {"$set": {"now": NOW}}]),
             _union("event_sequences", _undrained(patience)),
             _union(_EFFECTS, _blocked(patience), source="blocked"),
+            _union(SCHEDULES, _schedules("", now + horizon, 1)),
         ]
+        if app:
+            pipeline.append(_union(SCHEDULES, _schedules(app, now + horizon, SAMPLE)))
         if with_members:
             live = {"seen_at": {"$gt": now - MEMBER_FOR}, "stopped": {"$ne": True}}
             pipeline.append(_union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1}}]))
@@ -215,6 +230,19 @@ def _blocked(patience: timedelta) -> Stages:
         {"$limit": SAMPLE},
         {"$group": {"_id": "$tenant_id", "neglected": {"$max": _older("$updated_at", patience)}}},
     ]
+
+
+def _schedules(app: str, until: datetime, limit: int) -> Stages:
+    return [
+        {"$match": {"app": app, "fire_at": {"$gte": FIRST_DATE, "$lte": until}}},
+        {"$sort": {"fire_at": 1}},
+        {"$limit": limit},
+        {"$project": {"app": 1, "fire_at": 1, "now": NOW}},
+    ]
+
+
+def _due_schedule(found: Mapping[str, Any]) -> DueSchedule:
+    return DueSchedule(str(found["_id"]), bool(found["app"]), (found["fire_at"] - found["now"]).total_seconds())
 
 
 def _older(moment: object, age: timedelta) -> dict[str, Any]:

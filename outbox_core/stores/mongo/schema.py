@@ -521,6 +521,20 @@ _CAUSES = (
     ),
 )
 
+_PERIODIC = (
+    Collection(
+        name="schedules",
+        indexes=(
+            # The due schedules of tasks: an app's entries, or with app "" those that were set at run time.
+            _index("tasks_due", "app", "fire_at"),
+            # An operator's commands.
+            _index("tasks_by_name", "name", "tenant"),
+            # The metric of failing schedules.
+            _index("tasks_failed", "has_failed", partialFilterExpression={"has_failed": True}),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG),
     SchemaStep(number=2, name="drain", collections=_DRAIN),
@@ -540,6 +554,7 @@ STEPS = (
     SchemaStep(number=16, name="polling", collections=_POLLING),
     SchemaStep(number=17, name="chunks", collections=_CHUNKS),
     SchemaStep(number=18, name="causes", collections=_CAUSES),
+    SchemaStep(number=19, name="periodic", collections=_PERIODIC),
 )
 
 

@@ -23,6 +23,7 @@ from outbox_core.stores.mongo.schedules import MongoSchedules
 from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.stores.mongo.sessions import CallersSessions
 from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
+from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
 from outbox_core.stores.mongo.transactions import MongoTransactions
 from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.stores.mongo.workflows import MongoWorkflows
@@ -61,6 +62,7 @@ class MongoStore:
         self.workflows = MongoWorkflows(database)
         self.limiters = MongoLimiters(database)
         self.schedules = MongoSchedules(database)
+        self.task_schedules = MongoTaskSchedules(database)
         self.workers = MongoWorkers(database)
         self.maintenance = MongoMaintenance(database, limits)
         self.metrics = MongoMetricsStore(database)

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
+    from outbox_core.tasks.periodic.stored import Definition
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 
@@ -103,6 +104,12 @@ class AppTasks:
                 if is_durable(task) and task_bot_id(name) == bot_id:
                     self._handlers[bot_id] = Handler(task, self)
         return self._handlers.get(bot_id)
+
+    def define_schedule(self, name: str, signature: Any, **options: Any) -> Definition:
+        """Return what `Outbox.schedule_task` stores. `Outbox` itself cannot import Celery."""
+        from outbox_core.tasks.periodic.defining import define  # noqa: PLC0415 - it loads cronsim
+
+        return define(self.app, name, signature, **options)
 
 
 class Handler:

@@ -13,6 +13,7 @@ from outbox_core.settings import Settings
 from outbox_core.stores.memory.driver import Client, Database
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.stores.mongo.finding import WorkFinder
+from outbox_core.tasks.periodic.firing import Entries
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 from outbox_core.worker.jobs import run_effect
@@ -72,7 +73,7 @@ class Worker:
         self._concurrency = concurrency
         self._queued = deque()
         create_outbox = partial(SimulatedOutbox, simulation, name, stopping=self.is_stopping)
-        self.service = WorkerService(create_outbox, self, drain_in_pool=drain_in_pool)
+        self.service = WorkerService(create_outbox, self, drain_in_pool=drain_in_pool, entries=Entries())
         self.dispatcher = self.service.dispatcher
         self._scheduler.spawn(self.process, self.service.start)
 

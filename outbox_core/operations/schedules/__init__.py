@@ -1,0 +1,1 @@
+"""The schedules of tasks, for operators."""

@@ -1,0 +1,198 @@
+"""Describe the schedules of tasks: their times, their last results and their health."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import TASKS, join_key, task_key
+from outbox_core.common.payload import stored_text
+from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
+from outbox_core.operations.tasks.model import arguments_text
+from outbox_core.tasks.display import one_line
+from outbox_core.tasks.periodic.occurrences import stored_call
+from outbox_core.tasks.periodic.saving import readable
+from outbox_core.tasks.periodic.stored import ENTRIES, Outcome, StoredSchedule
+from outbox_core.tasks.states import TaskState, task_state
+from outbox_core.telemetry.metrics import ScheduleHealth
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.store import Store
+    from outbox_core.tasks.periodic.stored import Record
+
+    Document = Mapping[str, Any]
+
+OVERDUE_AFTER = timedelta(minutes=1)
+FAILURES = 2
+"""A schedule is failing if this many of its tasks in a row have failed."""
+
+_NEXT_TIMES = 3
+_MAX_FAILING = 500
+_ENDED = {TaskState.SUCCEEDED, TaskState.RAISED, TaskState.FAILED}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Occurrence:
+    """An occurrence whose `outcome` is "stored" or "merged", or `number` "missed" ones up to `at`.
+
+    `state` is that of its task, or "" if there is none or it has expired. It `is_manual` if an operator ran it.
+    """
+
+    at: datetime
+    outcome: str
+    task_id: str
+    number: int
+    is_manual: bool
+    state: str
+    error_class: str
+
+    @property
+    def result(self) -> str:
+        """What became of it, in words."""
+        if self.outcome == Outcome.MISSED:
+            return "missed" if self.number == 1 else f"missed, with {self.number - 1} before it"
+        state = f"{self.state} ({self.error_class})" if self.error_class else self.state or "no longer stored"
+        merged = "merged into a task that was unfinished; " if self.outcome == Outcome.MERGED else ""
+        return f"{'run by an operator; ' if self.is_manual else ''}{merged}{state}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskSchedule:
+    """A task's schedule. `source` is "beat_schedule" or "schedule_task", and `when` is its timing in words.
+
+    `state` is "active", "paused", "overdue", "failing", "broken" or "ended", and `note` explains it. `occurrences` are
+    the last ones, newest first. `missed` and `merged` count since its creation.
+    """
+
+    schedule_id: str
+    name: str
+    tenant_id: str
+    source: str
+    state: str
+    note: str
+    task: str = ""
+    arguments: str = ""
+    when: str = ""
+    catch_up: int = 1
+    next_times: Sequence[datetime] = ()
+    occurrences: Sequence[Occurrence] = ()
+    missed: int = 0
+    merged: int = 0
+
+
+def list_schedules(store: Store, tenant_id: str | None, after: str, limit: int) -> list[TaskSchedule]:
+    """Return the entries and then the other schedules, by id."""
+    found = list(store.task_schedules.page(join_key(ENTRIES, ""), after, limit, tenant_id))
+    if len(found) < limit:
+        prefix = join_key(TASKS, tenant_id, "") if tenant_id else join_key(TASKS, "")
+        found += store.task_schedules.page(prefix, after, limit - len(found))
+    return describe(store, found)
+
+
+def find_schedule(store: Store, name: object, tenant_id: str | None) -> Document:
+    """Return the schedule with this name or id. Raises ScheduleNotFoundError, or InvalidInputError for several."""
+    if not isinstance(name, str) or not name:
+        raise InvalidInputError("give a schedule's name")
+    if name.startswith((join_key(ENTRIES, ""), join_key(TASKS, ""))) and (by_id := store.task_schedules.get(name)):
+        return by_id
+    found = store.task_schedules.named(name, tenant_id, 5)
+    found = [one for one in found if not one.get("ended_at")] or found
+    if not found:
+        where = f" in tenant {tenant_id}" if tenant_id else ""
+        raise ScheduleNotFoundError(f"no task has a schedule {name!r:.200}{where}; see `outbox schedules`")
+    if len(found) > 1:
+        ids = ", ".join(repr(one["_id"]) for one in found)
+        raise InvalidInputError(f"several schedules are called {name!r:.200}; give the tenant, or an id such as {ids}")
+    return found[0]
+
+
+def describe(store: Store, documents: Sequence[Document]) -> list[TaskSchedule]:
+    """Describe schedules, with one read of their tasks."""
+    now = store.maintenance.now()
+    schedules = filter(None, map(readable, documents))
+    ids = {task_key(one.definition.tenant, record.task_id) for one in schedules for record in one.recent}
+    tasks = store.task_schedules.outcomes(ids)
+    return [_describe(document, tasks, now) for document in documents]
+
+
+def _describe(document: Document, tasks: Mapping[str, Document], now: datetime) -> TaskSchedule:
+    identity: dict[str, Any] = {
+        "schedule_id": str(document["_id"]),
+        "name": one_line(stored_text(document, "name")),
+        "tenant_id": one_line(stored_text(document, "tenant")),
+        "source": "beat_schedule" if document.get("app") else "schedule_task",
+    }
+    try:
+        schedule = StoredSchedule.of(document)
+        definition = schedule.definition
+        call = stored_call(definition)
+        next_times = _next_times(schedule, now)
+        when = str(definition.timing)
+    except Exception as error:  # noqa: BLE001 - a damaged expression can cause any error
+        reason = str(error) if isinstance(error, OutboxError) else "it is damaged"
+        return TaskSchedule(**identity, state="broken", note=one_line(f"{reason}; set it again, or remove it"))
+    rows = [(one, tasks.get(task_key(definition.tenant, one.task_id))) for one in reversed(schedule.recent)]
+    occurrences = [_occurrence(record, task, now) for record, task in rows]
+    state, note = _state(schedule, stored_text(document, "error"), occurrences, now)
+    return TaskSchedule(
+        **identity,
+        state=state,
+        note=one_line(note),
+        task=call.bot_id,
+        arguments=one_line(arguments_text({"message": call.message})),
+        when=when,
+        catch_up=definition.catch_up,
+        next_times=next_times,
+        occurrences=occurrences,
+        missed=schedule.missed,
+        merged=schedule.merged,
+    )
+
+
+def _next_times(schedule: StoredSchedule, now: datetime) -> list[datetime]:
+    if schedule.next_at is None or schedule.paused or schedule.ended_at:
+        return []
+    if now - schedule.next_at > OVERDUE_AFTER:
+        return [schedule.next_at]
+    return [schedule.next_at, *islice(schedule.definition.timing.times(schedule.next_at), _NEXT_TIMES - 1)]
+
+
+def _occurrence(record: Record, task: Document | None, now: datetime) -> Occurrence:
+    state = task_state(task, now) if task else ""
+    has_error = task is not None and state in {TaskState.FAILED, TaskState.RETRYING}
+    error_class = one_line(stored_text(task or {}, "error_class")) if has_error else ""
+    return Occurrence(**record._asdict(), state=str(state), error_class=error_class)
+
+
+def _state(schedule: StoredSchedule, error: str, occurrences: Sequence[Occurrence], now: datetime) -> tuple[str, str]:
+    if schedule.ended_at:
+        return "ended", "no worker has this entry any more"
+    if schedule.paused:
+        return "paused", f"paused {schedule.paused}"
+    if error:
+        return "broken", f"{error}; it is tried again every minute"
+    if schedule.fire_at and now - schedule.fire_at > OVERDUE_AFTER:
+        needed = "that has this entry and periodic=True" if schedule.definition.app else "of this release"
+        return "overdue", f"its call has not been stored; start a worker {needed}"
+    ended = [one.state for one in occurrences if one.outcome == Outcome.STORED and one.state in _ENDED]
+    failures = len(list(takewhile(lambda state: state == TaskState.FAILED, ended)))
+    if failures >= FAILURES:
+        return "failing", f"its last {failures} tasks have failed"
+    return "active", ""
+
+
+def failing_schedules(store: Store) -> list[TaskSchedule]:
+    """Return up to 500 schedules that are failing or broken."""
+    marked = store.task_schedules.marked_as_failed(_MAX_FAILING)
+    return [one for one in describe(store, marked) if one.state in {"failing", "broken"}] if marked else []
+
+
+def schedule_health(store: Store, now: datetime) -> ScheduleHealth:
+    """Return the metrics of schedules."""
+    earliest = min(store.task_schedules.earliest().values(), default=now)
+    return ScheduleHealth(overdue=max(now - earliest, timedelta(0)), failing=len(failing_schedules(store)))

@@ -1,0 +1,114 @@
+"""The schedules of tasks, stored in schedules."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+from pymongo import UpdateOne
+
+from outbox_core.common.ids import is_id
+from outbox_core.errors import InvalidInputError
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.transitions import FIRST_DATE
+from outbox_core.stores.mongo.client import TOLERANT, database_of
+from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.inserts import insert_all
+from outbox_core.stores.mongo.transactions import session_of
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from datetime import datetime
+
+    from pymongo import collection
+    from pymongo.database import Database
+
+    from outbox_core.common.transactions import Transaction
+
+    Document = Mapping[str, Any]
+
+SCHEDULES = "schedules"
+
+_FIRING = "tasks_due"
+_OUTCOME = ["state", "outcome", "not_before", "attempts", "retries", "waits_for", "error_class"]
+
+
+class MongoTaskSchedules:
+    """The TaskScheduleStore in MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database
+        self._schedules = database.get_collection(SCHEDULES, codec_options=TOLERANT)
+
+    def _in(self, transaction: Transaction | None) -> collection.Collection[dict[str, Any]]:
+        session = session_of(transaction)
+        if session is None:
+            return self._schedules
+        return database_of(session.client, self._database.name).get_collection(SCHEDULES, codec_options=TOLERANT)
+
+    def _find(self, query: Document, order: str, limit: int, hint: str | list[tuple[str, int]]) -> list[dict[str, Any]]:
+        with translated():
+            return list(self._schedules.find(query, hint=hint).sort(order, 1).limit(limit).batch_size(limit + 1))
+
+    def get(self, key: str, transaction: Transaction | None = None) -> Document | None:
+        with translated():
+            return self._in(transaction).find_one({"_id": key}, session=session_of(transaction))
+
+    def named(self, name: str, tenant_id: str | None, limit: int) -> Sequence[Document]:
+        query = {"name": name, "tenant": tenant_id or {"$gt": ""}}
+        return self._find(query, "tenant", limit, "tasks_by_name")
+
+    def page(self, prefix: str, after: str, limit: int, tenant_id: str | None = None) -> Sequence[Document]:
+        query: dict[str, Any] = {"_id": {"$gt": max(prefix, after), "$lt": prefix + chr(sys.maxunicode)}}
+        if tenant_id is not None:
+            query["tenant"] = tenant_id
+        return self._find(query, "_id", limit, BY_ID)
+
+    def due(
+        self, app: str, keys: Collection[str] | None, until: datetime, limit: int, but: Collection[str]
+    ) -> Sequence[Document]:
+        query: dict[str, Any] = {"app": "", "fire_at": {"$gte": FIRST_DATE, "$lte": until}, "_id": {"$nin": list(but)}}
+        if keys is None:
+            query["app"] = {"$in": ["", app]}
+        elif keys:
+            query = {"$or": [query, {**query, "app": app, "_id": {"$in": [key for key in keys if key not in but]}}]}
+        return self._find(query, "fire_at", limit, _FIRING)
+
+    def earliest(self) -> Mapping[str, datetime]:
+        with translated():
+            apps = [app for app in self._schedules.distinct("app", {"app": {"$gte": ""}}) if isinstance(app, str)]
+        firsts = (self._find({"app": app, "fire_at": {"$gte": FIRST_DATE}}, "fire_at", 1, _FIRING) for app in apps)
+        return {first["app"]: first["fire_at"] for found in firsts for first in found}
+
+    def marked_as_failed(self, limit: int) -> Sequence[Document]:
+        return self._find({"has_failed": True}, "has_failed", limit, "tasks_failed")
+
+    def outcomes(self, effect_ids: Collection[str]) -> Mapping[str, Document]:
+        if not effect_ids:
+            return {}
+        effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)
+        with translated():
+            found = effects.find({"_id": {"$in": list(effect_ids)}}, _OUTCOME, hint=BY_ID)
+            return {one["_id"]: one for one in found.batch_size(len(effect_ids) + 1)}
+
+    def add(self, key: str, values: Document, transaction: Transaction | None = None) -> bool:
+        rejections = insert_all(self._in(transaction), [{"_id": key, **values}], session_of(transaction))
+        if rejections and rejections[0].code != DUPLICATE_KEY:
+            raise InvalidInputError(f"the schedule cannot be stored: {rejections[0].reason}")
+        return not rejections
+
+    def update(self, changes: Sequence[tuple[Document, Document]], transaction: Transaction | None = None) -> bool:
+        writes = [UpdateOne(_unchanged(read), {"$set": values}, hint=BY_ID) for read, values in changes]
+        with translated():
+            result = self._in(transaction).bulk_write(writes, session=session_of(transaction))
+        return result.matched_count == len(writes)
+
+    def remove(self, key: str, transaction: Transaction | None = None) -> bool:
+        with translated():
+            return self._in(transaction).delete_one({"_id": key}, session=session_of(transaction)).deleted_count == 1
+
+
+def _unchanged(read: Document) -> dict[str, Any]:
+    """A damaged revision is not compared."""
+    return {"_id": read["_id"], "revision": read["revision"]} if is_id(read.get("revision")) else {"_id": read["_id"]}

@@ -1,0 +1,1 @@
+"""Periodic tasks: stored schedules, each of whose occurrences is one call."""

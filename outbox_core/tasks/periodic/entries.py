@@ -1,0 +1,124 @@
+"""Read an app's `beat_schedule`: the entries that workers fire, and why the others depend on beat."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celery import schedules
+from celery.beat import BeatLazyFunc
+
+from outbox_core.common.ids import as_id, join_key, require_id, task_bot_id
+from outbox_core.common.redaction import redact_text
+from outbox_core.effects.model import DEFAULT_TENANT, NewTask
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.periodic.defining import catch_up_count, scheduled_call, zone_of
+from outbox_core.tasks.periodic.firing import Entries, Entry
+from outbox_core.tasks.periodic.stored import ENTRIES, Definition, digest
+from outbox_core.tasks.periodic.timing import Timing, timing_of
+from outbox_core.tasks.sql.rows import encode_row
+from outbox_core.tasks.task import is_durable
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+NOT_DURABLE = "its task is not durable"
+_MAX_NAME_CHARS = 200
+_SOLAR_GAP = timedelta(minutes=1)
+
+
+def app_id(app: Any) -> str:
+    """Return what tells an app from others that share its database."""
+    return digest(str(app.main), str(app.conf.task_default_queue))
+
+
+def entry_name(name: object) -> str:
+    """Return the name that operators see. `add_periodic_task` names an entry after its arguments."""
+    return redact_text(str(name).encode(errors="backslashreplace").decode()).replace("\0", " ")[:_MAX_NAME_CHARS]
+
+
+def entry_key(app: Any, name: object) -> str:
+    """Return the id of an entry's schedule."""
+    return join_key(ENTRIES, app_id(app), entry_name(name), digest(str(name)))
+
+
+def read_entries(app: Any, *, is_periodic: bool) -> tuple[Entries, dict[str, str]]:
+    """Return the entries that workers fire, and for the name of each other one the reason."""
+    entries = {}
+    reasons = {}
+    for name, given in app.conf.beat_schedule.items() if is_periodic else ():
+        try:
+            entry = _entry(app, name, given)
+        except InvalidInputError as error:
+            reasons[entry_name(name)] = str(error)
+        except Exception as error:  # noqa: BLE001 - routers and keys are user code
+            reasons[entry_name(name)] = redact_text(f"{type(error).__name__}: {error}")
+        else:
+            entries[entry.definition.key] = entry
+    return Entries(app_id(app), is_periodic, entries), reasons
+
+
+def _entry(app: Any, name: object, given: Mapping[str, Any]) -> Entry:
+    task = app.tasks.get(given["task"])
+    if not is_durable(task):
+        raise InvalidInputError(NOT_DURABLE if task else f"task {given['task']} is not imported")
+    timing = _timing(app, schedules.maybe_schedule(given["schedule"], given.get("relative", False), app=app))
+    options = dict(given.get("options") or {})
+    catch_up = catch_up_count(options.pop("catch_up", False))
+    options["headers"] = {**(options.get("headers") or {}), "celery_beat_task": True}
+    tenant_id = require_id(as_id(options.get("tenant") or DEFAULT_TENANT), "tenant")
+    args = tuple(given.get("args") or ())
+    kwargs = dict(given.get("kwargs") or {})
+    is_lazy = any(isinstance(value, BeatLazyFunc) for value in (*args, *kwargs.values()))
+
+    def build() -> NewTask:
+        values = {"args": list(map(_computed, args)), "kwargs": {key: _computed(kwargs[key]) for key in kwargs}}
+        return scheduled_call(task, entry_name(name), tenant_id, {**values, "options": options})
+
+    definition = Definition(
+        key=entry_key(app, name),
+        name=entry_name(name),
+        tenant=tenant_id,
+        app=app_id(app),
+        call=encode_row([_placeholder(task, tenant_id) if is_lazy else build()]),
+        timing=timing,
+        catch_up=catch_up,
+        deadline_s=app.conf.beat_cron_starting_deadline if timing.cron else None,
+        is_local=is_lazy or bool(timing.solar),
+    )
+    return Entry(definition, build if is_lazy else None)
+
+
+def _computed(value: object) -> object:
+    return value() if isinstance(value, BeatLazyFunc) else value
+
+
+def _placeholder(task: Any, tenant_id: str) -> NewTask:
+    """Return a call that only operators read."""
+    message = json.dumps({"argsrepr": "(computed for each call)"})
+    return NewTask(tenant_id=tenant_id, task_id="occurrence", bot_id=task_bot_id(task.name), message=message)
+
+
+def _timing(app: Any, schedule: Any) -> Timing:
+    kind = type(schedule)
+    if kind not in {schedules.crontab, schedules.schedule, schedules.solar}:
+        raise InvalidInputError(f"its schedule has a class of its own, {kind.__name__}")
+    if schedule.nowfun:
+        raise InvalidInputError("its schedule has a nowfun")
+    if kind is schedules.crontab:
+        return timing_of(schedule, None, zone_of(app))
+    if kind is schedules.schedule:
+        return replace(timing_of(None, schedule.run_every, zone_of(app)), relative=bool(schedule.relative))
+    words = f"at {schedule.event.replace('_', ' ')} at latitude {schedule.lat}, longitude {schedule.lon}"
+    return Timing(zone=zone_of(app), solar=words, compute=partial(_next_solar, app, schedule))
+
+
+def _next_solar(app: Any, given: Any, moment: datetime) -> datetime:
+    """The search begins a little later, because it could otherwise find the same event again."""
+    schedule = schedules.solar(given.event, given.lat, given.lon, nowfun=lambda: moment, app=app)
+    found: datetime = moment + schedule.remaining_estimate(moment + _SOLAR_GAP)
+    return found.replace(microsecond=0)

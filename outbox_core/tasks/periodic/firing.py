@@ -1,0 +1,211 @@
+"""Store the calls of due schedules, in the transaction that advances them."""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.common.ids import task_key
+from outbox_core.common.redaction import redact_text
+from outbox_core.effects.hints import hint_tasks
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.effects.states import State
+from outbox_core.errors import ContentionError, OutboxError, TransientError
+from outbox_core.events.transaction import open_transaction
+from outbox_core.tasks.periodic.occurrences import call_for, due_records, recorded, stored_call
+from outbox_core.tasks.periodic.stored import Outcome, StoredSchedule
+from outbox_core.telemetry.meters import Alarm
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.effects.model import NewTask
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.tasks.periodic.stored import Definition, Record
+
+    Document = Mapping[str, Any]
+
+BATCH = 250
+_HORIZON = timedelta(seconds=2)
+_HELD_S = 1.0
+_RECHECK = timedelta(minutes=1)
+_log = logging.getLogger("outbox.schedules")
+
+
+class Entry(NamedTuple):
+    """An entry of `beat_schedule` as this process has it. `build` makes its call, if each has its own arguments."""
+
+    definition: Definition
+    build: Callable[[], NewTask] | None = None
+
+
+@dataclass(frozen=True)
+class Entries:
+    """The entries that this process fires, by their schedules' ids. `app` is the same in all of an app's processes."""
+
+    app: str = ""
+    is_periodic: bool = False
+    by_key: Mapping[str, Entry] = field(default_factory=dict)
+
+    @cached_property
+    def tokens(self) -> tuple[str, ...]:
+        """What a worker reports about them."""
+        return tuple(entry.definition.token for entry in self.by_key.values())
+
+
+class Fired(NamedTuple):
+    """The number of schedules that advanced, and the seconds until there is more to do."""
+
+    schedules: int
+    wait_s: float
+    is_contended: bool = False
+
+
+class _Plan(NamedTuple):
+    read: Document
+    schedule: StoredSchedule
+    records: Sequence[Record]
+    calls: Sequence[NewTask]
+
+
+class Firing:
+    """Fires the schedules of `schedule_task`, and the entries that this process has.
+
+    Any number of processes may do this at once, because a schedule advances only from the revision that was read.
+    """
+
+    def __init__(self, store: Store, runtime: Runtime, entries: Entries, *, all_entries: bool = False) -> None:
+        """With `all_entries`, it also fires those of the app's entries that this process lacks."""
+        self._store = store
+        self._runtime = runtime
+        self._entries = entries
+        self._keys = None if all_entries else list(entries.by_key)
+        self._limit = BATCH
+        self._held: dict[str, float] = {}
+
+    def fire_all(self) -> int:
+        """Fire everything that is due, as after an outage, and return how many schedules advanced."""
+        advanced = 0
+        while True:
+            fired = self.fire(timedelta(0))
+            advanced += fired.schedules
+            if fired.wait_s > 0:
+                return advanced
+
+    def fire(self, uptime: timedelta) -> Fired:
+        """Fire one batch. `uptime` is how long some worker has been able to. Raises TransientError in an outage."""
+        moment = self._runtime.clock.monotonic()
+        self._held = {key: until for key, until in self._held.items() if until > moment}
+        now = self._store.maintenance.now()
+        schedules = self._store.task_schedules
+        found = schedules.due(self._entries.app, self._keys, now + _HORIZON, self._limit, list(self._held))
+        due = [one for one in found if one["fire_at"] <= now]
+        if not due:
+            self._limit = BATCH
+            return Fired(0, (found[0]["fire_at"] - now).total_seconds() if found else math.inf)
+        plans = [plan for one in due if (plan := self._plan(one, now, now - uptime))]
+        try:
+            self._commit(plans)
+        except Exception as error:  # A damaged call can cause any error.
+            if isinstance(error, TransientError) and type(error) not in {TransientError, ContentionError}:
+                raise
+            self._narrow(plans, now, error)
+            return Fired(0, 0.0, isinstance(error, TransientError))
+        self._limit = min(BATCH, 2 * self._limit)
+        return Fired(len(plans), 0.0)
+
+    def _narrow(self, plans: Sequence[_Plan], now: datetime, error: Exception) -> None:
+        """Halve a batch that fails, until the schedule at fault is alone. Then go on without it."""
+        self._limit = max(1, len(plans) // 2)
+        if len(plans) > 1:
+            return
+        if isinstance(error, TransientError):
+            self._hold(plans[0].read)
+        else:
+            self._set_aside(plans[0].read, now, error)
+
+    def _hold(self, read: Document) -> None:
+        self._held[read["_id"]] = self._runtime.clock.monotonic() + _HELD_S
+
+    def _plan(self, read: Document, now: datetime, up_since: datetime) -> _Plan | None:
+        try:
+            schedule = StoredSchedule.of(read)
+            build = None
+            if schedule.definition.is_local:
+                entry = self._entries.by_key.get(read["_id"])
+                if entry is None or entry.definition != schedule.definition:
+                    self._hold(read)
+                    return None
+                schedule = replace(schedule, definition=entry.definition)
+                build = entry.build
+            definition = schedule.definition
+            build = build or partial(stored_call, definition)
+            records, next_at = due_records(schedule, now, up_since)
+            calls = [call_for(definition, build(), one, now) for one in records if one.task_id]
+        except Exception as error:  # noqa: BLE001 - an entry's arguments may be computed by user code
+            self._set_aside(read, now, error)
+            return None
+        return _Plan(read, replace(schedule, next_at=next_at), records, calls)
+
+    def _set_aside(self, read: Document, now: datetime, error: Exception) -> None:
+        reason = str(error) if isinstance(error, OutboxError) else f"{type(error).__name__}: {error}"
+        reason = redact_text(reason.encode(errors="backslashreplace").decode())[:300]
+        text = f"schedule {read.get('name')!r:.140} calls nothing: {reason}"
+        runtime = self._runtime
+        changes = {"fire_at": now + _RECHECK, "error": reason, "has_failed": True, "revision": runtime.entropy.token()}
+        self._store.task_schedules.update([(read, changes)])
+        runtime.meters.alarm(Alarm.UNREADABLE_SCHEDULE, str(read["_id"]), text)
+        if runtime.log_throttle.is_time(text, runtime.clock.monotonic()):
+            _log.error(text)
+
+    def _commit(self, plans: Sequence[_Plan]) -> None:
+        if not plans:
+            return
+        store = self._store
+        runtime = self._runtime
+        failed = self._with_failures(plans)
+        calls = [call for plan in plans for call in plan.calls]
+        with open_transaction(store.tenant(DEFAULT_TENANT), runtime) as opened:
+            merged: Mapping[str, str] = {}
+            if calls:
+                effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
+                stored = effects.enqueue(calls, opened.transaction)
+                opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))
+                merged = stored.merged
+            revision = runtime.entropy.token()
+            changes = []
+            for plan in plans:
+                schedule = replace(plan.schedule, has_failed=plan.read["_id"] in failed)
+                changes.append((plan.read, recorded(schedule, plan.records, merged).state(revision)))
+            if not store.task_schedules.update(changes, opened.transaction):
+                raise ContentionError("a schedule has changed since it was read")
+            opened.commit()
+        for plan in plans:
+            _log_missed(plan)
+
+    def _with_failures(self, plans: Sequence[_Plan]) -> set[str]:
+        """Return the schedules of which a recent task has failed. The oldest counts for a task that retries long."""
+        sampled = {}
+        for plan in plans:
+            ids = [one.task_id for one in plan.schedule.recent if one.outcome == Outcome.STORED]
+            for task_id in (*ids[:1], *ids[-2:]):
+                sampled[task_key(plan.schedule.definition.tenant, task_id)] = plan.read["_id"]
+        outcomes = self._store.task_schedules.outcomes(sampled)
+        return {sampled[key] for key, task in outcomes.items() if task.get("state") == State.FAILED}
+
+
+def _log_missed(plan: _Plan) -> None:
+    for record in plan.records:
+        if record.outcome == Outcome.MISSED:
+            _log.warning(
+                "schedule %r missed %d occurrences up to %s, while no worker could store them",
+                plan.schedule.definition.name,
+                record.number,
+                record.at.isoformat(timespec="seconds"),
+            )

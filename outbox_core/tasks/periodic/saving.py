@@ -1,0 +1,67 @@
+"""Create and replace a task's schedule, keeping its history and its pause."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.periodic.stored import StoredSchedule
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.tasks.periodic.stored import Definition
+
+_MAX_FORMER = 50
+
+
+def readable(document: Mapping[str, Any] | None) -> StoredSchedule | None:
+    """Decode a schedule, or return None if it is missing or damaged."""
+    with suppress(InvalidInputError):
+        return StoredSchedule.of(document) if document else None
+    return None
+
+
+def defined(old: StoredSchedule | None, definition: Definition, now: datetime) -> StoredSchedule:
+    """Return a schedule with a new definition. An occurrence that is due already is kept."""
+    next_at = definition.timing.after(now)
+    if old is None:
+        return StoredSchedule(definition=definition, changed_at=now, next_at=next_at)
+    if old.next_at and (old.definition.timing == definition.timing or old.next_at <= now):
+        next_at = old.next_at
+    former = old.former
+    if definition.app and old.definition.version != definition.version:
+        former = [*former, old.definition.version][-_MAX_FORMER:]
+    return replace(old, definition=definition, changed_at=now, next_at=next_at, former=former, ended_at=None)
+
+
+def write(
+    store: Store,
+    runtime: Runtime,
+    read: Mapping[str, Any] | None,
+    schedule: StoredSchedule,
+    transaction: Transaction | None = None,
+) -> bool:
+    """Store a schedule in place of the document that was read. Returns False if that has changed meanwhile."""
+    values = schedule.document(runtime.entropy.token())
+    if read is None:
+        return store.task_schedules.add(schedule.definition.key, values, transaction)
+    return store.task_schedules.update([(read, values)], transaction)
+
+
+def save(store: Store, runtime: Runtime, definition: Definition, transaction: Transaction | None) -> StoredSchedule:
+    """Create or replace a schedule. One that is unchanged costs a read and no write."""
+    while True:
+        read = store.task_schedules.get(definition.key, transaction)
+        old = readable(read)
+        if read and old and old.definition == definition and read.get("fire_at") == old.fire_at:
+            return old
+        schedule = defined(old, definition, store.maintenance.now())
+        if write(store, runtime, read, schedule, transaction):
+            return schedule

@@ -1,0 +1,224 @@
+"""A task's schedule as it is stored, and its store.
+
+These documents share the collection of the events' schedules. Their `tenant_id` and `check_at` hide them from the
+code that reads those, also in earlier releases.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, fields
+from datetime import UTC, datetime
+from enum import StrEnum
+from functools import cached_property
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from outbox_core.common.ids import TASKS, join_key
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.periodic.timing import Timing
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from outbox_core.common.transactions import Transaction
+
+    Document = Mapping[str, Any]
+
+ENTRIES = "#entry"
+HIDDEN = {"tenant_id": TASKS, "check_at": datetime(9000, 1, 1, tzinfo=UTC)}
+MAX_RECENT = 20
+
+
+def digest(*parts: object) -> str:
+    """Return a short hash of JSON values."""
+    return sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def schedule_key(tenant_id: str, name: str) -> str:
+    """Return the id of a schedule that `schedule_task` has set."""
+    return join_key(TASKS, tenant_id, name)
+
+
+def beat_key(app: str) -> str:
+    """Return the id of the document in which an app's beat lists the entries that it still sends."""
+    return join_key("#beat", app)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Definition:
+    """What the application has set. `app` is "" unless it is an entry of that app's `beat_schedule`.
+
+    `call` is the call in the relay's row format. Of the occurrences during an outage, the last `catch_up` run, unless
+    they are more than `deadline_s` late. If it `is_local`, only a process with this very entry can fire it.
+    """
+
+    key: str
+    name: str
+    tenant: str
+    app: str = ""
+    call: str
+    timing: Timing
+    catch_up: int = 1
+    deadline_s: float | None = None
+    is_local: bool = False
+
+    def stored(self) -> dict[str, Any]:
+        """Return its fields in the document."""
+        values = {one.name: getattr(self, one.name) for one in fields(self) if one.name != "key"}
+        return {**values, "timing": self.timing.stored()}
+
+    @cached_property
+    def version(self) -> str:
+        """A hash of the whole definition."""
+        return digest(self.stored())
+
+    @property
+    def token(self) -> str:
+        """What a worker reports to say that it has this version of an entry."""
+        return join_key(digest(self.key), self.version)
+
+
+class Outcome(StrEnum):
+    """What became of an occurrence."""
+
+    STORED = "stored"
+    MERGED = "merged"
+    MISSED = "missed"
+
+
+class Record(NamedTuple):
+    """An occurrence and the task that runs for it, or `number` missed ones up to `at`."""
+
+    at: datetime
+    outcome: str
+    task_id: str = ""
+    number: int = 1
+    is_manual: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoredSchedule:
+    """`next_at` is the first occurrence without a record, or None if a worker must compute it.
+
+    `requested` has the runs that operators have asked for, and `former` the versions that an entry has had.
+    `has_failed` marks those whose results the metrics must read. `paused` says by whom and why.
+    """
+
+    definition: Definition
+    changed_at: datetime
+    next_at: datetime | None
+    last_at: datetime | None = None
+    ended_at: datetime | None = None
+    paused: str = ""
+    requested: Sequence[Record] = ()
+    recent: Sequence[Record] = ()
+    former: Sequence[str] = ()
+    missed: int = 0
+    merged: int = 0
+    has_failed: bool = False
+
+    @classmethod
+    def of(cls, document: Document) -> StoredSchedule:
+        """Decode a document. Raises InvalidInputError if it is damaged."""
+        try:
+            defined = _checked(document, _DEFINED)
+            state = _checked(document, _STATE)
+            for name in ("requested", "recent"):
+                state[name] = [_record(one) for one in state[name]]
+            timing = Timing(**_checked({**_NO_TIMING, **defined.pop("timing")}, _TIMING))
+            return cls(definition=Definition(key=str(document["_id"]), timing=timing, **defined), **state)
+        except (TypeError, OverflowError) as error:
+            raise InvalidInputError(f"it is damaged ({error!s:.100})") from None
+
+    @property
+    def fire_at(self) -> datetime | None:
+        """When a worker must next look at it."""
+        if self.ended_at:
+            return None
+        if self.requested:
+            return self.requested[0].at
+        return None if self.paused else self.next_at or self.changed_at
+
+    def state(self, revision: str) -> dict[str, Any]:
+        """Return the fields that firing changes."""
+        values = {name: getattr(self, name) for name in _STATE}
+        values |= {name: [list(one) for one in values[name]] for name in ("requested", "recent")}
+        return {**values, "former": list(self.former), "fire_at": self.fire_at, "error": "", "revision": revision}
+
+    def document(self, revision: str) -> dict[str, Any]:
+        """Return all fields but the id."""
+        return {**HIDDEN, **self.definition.stored(), **self.state(revision)}
+
+
+_DEFINED: Mapping[str, Any] = {
+    **dict.fromkeys(("name", "tenant", "app", "call"), str),
+    "timing": dict,
+    "catch_up": int,
+    "deadline_s": float | int | None,
+    "is_local": bool,
+}
+_STATE: Mapping[str, Any] = {
+    **dict.fromkeys(("next_at", "last_at", "ended_at"), datetime | None),
+    **dict.fromkeys(("requested", "recent", "former"), list),
+    **dict.fromkeys(("missed", "merged"), int),
+    "changed_at": datetime,
+    "paused": str,
+    "has_failed": bool,
+}
+_TIMING = {"zone": str, "cron": str, "both_days": bool, "every_ms": int, "relative": bool, "solar": str}
+_NO_TIMING = {name: kind() for name, kind in _TIMING.items()}
+
+
+def _checked(document: Document, kinds: Mapping[str, Any]) -> dict[str, Any]:
+    for name, kind in kinds.items():
+        if not isinstance(document.get(name), kind):
+            raise TypeError(f"its field {name} has the wrong type")
+    return {name: document.get(name) for name in kinds}
+
+
+def _record(stored: object) -> Record:
+    match stored:
+        case [datetime() as at, str(outcome), str(task_id), int(number), bool(is_manual), *_]:
+            return Record(at, outcome, task_id, number, is_manual)
+        case _:
+            raise TypeError("a record of an occurrence is unreadable")
+
+
+class TaskScheduleStore(Protocol):
+    """Documents may be damaged. Every call may raise TransientError."""
+
+    def get(self, key: str, transaction: Transaction | None = None) -> Document | None:
+        """Return a document."""
+
+    def named(self, name: str, tenant_id: str | None, limit: int) -> Sequence[Document]:
+        """Return the schedules with a name, in one tenant or in any."""
+
+    def page(self, prefix: str, after: str, limit: int, tenant_id: str | None = None) -> Sequence[Document]:
+        """Return the schedules whose ids have a prefix and follow `after`, by id."""
+
+    def due(
+        self, app: str, keys: Collection[str] | None, until: datetime, limit: int, but: Collection[str]
+    ) -> Sequence[Document]:
+        """Return the schedules that are due by a time, earliest first.
+
+        Of entries, only those of `app` with these `keys` are included, or all of the app's for None.
+        """
+
+    def earliest(self) -> Mapping[str, datetime]:
+        """Return the first `fire_at` of each app, and of "" for the other schedules."""
+
+    def marked_as_failed(self, limit: int) -> Sequence[Document]:
+        """Return the schedules that have `has_failed`."""
+
+    def outcomes(self, effect_ids: Collection[str]) -> Mapping[str, Document]:
+        """Return the fields from which the states of these tasks are derived."""
+
+    def add(self, key: str, values: Document, transaction: Transaction | None = None) -> bool:
+        """Insert a document. Returns False if its id is taken."""
+
+    def update(self, changes: Sequence[tuple[Document, Document]], transaction: Transaction | None = None) -> bool:
+        """Set fields of documents that were read. Returns False if one no longer has the `revision` that it had."""
+
+    def remove(self, key: str, transaction: Transaction | None = None) -> bool:
+        """Delete a schedule, and return whether it existed."""
