@@ -168,6 +168,11 @@ _STEPS = (
     _beside_dbos("Prefork pool, tuned DBOS", "outbox", "dbos-tuned"),
     _beside_dbos("Thread pool, tuned DBOS", "outbox-threads", "dbos-tuned"),
 )
+_PERIODIC = (Row("10,000 schedules that are due at once", "periodic-burst", _figures("outbox", "redbeat"), HIGHER),)
+_OCCURRENCES = (
+    Row("Median", "periodic-start", _counts("median", "median")),
+    Row("Longest of 40", "periodic-start", _counts("longest", "longest")),
+)
 _QUEUES = (
     Row("PgQueuer, against durable tasks", "task-batch", _figures("outbox", "pgqueuer"), HIGHER),
     _beside_queue("PgQueuer", "pgqueuer"),
@@ -207,6 +212,8 @@ TABLES = {
     "losses": (("Tasks", _OURS, "Celery"), _LOSSES),
     "sql": (("Workload", _OURS, _DJANGO, "Ratio"), _SQL),
     "steps": (("Workflows/s", _OURS, "DBOS", "Ratio"), _STEPS),
+    "periodic": (("Calls/s", _OURS, "RedBeat", "Ratio"), _PERIODIC),
+    "occurrences": (("3 idle workers", "Occurrence to start, ms"), _OCCURRENCES),
     "queues": (("Jobs/s", _OURS, "Peer", "Ratio"), _QUEUES),
     "scale": (("Stored work", "With", "Without", "Ratio"), _SCALE),
     "events": (("Workload", _OURS, "Baseline", "Ratio"), _EVENTS),

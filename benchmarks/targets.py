@@ -128,6 +128,8 @@ TARGETS = (
     Target("worker memory, 100,000 sleeping tasks vs none", None, 1.1, _figure("steps-sleepers", "memory", "median")),
     Target("another task beside 100,000 sleeping tasks", 0.9, None, _figure("steps-sleepers", "rate", "median")),
     Target("signal to resumption vs call to start", None, 2, _figure("steps-signals", "signal", "ratio", "median")),
+    Target("an occurrence's start, ms", None, 1_000, _figure("periodic-start", "longest")),
+    Target("10,000 due schedules against RedBeat", 1, None, _figure("periodic-burst", "ratio", "median")),
     Target("five-step workflows against DBOS", 1, None, _figure("steps-dbos", "ratio")),
     Target("commands that steps add to a task without any", None, 0, _figure("steps-commands", "extra")),
     Target(

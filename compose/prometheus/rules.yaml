@@ -43,6 +43,23 @@ groups:
           summary: Effects of {{ $labels.tenant }} have been due for {{ $value | humanizeDuration }}.
           runbook: docs/runbook.md#outboxbacklogold
 
+      - alert: OutboxScheduleOverdue
+        # A killed worker's transaction can delay a schedule for 90 s.
+        expr: outbox_schedule_overdue_seconds > 120
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: A periodic task is {{ $value | humanizeDuration }} overdue.
+          runbook: docs/runbook.md#outboxscheduleoverdue
+
+      - alert: OutboxScheduleFailing
+        expr: outbox_schedules_failing > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Periodic tasks that keep failing: {{ $value }}.'
+          runbook: docs/runbook.md#outboxschedulefailing
+
       - alert: OutboxRelayStuck
         # Calls are normally relayed within a second of their commit. Their age includes their transaction.
         expr: outbox_relay_oldest_seconds > 60
@@ -147,7 +164,7 @@ groups:
         expr: outbox_alarms{alarm="unreadable_schedule"} > 0
         labels: {severity: warning}
         annotations:
-          summary: A stored schedule is invalid and appends no events.
+          summary: A stored schedule is invalid and does nothing.
           runbook: docs/runbook.md#outboxunreadableschedule
 
       - alert: OutboxPausedLong

@@ -305,7 +305,7 @@ tests:
         alertname: OutboxUnreadableSchedule
         exp_alerts:
           - exp_labels: {alarm: 'unreadable_schedule', severity: 'warning'}
-            exp_annotations: {summary: 'A stored schedule is invalid and appends no events.', runbook: docs/runbook.md#outboxunreadableschedule}
+            exp_annotations: {summary: 'A stored schedule is invalid and does nothing.', runbook: docs/runbook.md#outboxunreadableschedule}
       - {eval_time: 20m, alertname: OutboxUnreadableSchedule, exp_alerts: []}
   # One deployment must not hide the faults of another.
   - interval: 1m
@@ -347,3 +347,20 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning'}
             exp_annotations: {summary: "The relay's backlog cannot be read from PostgreSQL.", runbook: docs/runbook.md#outboxrelayunreadable}
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_schedule_overdue_seconds', values: '0+60x60'}
+      - {series: 'outbox_schedules_failing', values: '0 0 0 1x60'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: OutboxScheduleOverdue, exp_alerts: []}
+      - {eval_time: 4m, alertname: OutboxScheduleFailing, exp_alerts: []}
+      - eval_time: 6m
+        alertname: OutboxScheduleOverdue
+        exp_alerts:
+          - exp_labels: {severity: 'critical'}
+            exp_annotations: {summary: 'A periodic task is 6m 0s overdue.', runbook: docs/runbook.md#outboxscheduleoverdue}
+      - eval_time: 6m
+        alertname: OutboxScheduleFailing
+        exp_alerts:
+          - exp_labels: {severity: 'warning'}
+            exp_annotations: {summary: 'Periodic tasks that keep failing: 1.', runbook: docs/runbook.md#outboxschedulefailing}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from celery import Celery
+from celery.schedules import crontab
 from pymongo import MongoClient
 
 from outbox_core import DurableTask, install
@@ -15,7 +16,8 @@ if TYPE_CHECKING:
     from outbox_core import OutboxTransaction
 
 app = Celery("shop", broker="redis://localhost:6379/0")
-outbox = install(app)
+outbox = install(app, periodic=True)
+app.conf.beat_schedule = {"close the day": {"task": "tasks.close_day", "schedule": crontab(hour=3, minute=0)}}
 gateway = MongoClient[Any](outbox.settings.mongo_url.get_secret_value(), w="majority", connect=False)
 
 
@@ -60,3 +62,18 @@ def ship(self: DurableTask, order_id: ObjectId, approver: str) -> str:
     shipment = database["shipments"].insert_one({"order": order_id, "approved_by": approver}, session=session)
     database["orders"].update_one({"_id": order_id}, {"$set": {"status": "shipped"}}, session=session)
     return str(shipment.inserted_id)
+
+
+@app.task(base=DurableTask, bind=True, transactional=True)
+def close_day(self: DurableTask) -> None:
+    """Runs once a night, with any number of workers, and with or without beat."""
+    database, session = self.transaction.database, self.transaction.session
+    shipped = database["orders"].count_documents({"status": "shipped"}, session=session)
+    day = self.request.scheduled_for.date().isoformat()
+    database["days"].insert_one({"day": day, "shipped": shipped}, session=session)
+
+
+@app.task(base=DurableTask, bind=True)
+def send_report(self: DurableTask, email: str) -> None:
+    """Each customer who asks for it has a schedule of their own."""
+    print(f"Report for the week up to {self.request.scheduled_for:%d %B} sent to {email!r}")

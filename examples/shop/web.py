@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import datetime
 from typing import Any
 
 from beanie import Document, PydanticObjectId, init_beanie
@@ -11,7 +12,7 @@ from pymongo import AsyncMongoClient
 from pymongo.asynchronous.client_session import AsyncClientSession
 
 from outbox_core import EffectNotFoundError, InvalidInputError
-from tasks import count_receipt, fulfil, outbox, send_receipt  # The tasks.py in this folder.
+from tasks import count_receipt, fulfil, outbox, send_receipt, send_report  # The tasks.py in this folder.
 
 
 class NewOrder(BaseModel):
@@ -21,6 +22,11 @@ class NewOrder(BaseModel):
 
 class Approval(BaseModel):
     by: str = Field(min_length=1, max_length=100)
+
+
+class Report(BaseModel):
+    email: str = Field(max_length=254)
+    timezone: str = "UTC"
 
 
 class Order(Document, NewOrder):
@@ -72,3 +78,18 @@ async def approve_order(order_id: PydanticObjectId, approval: Approval) -> None:
         raise HTTPException(404, "no such order") from None
     except InvalidInputError:
         raise HTTPException(409, "this order can no longer be approved") from None
+
+
+@api.put("/customers/{customer_id}/report")
+async def order_report(customer_id: int, report: Report) -> datetime | None:
+    """Send a report every Monday at 07:00 in the customer's time zone. Returns the time of the first."""
+    call = send_report.s(report.email)
+    try:
+        return await outbox.aschedule_task(f"report-{customer_id}", call, cron="0 7 * * mon", timezone=report.timezone)
+    except InvalidInputError as error:
+        raise HTTPException(422, str(error)) from None
+
+
+@api.delete("/customers/{customer_id}/report", status_code=204)
+async def cancel_report(customer_id: int) -> None:
+    await outbox.aunschedule_task(f"report-{customer_id}")

@@ -107,3 +107,21 @@ def test_the_first_approval_counts_even_if_it_precedes_the_charge(shop, web):
     start_worker(shop, "tasks")
     wait_until(lambda: fulfilment(shop, order)["state"] == "done")
     assert (counts(shop), shop.database["shipments"].find_one()["approved_by"]) == ([1, 1, 1], "support")
+
+
+def test_the_day_is_closed_and_each_customer_has_a_report(shop, web):
+    def order_report(customer, timezone):
+        return web.put(f"/customers/{customer}/report", json={"email": "a@example.com", "timezone": timezone})
+
+    outbox = shop.app.outbox
+    assert [order_report(*one).status_code for one in enumerate(["Asia/Tokyo", "UTC", "Nowhere"])] == [200, 200, 422]
+    web.delete("/customers/1/report")
+    worker = start_worker(shop, "tasks")
+    wait_until(lambda: len(outbox.task_schedules()) == 2)
+    assert [(one.name, one.when) for one in outbox.task_schedules()] == [
+        ("close the day", "at 03:00 every day (UTC)"),
+        ("report-0", "at 07:00 on Monday (Asia/Tokyo)"),
+    ]
+    for name in ("close the day", "report-0"):
+        outbox.run_schedule(name, by="ann", why="test")
+    wait_until(lambda: shop.database["days"].count_documents({}) == 1 and "Report for" in worker.log.read_text())

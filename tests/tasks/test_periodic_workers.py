@@ -15,6 +15,8 @@ from pymongo.errors import PyMongoError
 
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.promise("T21")
+
 ENTRIES = """
 import os, time
 from celery.schedules import crontab

@@ -18,6 +18,8 @@ from outbox_core.testing import OutboxTest
 from outbox_core.worker.periodic_beat import PeriodicBeat
 from tests.tasks.deployment import published
 
+pytestmark = pytest.mark.promise("T21")
+
 
 @pytest.fixture(autouse=True)
 def runs(app):

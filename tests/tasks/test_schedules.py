@@ -12,6 +12,8 @@ from outbox_core.operations.metrics import families
 from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
 from outbox_core.tasks.periodic.firing import Entries, Firing
 
+pytestmark = pytest.mark.promise("T21")
+
 WHO = {"by": "ann", "why": "test"}
 WHY = ("--why", "test")
 HOUR = timedelta(hours=1)

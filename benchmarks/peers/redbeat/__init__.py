@@ -1,0 +1,1 @@
+"""RedBeat, which keeps Celery's schedule in Redis."""
