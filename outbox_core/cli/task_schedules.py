@@ -31,7 +31,7 @@ def print_schedules(schedules: Sequence[TaskSchedule]) -> None:
         (
             one.name,
             *([one.tenant_id] if has_tenants else []),
-            one.task,
+            one.task and f"{one.task}({one.arguments})",
             one.when,
             one.source,
             one.state,
@@ -40,8 +40,8 @@ def print_schedules(schedules: Sequence[TaskSchedule]) -> None:
         )
         for one in schedules
     )
-    columns = ("schedule", *(["tenant"] if has_tenants else []), "task", "when", "source", "state", "next", "last")
-    print_table(columns, rows, folds=("schedule", "when", "last"))
+    columns = ("schedule", *(["tenant"] if has_tenants else []), "call", "when", "source", "state", "next", "last")
+    print_table(columns, rows, folds=("schedule", "call", "when", "last"))
 
 
 @click.command()

@@ -45,8 +45,10 @@ def beat_entries(app: Celery) -> list[BeatEntry]:
     for name, entry in sorted(app.conf.beat_schedule.items(), key=lambda item: str(item[0])):
         if entry.get("task") not in ticks and entry_key(app, name) not in fired.by_key:
             timing = _timing(app, entry.get("schedule"))
-            reason = reasons.get(entry_name(name), "")
-            found.append(BeatEntry(entry_name(name), str(entry.get("task")), _arguments(app, entry), *timing, reason))
+            reason = reasons.get(entry_name(app, name), "")
+            found.append(
+                BeatEntry(entry_name(app, name), str(entry.get("task")), _arguments(app, entry), *timing, reason)
+            )
     return found
 
 

@@ -11,8 +11,9 @@ from outbox_core.effects.hints import NoHints
 from outbox_core.errors import TransientError
 from outbox_core.events.drain import drain_step
 from outbox_core.events.scheduling import fire_schedules
-from outbox_core.tasks.periodic.firing import BATCH, Entries, Firing
+from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.periodic.saving import readable, write
+from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -65,7 +66,7 @@ def _fire_task_schedules(store: Store, runtime: Runtime) -> None:
     """Pause the entries whose calls only a worker can compute, because their last occurrence may have run."""
     for app in store.task_schedules.earliest():
         Firing(store, runtime, Entries(app), all_entries=True).fire_all()
-        for read in store.task_schedules.due(app, None, store.maintenance.now(), BATCH, ()):
+        for read in store.task_schedules.due(app, None, store.maintenance.now(), MAX_ENTRIES, ()):
             if (schedule := readable(read)) and schedule.definition.is_local:
                 write(store, runtime, read, replace(schedule, paused="by outbox: the database was restored"))
 

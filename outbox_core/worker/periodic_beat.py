@@ -20,12 +20,13 @@ from outbox_core.worker.internals import wrap_sending, wrap_tick
 from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from outbox_core.outbox import Outbox
 
 _MAX_LISTED = 1_000
 _LISTING_S = 60.0
+_BUILT_IN = ("outbox.", "celery.backend_cleanup")
 _logger = logging.getLogger("tasks.beat")
 
 
@@ -72,6 +73,7 @@ class PeriodicBeat:
         **options: Any,
     ) -> Any:
         if not self._is_left(entry):
+            self._note_sent([entry])  # RedBeat lists only the entries that are due soon.
             return original(entry, producer=producer, advance=advance, **options)
         if advance:
             self._scheduler.reserve(entry)
@@ -83,10 +85,11 @@ class PeriodicBeat:
         now = self._outbox.runtime.clock.monotonic()
         if now - self._listed_at >= _LISTING_S:
             self._listed_at = now
-            others = [entry for entry in self._scheduler.schedule.values() if not self._is_left(entry)]
-            own = ("outbox.", "celery.backend_cleanup")
-            self._sent = frozenset(entry_name(one.name) for one in others if not str(one.task).startswith(own))
+            self._note_sent([entry for entry in self._scheduler.schedule.values() if not self._is_left(entry)])
         return wait_s
+
+    def _note_sent(self, entries: Sequence[Any]) -> None:
+        self._sent |= {entry_name(self._app, one.name) for one in entries if not str(one.task).startswith(_BUILT_IN)}
 
     def _step(self) -> float:
         now = self._outbox.runtime.clock.monotonic()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import Worker
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.stores.mongo.polling import Polled
+    from outbox_core.stores.mongo.polling import DueSchedule, Polled
     from outbox_core.tasks.periodic.firing import Entries
 
 _TURN_S = 0.1
@@ -33,13 +34,18 @@ _LONGEST_UPTIME_S = 3_600.0
 
 
 class Scheduler:
-    """It sends no command while nothing is due, except to keep an app's entries in step with its code."""
+    """It sends no command while nothing is due, except to keep an app's entries in step with its code.
 
-    def __init__(self, store: Store, runtime: Runtime, entries: Entries) -> None:
+    A second one fires the entries with `computed` arguments, so that slow user code delays no other schedule.
+    """
+
+    def __init__(self, store: Store, runtime: Runtime, entries: Entries, *, computed: bool = False) -> None:
         self._store = store
         self._runtime = runtime
-        self._entries = entries
-        self._firing = Firing(store, runtime, entries)
+        self._computed = computed
+        own = {key: entry for key, entry in entries.by_key.items() if bool(entry.build) == computed}
+        self._entries = replace(entries, by_key=own)
+        self._firing = Firing(store, runtime, self._entries, at_run_time=not computed)
         self._sync = EntrySync(store, runtime, entries)
         self._sync_at = 0.0
         self._fire_at = math.inf
@@ -58,7 +64,7 @@ class Scheduler:
         self._polled_at = now
         earlier = sum(member.worker_id < self._runtime.worker for member in polled.members)
         self._turn_s = _TURN_S * min(earlier, _LAST_TURN)
-        own = [one.delay_s for one in polled.schedules if not one.is_entry or one.key in self._entries.by_key]
+        own = [one.delay_s for one in polled.schedules if self._is_own(one)]
         late_s = -GONE_AFTER.total_seconds()
         self._has_leftovers = any(one.is_entry and one.delay_s < late_s for one in polled.schedules)
         if own:
@@ -66,12 +72,15 @@ class Scheduler:
         if own or self._has_leftovers:
             self.loop.wake()
 
+    def _is_own(self, schedule: DueSchedule) -> bool:
+        return schedule.key in self._entries.by_key if schedule.is_entry else not self._computed
+
     def step(self) -> float:
         """Do what is due, and return the seconds until the next step."""
         if self._runtime.stopping():
             return POLL_S
         clock = self._runtime.clock
-        syncs = self._entries.is_periodic or self._has_leftovers
+        syncs = not self._computed and (self._entries.is_periodic or self._has_leftovers)
         if syncs and clock.monotonic() >= self._sync_at:
             self._sync_at = clock.monotonic() + 2 * POLL_S  # If it fails, schedules are fired before it is repeated.
             self._sync.sync()

@@ -75,10 +75,11 @@ class WorkerService:
             )
             self._loops += self.dispatcher.loops
             self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
-            scheduler = Scheduler(outbox.store, outbox.runtime, entries)
             self.dispatcher.poller.app = entries.app
-            self.dispatcher.poller.on_polled.append(scheduler.note_polled)
-            self._loops.append(scheduler.loop)
+            for computed in {False, any(entry.build for entry in entries.by_key.values())}:
+                scheduler = Scheduler(outbox.store, outbox.runtime, entries, computed=computed)
+                self.dispatcher.poller.on_polled.append(scheduler.note_polled)
+                self._loops.append(scheduler.loop)
             if settings.postgres_url:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
             if settings.hints and not (settings.postgres_url and settings.postgres_table):

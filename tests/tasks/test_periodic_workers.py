@@ -79,6 +79,17 @@ def test_two_workers_and_two_beats_store_each_occurrence_once(deploy):
 
 
 @pytest.mark.long
+def test_slow_computed_arguments_delay_no_other_schedule(deploy):
+    shop = prepared(deploy())
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write("from celery.beat import BeatLazyFunc\n")
+        module.write("app.add_periodic_task(1, mark.s(BeatLazyFunc(time.sleep, 600)), name='stuck')\n")
+        module.write("app.add_periodic_task(1, mark.s('after'), name='after')\n")
+    shop.worker()
+    wait_until(lambda: len(calls(shop)["after"]) >= 4)
+
+
+@pytest.mark.long
 def test_after_an_outage_of_every_worker_the_latest_occurrence_runs_once(deploy):
     shop = prepared(deploy())
     worker = shop.worker()
@@ -156,8 +167,9 @@ def check_occurrences(shop, deployed_at):
     assert {gap for number in range(20) for gap in gaps(called[f"own-{number}"])} == {5}
     assert called["removed"][-1][0] < deployed_at
     old, new = ([one for one in called["changed"] if one[1] == version] for version in ("old", "new"))
-    assert (called["changed"], gaps(old), gaps(new)) == (old + new, {2}, {3})
-    assert timedelta(0) < new[0][0] - old[-1][0] <= timedelta(seconds=5)
+    assert (called["changed"], gaps(old), gaps(new[-5:])) == (old + new, {2}, {3})
+    (at_the_change,) = gaps(called["changed"]) - {2, 3} or {3}
+    assert 3 <= at_the_change <= 5
     slow = schedules["slow"]
     occurrences = (slow.occurrences[0].at - called["slow"][0][0]) // timedelta(seconds=2) + 1
     assert slow.merged > 0

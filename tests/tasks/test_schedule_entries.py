@@ -87,6 +87,25 @@ def test_the_kit_fires_the_entries_with_their_options_and_computed_arguments(app
     assert (nightly.queue, nightly.tenant_id) == ("slow", "acme")
 
 
+def test_unnamed_entries_show_no_secret_and_do_not_merge_with_each_other(app, cli):
+    synced = []
+    sync = app.task(name="sync", unique_until="finished")(lambda password: synced.append(password))  # noqa: PLW0108
+    install(app, periodic=True)
+    for password in ("of-ann-1", "of-bob-2"):
+        app.add_periodic_task(crontab(0), sync.s(password))
+    with OutboxTest(app=app, bots={}) as kit:
+        kit.run_for("1h")
+        assert "of-" not in str(cli("schedules", "--json"))
+    assert sorted(synced) == ["of-ann-1", "of-bob-2"]
+
+
+def test_a_changed_entry_with_computed_arguments_applies_at_once(fleet, runs):
+    fleet.start("old", {"a": entry(BeatLazyFunc(str, "v1"))})
+    fleet.start("new", {"a": entry(BeatLazyFunc(str, "v2"))})
+    fleet.run(20)
+    assert [what for what, _ in runs] == ["v2"] * 2
+
+
 def test_without_periodic_nothing_is_stored(app):
     app.conf.beat_schedule = {"a": entry()}
     with OutboxTest(app=app, bots={}) as kit:

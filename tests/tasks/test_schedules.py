@@ -97,6 +97,30 @@ def test_after_an_outage_the_last_occurrences_run_and_the_others_are_recorded(
     assert sum(one.number for one in schedule.occurrences) == 10
 
 
+def test_a_new_timing_or_a_pause_keeps_what_was_due_and_adds_nothing(app, kit, report, runs):
+    for name in "ab":
+        app.outbox.schedule_task(name, report.s(name), cron="0 3 * * *", catch_up=True)
+    kit.advance("6h")
+    app.outbox.schedule_task("a", report.s("a"), cron="*/10 * * * *", catch_up=True)
+    app.outbox.pause_schedule("b", **WHO)
+    kit.run_for("10m")
+    assert sorted((name, f"{at:%H:%M}") for name, _, at in runs) == [("a", "03:00"), ("a", "06:10"), ("b", "03:00")]
+
+
+def test_an_outage_that_ends_on_an_occurrence_runs_only_that_one(app, kit, report, runs):
+    app.outbox.schedule_task("r", report.s(1), cron="@hourly")
+    kit.advance("5h")
+    kit.drain_and_run_all()
+    assert hours(runs) == [5]
+
+
+def test_a_schedule_behind_a_failed_task_of_its_ordering_key_is_failing(app, kit, report):
+    app.outbox.schedule_task("r", report.s(1, fails=True).set(ordering_key="k"), every="1h")
+    for duration in ("2h", "30h"):
+        kit.run_for(duration)
+        assert (app.outbox.task_schedule("r").state, app.outbox.overview().schedules.failing) == ("failing", 1)
+
+
 def test_nothing_is_missed_while_a_worker_is_up(app, kit, report):
     app.outbox.schedule_task("r", report.s(1), every="1s")
     kit.advance("250500ms")
@@ -159,6 +183,7 @@ def test_calls_that_cannot_be_repeated_are_refused(app, kit, report):
         "schedule a task that starts it": chain(report.si(1), report.si(2)),
         "task_id cannot apply": report.s(1).set(task_id="one"),
         "a fixed time": report.s(1).set(expires=kit.now),
+        "never merged": report.s(1).set(unique_until="finished", link=report.si(2)),
         "pass an id": report.s("x" * 2_000_000),
         "such as task.s": report,
     }
@@ -201,6 +226,7 @@ def test_of_two_workers_that_read_one_revision_only_one_stores_a_call(app, repor
     app.outbox.schedule_task("r", report.s(2), every="1h")
     assert firing(app).fire(HOUR).schedules == 1
     monkeypatch.setattr(MongoTaskSchedules, "due", lambda *_: read)
+    monkeypatch.setattr(MongoTaskSchedules, "due_among", lambda *_: read)
     assert firing(app).fire(HOUR).is_contended
     assert [task.arguments for task in app.outbox.find_tasks()] == ["customer=2"]
     assert len(app.outbox.task_schedule("r").occurrences) == 1
@@ -244,6 +270,20 @@ def test_a_schedule_in_an_open_transaction_delays_no_other(app, report, stored, 
         assert firing(app).fire_all() == 19
         session.commit_transaction()
     assert firing(app).fire_all() == 1
+
+
+def test_many_schedules_in_an_open_transaction_delay_no_later_one(app, report, stored, mongo_server):
+    for number in range(30):
+        app.outbox.schedule_task(number, report.s(number), every="1h")
+    make_due(stored, timedelta(seconds=9))
+    fire = firing(app).fire
+    with MongoClient(mongo_server.url) as client, client.start_session() as session:
+        session.start_transaction(write_concern=MAJORITY)
+        client[stored.database.name]["schedules"].update_many({}, {"$set": {"missed": 1}}, session=session)
+        assert fire(HOUR).schedules == 0
+        app.outbox.schedule_task("later", report.s(1), every="1h")
+        app.outbox.run_schedule("later", **WHO)
+        assert fire(HOUR).schedules == 1
 
 
 def test_an_operator_pauses_runs_and_resumes(app, kit, report, runs, cli):

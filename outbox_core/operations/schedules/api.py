@@ -51,11 +51,13 @@ class ScheduleOperatorMethods(Wiring):
 
     def pause_schedule(self, name: Id, tenant: Id | None = None, *, by: str, why: str) -> bool:
         """Skip a schedule's occurrences until it is resumed, even if it is replaced. False if it was paused."""
+        from outbox_core.tasks.periodic.occurrences import with_due_kept
+
         request = operator_request(by, why, self.runtime.entropy.token())
 
         def pause(schedule: StoredSchedule, now: datetime) -> StoredSchedule:
             text = f"by {request.by} at {now:%Y-%m-%d %H:%M} UTC: {request.why}"
-            return replace(schedule, paused=schedule.paused or text)
+            return schedule if schedule.paused else replace(with_due_kept(schedule, now), paused=text)
 
         return self._change_schedule(name, tenant, "paused", request, pause)
 
@@ -80,7 +82,7 @@ class ScheduleOperatorMethods(Wiring):
         def run(schedule: StoredSchedule, now: datetime) -> StoredSchedule:
             if any(one.task_id == task_id for one in (*schedule.requested, *schedule.recent)):
                 return schedule  # An unclear commit had succeeded.
-            if len(schedule.requested) >= _MAX_REQUESTED:
+            if sum(one.is_manual for one in schedule.requested) >= _MAX_REQUESTED:
                 raise InvalidInputError(f"{_MAX_REQUESTED} runs of this schedule are waiting for a worker already")
             record = Record(now, Outcome.STORED.value, task_id, is_manual=True)
             return replace(schedule, requested=[*schedule.requested, record])

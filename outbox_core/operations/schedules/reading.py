@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, join_key, task_key
 from outbox_core.common.payload import stored_text
+from outbox_core.common.redaction import redact_text
+from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
 from outbox_core.operations.tasks.model import arguments_text
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.saving import readable
-from outbox_core.tasks.periodic.stored import ENTRIES, Outcome, StoredSchedule
+from outbox_core.tasks.periodic.stored import ENTRIES, MAX_RECENT, Outcome, StoredSchedule
 from outbox_core.tasks.states import TaskState, task_state
 from outbox_core.telemetry.metrics import ScheduleHealth
 
@@ -138,11 +140,12 @@ def _describe(document: Document, tasks: Mapping[str, Document], now: datetime) 
         return TaskSchedule(**identity, state="broken", note=one_line(f"{reason}; set it again, or remove it"))
     rows = [(one, tasks.get(task_key(definition.tenant, one.task_id))) for one in reversed(schedule.recent)]
     occurrences = [_occurrence(record, task, now) for record, task in rows]
-    state, note = _state(schedule, stored_text(document, "error"), occurrences, now)
+    blocked = len(list(takewhile(lambda row: row[1] and row[1].get("state") == State.BLOCKED, rows)))
+    state, note = _state(schedule, stored_text(document, "error"), now) or _results_state(occurrences, blocked)
     return TaskSchedule(
         **identity,
         state=state,
-        note=one_line(note),
+        note=one_line(redact_text(note)),
         task=call.bot_id,
         arguments=one_line(arguments_text({"message": call.message})),
         when=when,
@@ -169,7 +172,7 @@ def _occurrence(record: Record, task: Document | None, now: datetime) -> Occurre
     return Occurrence(**record._asdict(), state=str(state), error_class=error_class)
 
 
-def _state(schedule: StoredSchedule, error: str, occurrences: Sequence[Occurrence], now: datetime) -> tuple[str, str]:
+def _state(schedule: StoredSchedule, error: str, now: datetime) -> tuple[str, str] | None:
     if schedule.ended_at:
         return "ended", "no worker has this entry any more"
     if schedule.paused:
@@ -179,10 +182,17 @@ def _state(schedule: StoredSchedule, error: str, occurrences: Sequence[Occurrenc
     if schedule.fire_at and now - schedule.fire_at > OVERDUE_AFTER:
         needed = "that has this entry and periodic=True" if schedule.definition.app else "of this release"
         return "overdue", f"its call has not been stored; start a worker {needed}"
+    return None
+
+
+def _results_state(occurrences: Sequence[Occurrence], blocked: int) -> tuple[str, str]:
+    """The newest `blocked` tasks wait for their ordering key, so they cannot fail."""
     ended = [one.state for one in occurrences if one.outcome == Outcome.STORED and one.state in _ENDED]
     failures = len(list(takewhile(lambda state: state == TaskState.FAILED, ended)))
     if failures >= FAILURES:
         return "failing", f"its last {failures} tasks have failed"
+    if (failures and blocked) or blocked == MAX_RECENT:
+        return "failing", "its tasks wait behind an earlier one with their ordering key; retry or cancel that one"
     return "active", ""
 
 

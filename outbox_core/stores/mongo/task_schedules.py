@@ -75,6 +75,10 @@ class MongoTaskSchedules:
             query = {"$or": [query, {**query, "app": app, "_id": {"$in": [key for key in keys if key not in but]}}]}
         return self._find(query, "fire_at", limit, _FIRING)
 
+    def due_among(self, keys: Collection[str], until: datetime) -> Sequence[Document]:
+        query = {"_id": {"$in": list(keys)}, "fire_at": {"$gte": FIRST_DATE, "$lte": until}}
+        return self._find(query, "fire_at", len(keys), BY_ID) if keys else []
+
     def earliest(self) -> Mapping[str, datetime]:
         with translated():
             apps = [app for app in self._schedules.distinct("app", {"app": {"$gte": ""}}) if isinstance(app, str)]

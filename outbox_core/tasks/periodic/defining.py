@@ -54,7 +54,7 @@ def define(  # noqa: PLR0913 - the arguments of `schedule_task`
         name=name,
         tenant=tenant_id,
         timing=timing_of(cron, every, zone_of(app) if zone is None else zone),
-        call=encode_row([scheduled_call(task, name, tenant_id, signature)]),
+        call=encode_row([scheduled_call(task, schedule_key(tenant_id, name), name, tenant_id, signature)]),
         catch_up=catch_up_count(catch_up),
     )
 
@@ -71,7 +71,7 @@ def _durable_task(app: Any, signature: Any) -> Any:
     return task
 
 
-def scheduled_call(task: Any, name: str, tenant_id: str, call: Mapping[str, Any]) -> NewTask:
+def scheduled_call(task: Any, key: str, name: str, tenant_id: str, call: Mapping[str, Any]) -> NewTask:
     """Build the call of a schedule from `args`, `kwargs` and `options`. Raises InvalidInputError.
 
     It gets nothing from the sender's context, such as a trace or a parent, because it outlives that.
@@ -79,11 +79,13 @@ def scheduled_call(task: Any, name: str, tenant_id: str, call: Mapping[str, Any]
     args = tuple(call.get("args") or ())
     kwargs = dict(call.get("kwargs") or {})
     options = {**default_options(task), **(call.get("options") or {}), "periodic_task_name": name}
-    options = {key: value for key, value in options.items() if value is not None and key not in {"tenant", "durable"}}
+    options = {one: value for one, value in options.items() if value is not None and one not in {"tenant", "durable"}}
     _check(task, args, kwargs, options)
-    has_key = "unique_key" in options or task.outbox_unique.unique_key is not None
-    if not has_key and ("unique_until" in options or task.outbox_unique.unique_until == "finished"):
-        options["unique_key"] = f"schedule {name}"
+    if options.get("unique_until", task.outbox_unique.unique_until) == "finished":
+        if options.get("link") or options.get("link_error"):
+            raise InvalidInputError(f"task {task.name}: a call with links is never merged; remove them or unique_until")
+        if task.outbox_unique.unique_key is None:
+            options.setdefault("unique_key", key)
     publication = Publication(task)
     publication.is_observed = False
     built = build_call(task, tenant_id, args, kwargs, options, publication=publication)
@@ -101,6 +103,10 @@ def _check(task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Ma
     links = [link for option in ("link", "link_error") for link in maybe_list(options.get(option)) or ()]
     if any(isinstance(one, dict) and "task_id" in one.get("options", {}) for one in walk(links)):
         raise InvalidInputError(f"task {task.name}: a link's task_id cannot apply to every occurrence; remove it")
+    if any(
+        isinstance(one, dict) and isinstance(one.get("options", {}).get("expires"), datetime) for one in walk(links)
+    ):
+        raise InvalidInputError(f"task {task.name}: a link's fixed time cannot apply to every occurrence; use seconds")
     if task.typing and not task.outbox_remote:
         try:
             task.__header__(*args, **kwargs)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -23,12 +24,13 @@ from outbox_core.tasks.sql.rows import encode_row
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
 NOT_DURABLE = "its task is not durable"
 _MAX_NAME_CHARS = 200
-_SOLAR_GAP = timedelta(minutes=1)
+_SOLAR_GAP = timedelta(seconds=3)
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 def app_id(app: Any) -> str:
@@ -36,14 +38,22 @@ def app_id(app: Any) -> str:
     return digest(str(app.main), str(app.conf.task_default_queue))
 
 
-def entry_name(name: object) -> str:
-    """Return the name that operators see. `add_periodic_task` names an entry after its arguments."""
+def entry_name(app: Any, name: object) -> str:
+    """Return the name that operators see. `add_periodic_task` may name an entry after its secret arguments."""
+    task_name, has_arguments, _ = str(name).partition("(")
+    if has_arguments and task_name in app.tasks:
+        return f"{task_name}-{_digest(name)[:6]}"
     return redact_text(str(name).encode(errors="backslashreplace").decode()).replace("\0", " ")[:_MAX_NAME_CHARS]
 
 
 def entry_key(app: Any, name: object) -> str:
     """Return the id of an entry's schedule."""
-    return join_key(ENTRIES, app_id(app), entry_name(name), digest(str(name)))
+    return join_key(ENTRIES, app_id(app), entry_name(app, name), _digest(name))
+
+
+def _digest(value: object) -> str:
+    """An object's address differs between processes."""
+    return digest(_ADDRESS.sub("", str(value)))
 
 
 def read_entries(app: Any, *, is_periodic: bool) -> tuple[Entries, dict[str, str]]:
@@ -54,9 +64,9 @@ def read_entries(app: Any, *, is_periodic: bool) -> tuple[Entries, dict[str, str
         try:
             entry = _entry(app, name, given)
         except InvalidInputError as error:
-            reasons[entry_name(name)] = str(error)
+            reasons[entry_name(app, name)] = str(error)
         except Exception as error:  # noqa: BLE001 - routers and keys are user code
-            reasons[entry_name(name)] = redact_text(f"{type(error).__name__}: {error}")
+            reasons[entry_name(app, name)] = redact_text(f"{type(error).__name__}: {error}")
         else:
             entries[entry.definition.key] = entry
     return Entries(app_id(app), is_periodic, entries), reasons
@@ -77,14 +87,16 @@ def _entry(app: Any, name: object, given: Mapping[str, Any]) -> Entry:
 
     def build() -> NewTask:
         values = {"args": list(map(_computed, args)), "kwargs": {key: _computed(kwargs[key]) for key in kwargs}}
-        return scheduled_call(task, entry_name(name), tenant_id, {**values, "options": options})
+        return scheduled_call(
+            task, entry_key(app, name), entry_name(app, name), tenant_id, {**values, "options": options}
+        )
 
     definition = Definition(
         key=entry_key(app, name),
-        name=entry_name(name),
+        name=entry_name(app, name),
         tenant=tenant_id,
         app=app_id(app),
-        call=encode_row([_placeholder(task, tenant_id) if is_lazy else build()]),
+        call=encode_row([_placeholder(task, tenant_id, [*args, *kwargs.values()], options) if is_lazy else build()]),
         timing=timing,
         catch_up=catch_up,
         deadline_s=app.conf.beat_cron_starting_deadline if timing.cron else None,
@@ -97,9 +109,10 @@ def _computed(value: object) -> object:
     return value() if isinstance(value, BeatLazyFunc) else value
 
 
-def _placeholder(task: Any, tenant_id: str) -> NewTask:
-    """Return a call that only operators read."""
-    message = json.dumps({"argsrepr": "(computed for each call)"})
+def _placeholder(task: Any, tenant_id: str, values: Sequence[object], options: Mapping[str, Any]) -> NewTask:
+    """Return a call that only operators read. It changes with the entry."""
+    given = [vars(value) if isinstance(value, BeatLazyFunc) else value for value in values]
+    message = json.dumps({"argsrepr": "(computed for each call)", "entry": _digest([given, options])})
     return NewTask(tenant_id=tenant_id, task_id="occurrence", bot_id=task_bot_id(task.name), message=message)
 
 

@@ -7,15 +7,18 @@ import math
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cached_property, partial
+from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.redaction import redact_text
+from outbox_core.common.terminal import printable
 from outbox_core.effects.hints import hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.states import State
 from outbox_core.errors import ContentionError, OutboxError, TransientError
 from outbox_core.events.transaction import open_transaction
+from outbox_core.tasks.display import one_line
 from outbox_core.tasks.periodic.occurrences import call_for, due_records, recorded, stored_call
 from outbox_core.tasks.periodic.stored import Outcome, StoredSchedule
 from outbox_core.telemetry.meters import Alarm
@@ -33,7 +36,8 @@ if TYPE_CHECKING:
 
 BATCH = 250
 _HORIZON = timedelta(seconds=2)
-_HELD_S = 1.0
+_FIRST_WAIT_S = 0.25
+_LONGEST_WAIT_S = 4.0
 _RECHECK = timedelta(minutes=1)
 _log = logging.getLogger("outbox.schedules")
 
@@ -74,20 +78,30 @@ class _Plan(NamedTuple):
     calls: Sequence[NewTask]
 
 
+class _Held(NamedTuple):
+    """Schedules that failed together. They are tried apart from the others, so that those are not delayed."""
+
+    until: float
+    wait_s: float
+    keys: Sequence[str]
+
+
 class Firing:
-    """Fires the schedules of `schedule_task`, and the entries that this process has.
+    """Fires the entries that this process has and, with `at_run_time`, the schedules of `schedule_task`.
 
     Any number of processes may do this at once, because a schedule advances only from the revision that was read.
     """
 
-    def __init__(self, store: Store, runtime: Runtime, entries: Entries, *, all_entries: bool = False) -> None:
+    def __init__(
+        self, store: Store, runtime: Runtime, entries: Entries, *, all_entries: bool = False, at_run_time: bool = True
+    ) -> None:
         """With `all_entries`, it also fires those of the app's entries that this process lacks."""
         self._store = store
         self._runtime = runtime
         self._entries = entries
         self._keys = None if all_entries else list(entries.by_key)
-        self._limit = BATCH
-        self._held: dict[str, float] = {}
+        self._at_run_time = at_run_time
+        self._held: list[_Held] = []
 
     def fire_all(self) -> int:
         """Fire everything that is due, as after an outage, and return how many schedules advanced."""
@@ -99,39 +113,50 @@ class Firing:
                 return advanced
 
     def fire(self, uptime: timedelta) -> Fired:
-        """Fire one batch. `uptime` is how long some worker has been able to. Raises TransientError in an outage."""
-        moment = self._runtime.clock.monotonic()
-        self._held = {key: until for key, until in self._held.items() if until > moment}
+        """Fire a batch, and retry some that have failed. `uptime` is how long some worker has been able to fire.
+
+        Raises TransientError in an outage.
+        """
         now = self._store.maintenance.now()
-        schedules = self._store.task_schedules
-        found = schedules.due(self._entries.app, self._keys, now + _HORIZON, self._limit, list(self._held))
+        found = self._read(now + _HORIZON)
         due = [one for one in found if one["fire_at"] <= now]
-        if not due:
-            self._limit = BATCH
-            return Fired(0, (found[0]["fire_at"] - now).total_seconds() if found else math.inf)
+        advanced = self._try(due, now, uptime, 0.0)
+        is_contended = bool(due) and not advanced
+        clock = self._runtime.clock
+        if self._held and self._held[0].until <= clock.monotonic():
+            held = heappop(self._held)
+            advanced += self._try(self._store.task_schedules.due_among(held.keys, now), now, uptime, held.wait_s)
+        waits = [(one["fire_at"] - now).total_seconds() for one in found[:1]]
+        waits += [held.until - clock.monotonic() for held in self._held[:1]]
+        return Fired(advanced, max(0.0, min(waits, default=math.inf)), is_contended)
+
+    def _read(self, until: datetime) -> Sequence[Document]:
+        held = {key for one in self._held for key in one.keys}
+        if self._at_run_time:
+            return self._store.task_schedules.due(self._entries.app, self._keys, until, BATCH, held)
+        return self._store.task_schedules.due_among(self._entries.by_key.keys() - held, until)
+
+    def _try(self, due: Sequence[Document], now: datetime, uptime: timedelta, waited_s: float) -> int:
+        """Return how many advanced. A batch that fails is halved, until the schedule at fault is alone."""
         plans = [plan for one in due if (plan := self._plan(one, now, now - uptime))]
         try:
             self._commit(plans)
         except Exception as error:  # A damaged call can cause any error.
             if isinstance(error, TransientError) and type(error) not in {TransientError, ContentionError}:
                 raise
-            self._narrow(plans, now, error)
-            return Fired(0, 0.0, isinstance(error, TransientError))
-        self._limit = min(BATCH, 2 * self._limit)
-        return Fired(len(plans), 0.0)
+            keys = [plan.read["_id"] for plan in plans]
+            if len(keys) > 1:
+                self._hold(keys[::2], 0.0)
+                self._hold(keys[1::2], 0.0)
+            elif isinstance(error, TransientError):
+                self._hold(keys, min(_LONGEST_WAIT_S, 2 * waited_s or _FIRST_WAIT_S))
+            else:
+                self._set_aside(plans[0].read, now, error)
+            return 0
+        return len(plans)
 
-    def _narrow(self, plans: Sequence[_Plan], now: datetime, error: Exception) -> None:
-        """Halve a batch that fails, until the schedule at fault is alone. Then go on without it."""
-        self._limit = max(1, len(plans) // 2)
-        if len(plans) > 1:
-            return
-        if isinstance(error, TransientError):
-            self._hold(plans[0].read)
-        else:
-            self._set_aside(plans[0].read, now, error)
-
-    def _hold(self, read: Document) -> None:
-        self._held[read["_id"]] = self._runtime.clock.monotonic() + _HELD_S
+    def _hold(self, keys: Sequence[str], wait_s: float) -> None:
+        heappush(self._held, _Held(self._runtime.clock.monotonic() + wait_s, wait_s, keys))
 
     def _plan(self, read: Document, now: datetime, up_since: datetime) -> _Plan | None:
         try:
@@ -140,7 +165,7 @@ class Firing:
             if schedule.definition.is_local:
                 entry = self._entries.by_key.get(read["_id"])
                 if entry is None or entry.definition != schedule.definition:
-                    self._hold(read)
+                    self._hold([read["_id"]], _LONGEST_WAIT_S)
                     return None
                 schedule = replace(schedule, definition=entry.definition)
                 build = entry.build
@@ -155,7 +180,7 @@ class Firing:
 
     def _set_aside(self, read: Document, now: datetime, error: Exception) -> None:
         reason = str(error) if isinstance(error, OutboxError) else f"{type(error).__name__}: {error}"
-        reason = redact_text(reason.encode(errors="backslashreplace").decode())[:300]
+        reason = printable(one_line(redact_text(reason)))
         text = f"schedule {read.get('name')!r:.140} calls nothing: {reason}"
         runtime = self._runtime
         changes = {"fire_at": now + _RECHECK, "error": reason, "has_failed": True, "revision": runtime.entropy.token()}
@@ -190,14 +215,14 @@ class Firing:
             _log_missed(plan)
 
     def _with_failures(self, plans: Sequence[_Plan]) -> set[str]:
-        """Return the schedules of which a recent task has failed. The oldest counts for a task that retries long."""
+        """Return the schedules of which a recent task has failed or is blocked. The oldest may have retried long."""
         sampled = {}
         for plan in plans:
             ids = [one.task_id for one in plan.schedule.recent if one.outcome == Outcome.STORED]
             for task_id in (*ids[:1], *ids[-2:]):
                 sampled[task_key(plan.schedule.definition.tenant, task_id)] = plan.read["_id"]
         outcomes = self._store.task_schedules.outcomes(sampled)
-        return {sampled[key] for key, task in outcomes.items() if task.get("state") == State.FAILED}
+        return {sampled[key] for key, task in outcomes.items() if task.get("state") in (State.FAILED, State.BLOCKED)}
 
 
 def _log_missed(plan: _Plan) -> None:

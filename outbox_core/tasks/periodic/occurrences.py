@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 MAX_AT_ONCE = 100
 """A schedule that is further behind goes on in the next pass."""
 
+_LONGEST_DELAY = timedelta(seconds=95)
+"""How late a worker that is up can be, when a killed one has left a transaction open."""
+
 _NAMESPACE = UUID("5b1f0c0e-6d3a-4f0b-9a57-0f6f6b0d7c21")
 
 
@@ -53,6 +56,12 @@ def due_records(schedule: StoredSchedule, now: datetime, up_since: datetime) -> 
     return records, due.next_at
 
 
+def with_due_kept(schedule: StoredSchedule, now: datetime) -> StoredSchedule:
+    """Return a schedule that still calls what is due now, even if it is then paused or gets another timing."""
+    records, next_at = due_records(schedule, now, now - _LONGEST_DELAY)
+    return replace(schedule, requested=records, next_at=next_at)
+
+
 @lru_cache(maxsize=256)  # Many schedules of one pass have the same timing.
 def _due(
     timing: Timing, first: datetime, now: datetime, up_since: datetime, catch_up: int, deadline: datetime | None
@@ -67,9 +76,9 @@ def _due(
     later = timing.times(first)
     times: deque[datetime] = deque()
     at: datetime | None = first
-    while at is not None and at <= now and (at < up_since or len(times) < MAX_AT_ONCE):
+    while at is not None and at <= now and (at <= up_since or len(times) < MAX_AT_ONCE):
         times.append(at)
-        if at < up_since and (len(times) > catch_up or (deadline and at < deadline)):
+        if at <= up_since and (len(times) > catch_up or (deadline and at < deadline)):
             last_missed = times.popleft()
             missed += 1
         at = next(later, None)

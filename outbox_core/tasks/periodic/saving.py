@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.periodic.occurrences import with_due_kept
 from outbox_core.tasks.periodic.stored import StoredSchedule
 
 if TYPE_CHECKING:
@@ -33,8 +34,11 @@ def defined(old: StoredSchedule | None, definition: Definition, now: datetime) -
     next_at = definition.timing.after(now)
     if old is None:
         return StoredSchedule(definition=definition, changed_at=now, next_at=next_at)
-    if old.next_at and (old.definition.timing == definition.timing or old.next_at <= now):
-        next_at = old.next_at
+    if old.definition.timing == definition.timing:
+        next_at = old.next_at or next_at
+    else:
+        with suppress(InvalidInputError):  # The old expression is damaged.
+            old = with_due_kept(old, now)
     former = old.former
     if definition.app and old.definition.version != definition.version:
         former = [*former, old.definition.version][-_MAX_FORMER:]

@@ -101,8 +101,9 @@ class Record(NamedTuple):
 class StoredSchedule:
     """`next_at` is the first occurrence without a record, or None if a worker must compute it.
 
-    `requested` has the runs that operators have asked for, and `former` the versions that an entry has had.
-    `has_failed` marks those whose results the metrics must read. `paused` says by whom and why.
+    `requested` has the runs that operators have asked for, and what was due before a pause or a new timing.
+    `former` has the versions that an entry has had. `has_failed` marks those whose results the metrics must read.
+    `paused` says by whom and why.
     """
 
     definition: Definition
@@ -204,6 +205,9 @@ class TaskScheduleStore(Protocol):
 
         Of entries, only those of `app` with these `keys` are included, or all of the app's for None.
         """
+
+    def due_among(self, keys: Collection[str], until: datetime) -> Sequence[Document]:
+        """Return those of these schedules that are due by a time, earliest first."""
 
     def earliest(self) -> Mapping[str, datetime]:
         """Return the first `fire_at` of each app, and of "" for the other schedules."""

@@ -30,7 +30,7 @@ CONTINUES_WITHIN = timedelta(hours=1)
 """An entry that returns this soon after its end still runs the occurrence that it missed."""
 
 _REMOVED_AFTER = timedelta(days=7)
-_MAX_ENTRIES = 10_000
+MAX_ENTRIES = 10_000
 _log = logging.getLogger("outbox.schedules")
 
 
@@ -72,7 +72,7 @@ class EntrySync:
 
     def _stored(self) -> dict[str, Mapping[str, Any]]:
         prefix = join_key(ENTRIES, self._entries.app, "")
-        return {one["_id"]: one for one in self._store.task_schedules.page(prefix, "", _MAX_ENTRIES)}
+        return {one["_id"]: one for one in self._store.task_schedules.page(prefix, "", MAX_ENTRIES)}
 
     def _replaces(
         self, own: Definition, read: Mapping[str, Any] | None, old: StoredSchedule | None, *, is_gone: bool
