@@ -21,6 +21,8 @@ STATES = ("waiting", "scheduled", "running", "retrying", "suspended", "paused", 
 def put(harness, name, count=1, *, tenant="acme", **fields):
     now = harness.now() - timedelta(seconds=5)
     first = len(harness.raw("trigger_effects"))
+    if fields.get("state") == "claimed":
+        fields["not_before"] = now + timedelta(hours=1)  # Its lease.
     for number in range(first, first + count):
         task = NewTask(tenant_id=tenant, task_id=str(number), bot_id=name, message="{}")
         harness.put_raw("trigger_effects", task_document(task, now, (), 0) | fields)
