@@ -361,7 +361,9 @@ def test_schedules_that_are_not_due_cost_an_idle_worker_nothing(app, report, sto
         app.outbox.store.schedules.due(100)
         app.outbox.store.task_schedules.page("#entry|app|", "", 10)
         database.command("profile", 0)
-        commands = list(database["system.profile"].find({"keysExamined": {"$exists": True}}))
+        # The client also reads the server's clock from time to time.
+        read = {"$in": [f"{database.name}.{name}" for name in ("schedules", "trigger_effects")]}
+        commands = list(database["system.profile"].find({"ns": read}))
         database["system.profile"].drop()
         return len(commands), sum(one["keysExamined"] + one["docsExamined"] for one in commands)
 
@@ -370,4 +372,4 @@ def test_schedules_that_are_not_due_cost_an_idle_worker_nothing(app, report, sto
     examined()
     before = examined()
     stored.insert_many({**model, "_id": f"#task|default|{number}", "name": str(number)} for number in range(count))
-    assert examined() == before
+    assert examined() == before == (4, 0)
