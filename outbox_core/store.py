@@ -234,6 +234,9 @@ class Search(Protocol):
     def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
         """Return the largest groups of the failed and retrying tasks that match. Patterns are not applied."""
 
+    def error_classes(self, scan: TaskScan) -> Sequence[str]:
+        """Return the exception classes of the matching tasks that have failed, or that wait after an error."""
+
     def count_failed_bots(self, tenant_id: str | None) -> int:
         """Count the dead letters of bots and projectors."""
 

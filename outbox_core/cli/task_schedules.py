@@ -60,16 +60,16 @@ def show(*, name: str, tenant: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"schedule": asdict(schedule)})
         return
-    late = "the latest missed occurrence runs" if schedule.catch_up == 1 else f"the last {schedule.catch_up} run"
+    state = (schedule.state, schedule.note)
     fields = {
         "schedule": schedule.name,
         "tenant": "" if schedule.tenant_id == DEFAULT_TENANT else schedule.tenant_id,
         "call": schedule.task and f"{schedule.task}({schedule.arguments})",
         "when": schedule.when,
         "source": schedule.source,
-        "state": f"{schedule.state}: {schedule.note}" if schedule.note else schedule.state,
+        "state": schedule.note if schedule.note.startswith(schedule.state) else ": ".join(filter(None, state)),
         "next": ", ".join(map(instant_text, schedule.next_times)),
-        "after an outage": schedule.task and late,
+        "after an outage": schedule.task and schedule.after_outage,
         "missed so far": schedule.missed,
         "merged so far": schedule.merged,
     }
@@ -122,5 +122,5 @@ def run(*, name: str, tenant: str | None, by: str, why: str, as_json: bool) -> N
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         task_id = outbox.run_schedule(name, tenant, by=by, why=why)
-    text = f"a worker will now store the call {task_id}; `outbox schedules show` has its result"
+    text = f"the task will be called now, with the id {task_id}; `outbox schedules show` has its result"
     print_result({"name": name, "task_id": task_id}, text, as_json=as_json)

@@ -71,7 +71,7 @@ _SCHEDULE_CHANGES = {
         "Pause", "Paused.", "Its occurrences are skipped until you resume it. Stored calls still run."
     ),
     "resume": _TaskChange("Resume", "Resumed.", "It continues with its next occurrence."),
-    "run": _TaskChange("Run now", "A worker will now store the call.", "Its next occurrence does not change."),
+    "run": _TaskChange("Run now", "The task will be called now.", "Its next occurrence does not change."),
 }
 
 

@@ -298,6 +298,8 @@ class ConsumerPolls:
     def wake(self, tenant_id: str | None) -> None:
         """Note that a tenant has new lifecycle events. For None, the next tick finds them."""
         if tenant_id and self.is_wanted():
+            with self._lock:  # A poll that holds its lease is not woken, but may have passed these events.
+                self._again.update({key: True for key in self._again if key[0] == tenant_id})
             self._woken.add(tenant_id)
             self.loop.wake()
 

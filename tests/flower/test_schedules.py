@@ -45,7 +45,7 @@ def test_an_operator_finds_a_failing_schedule_and_pauses_runs_and_resumes_it(dep
         details = page.url
         for action, said in [
             ("Pause", "Paused."),
-            ("Run now", "A worker will now store the call."),
+            ("Run now", "The task will be called now."),
             ("Resume", "Resumed."),
         ]:
             page.goto(details)

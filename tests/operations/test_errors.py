@@ -121,3 +121,19 @@ def test_only_as_many_claims_as_a_worker_has_processes_are_running(harness, outb
     assert "reserved" in detail.reasons[0]
     report = outbox.find_tasks(state="waiting").change("cancel", **OPERATOR)
     assert (report.settled, report.taken) == (0, 6 - len(running))
+
+
+def test_groups_and_lists_of_workflows_read_no_more_than_they_need(mongo_harness):
+    now = mongo_harness.now()
+    failed = {"state": "failed", "error_class": "OSError", "steps": {}}
+    rows = [row(now - timedelta(seconds=number), number, **failed) for number in range(3_000)]
+    mongo_harness.database["trigger_effects"].insert_many(rows)
+    found = outbox_on(mongo_harness)
+    grouping, listing = [], []
+    with profiled(mongo_harness.database, grouping):
+        assert found.find_tasks(queue="").errors().groups[0].failed == 3_000
+    with profiled(mongo_harness.database, listing):
+        assert found.find_workflows(limit=5).workflows
+    assert sum(one.get("keysExamined", 0) for one in grouping) < 3_050
+    assert sum(one.get("docsExamined", 0) for one in grouping) < 50
+    assert max(one.get("keysExamined", 0) for one in listing) < 1_050

@@ -107,6 +107,14 @@ def test_a_new_timing_or_a_pause_keeps_what_was_due_and_adds_nothing(app, kit, r
     assert sorted((name, f"{at:%H:%M}") for name, _, at in runs) == [("a", "03:00"), ("a", "06:10"), ("b", "03:00")]
 
 
+def test_a_pause_after_a_long_outage_keeps_the_newest_occurrence(app, kit, report, runs):
+    app.outbox.schedule_task("r", report.s(1), cron="@hourly", catch_up=True)
+    kit.advance("120h")
+    app.outbox.pause_schedule("r", **WHO)
+    kit.drain_and_run_all()
+    assert max(at for *_, at in runs) == kit.now
+
+
 def test_an_outage_that_ends_on_an_occurrence_runs_only_that_one(app, kit, report, runs):
     app.outbox.schedule_task("r", report.s(1), cron="@hourly")
     kit.advance("5h")

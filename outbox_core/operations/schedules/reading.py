@@ -86,6 +86,13 @@ class TaskSchedule:
     missed: int = 0
     merged: int = 0
 
+    @property
+    def after_outage(self) -> str:
+        """What it calls after all workers were down."""
+        if self.catch_up == 1:
+            return "the latest missed occurrence runs"
+        return f"up to {self.catch_up} missed occurrences run"
+
 
 def list_schedules(store: Store, tenant_id: str | None, after: str, limit: int) -> list[TaskSchedule]:
     """Return the entries and then the other schedules, by id."""

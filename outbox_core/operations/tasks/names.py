@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from difflib import get_close_matches
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -62,12 +63,14 @@ def unknown_tenant(store: Store, tenant_id: str) -> str:
 
 def unknown_error(store: Store, error: str | None, error_at: str | None) -> str:
     """Say that no failed or retrying task has this exception class or this place, or return ""."""
-    counts = store.search.count_errors(TaskScan(now=store.maintenance.now(), states=WITH_ERRORS))
-    errors = {count.error for count in counts}
+    scan = TaskScan(now=store.maintenance.now(), states=WITH_ERRORS)
+    errors = store.search.error_classes(scan)
     if error is not None and error not in errors:
         return f"no failed or retrying task has the error {error!r}{_near(error, errors)}"
-    places = {count.error_at for count in counts if error in {None, count.error}}
-    if error_at is not None and error_at not in places:
+    if error_at is None:
+        return ""
+    places = {count.error_at for count in store.search.count_errors(replace(scan, error=error))}
+    if error_at not in places:
         return f"no such task has failed at {error_at!r}{_near(error_at, places)}"
     return ""
 

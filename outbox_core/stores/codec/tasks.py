@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.scan import TaskScan
 
 ERROR_INDEX = "tasks_by_error"
-IN_WORKFLOW = {"$or": [{field: {"$exists": True}} for field in ("related", "members", "steps")]}
+_WORKFLOW_FIELDS = ("related", "members", "steps")
 
 _NOT_SUSPENDED = {"waits_for": {"$not": {"$gt": ""}}}
 _RETRIED = [{"attempts": {"$gt": 0}}, {"retries": {"$gt": 0}}]
@@ -33,6 +33,15 @@ def scan_order(scan: TaskScan) -> list[tuple[str, int]]:
 
 def scan_range(scan: TaskScan) -> dict[str, Any]:
     """Return the part of the filter that bounds the index."""
+    return _in_workflows(_range(scan)) if scan.workflows else _range(scan)
+
+
+def _in_workflows(query: dict[str, Any]) -> dict[str, Any]:
+    """MongoDB searches the partial index only if the alternatives are at the top. Otherwise it reads all of it."""
+    return {"$or": [{**query, field: {"$exists": True}} for field in _WORKFLOW_FIELDS]}
+
+
+def _range(scan: TaskScan) -> dict[str, Any]:
     first = scan.since or FIRST_DATE
     last = scan.until or LAST_DATE
     times = {"$gte": first, "$lte": last}
@@ -42,9 +51,7 @@ def scan_range(scan: TaskScan) -> dict[str, Any]:
         times = {"$gte": first, "$lte" if scan.after.effect_id else "$lt": scan.after.at}
     stored = sorted({one.value for state in scan.states for one in STORED_STATES[state]})
     query = {"kind": TASK, "state": {"$in": stored}, "updated_at": times}
-    if scan.is_by_error and scan.error:
-        return {**query, "error_class": scan.error}
-    return {**query, **IN_WORKFLOW} if scan.workflows else query
+    return {**query, "error_class": scan.error} if scan.is_by_error and scan.error else query
 
 
 def scan_index(scan: TaskScan) -> str:
@@ -55,11 +62,31 @@ def scan_index(scan: TaskScan) -> str:
 
 
 def error_filter(scan: TaskScan) -> dict[str, Any]:
-    """Return the filter of a scan of failed and retrying tasks. Without queues, ERROR_INDEX covers it."""
-    query = {**scan_range(scan), "error_class": {"$gt": ""}, **_terms(scan)}
-    retrying = [{**_NOT_SUSPENDED, **counted} for counted in _RETRIED]
-    query["$or"] = [{"state": State.FAILED.value}, *retrying]
-    return {"$and": [query, scan_filter(scan)]} if scan.queues else query
+    """Return the keys of ERROR_INDEX that a scan of failed and retrying tasks reads."""
+    return {**_range(scan), "error_class": {"$gt": ""}, **_terms(scan)}
+
+
+def error_stages(scan: TaskScan) -> list[dict[str, Any]]:
+    """Return the stages that count tasks by their error, from one pass over the keys of ERROR_INDEX.
+
+    Alternatives in the first stage would each take a pass, so they are applied to the groups.
+    """
+    was_retried = {"$gt": [{"$max": ["$attempts", "$retries"]}, 0]}
+    is_retrying = {"$and": [was_retried, {"$not": [{"$gt": ["$waits_for", ""]}]}]}
+    cause = {"name": "$bot_id", "error": "$error_class", "at": "$error_at"}
+    counts = {"$or": [{"$eq": ["$state", State.FAILED.value]}, is_retrying]}
+    group = {
+        "_id": {**cause, "state": "$state", "queue": "$queue", "counts": counts},
+        "queue": {"$first": "$queue"},  # A filter on the group's key would be moved before it, and read each task.
+        "tasks": {"$sum": 1},
+        "first_at": {"$min": "$updated_at"},
+        "last_at": {"$max": "$updated_at"},
+        "example": {"$last": "$_id"},
+    }
+    wanted: dict[str, Any] = {"_id.counts": True}
+    if scan.queues:
+        wanted["$or"] = [clause for queue in scan.queues for clause in in_queue(queue)]
+    return [{"$match": error_filter(scan)}, {"$group": group}, {"$match": wanted}]
 
 
 def _terms(scan: TaskScan) -> dict[str, Any]:
@@ -71,7 +98,7 @@ def _terms(scan: TaskScan) -> dict[str, Any]:
 
 def scan_filter(scan: TaskScan) -> dict[str, Any]:
     """Return the whole filter. It is written with `$nor`, which the server does not try to answer from an index."""
-    query = scan_range(scan)
+    query = _range(scan)
     excluded: list[dict[str, Any]] = []
     if scan.after is not None and scan.after.effect_id:
         passed = {"$lte" if scan.oldest_first else "$gte": scan.after.effect_id}
@@ -90,7 +117,9 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
         excluded.append({"created_at": {"$gte": scan.called_before}})
     if scan.delayed:
         query["not_before"] = {"$gt": scan.now}
-    return {**query, "$nor": excluded} if excluded else query
+    if excluded:
+        query["$nor"] = excluded
+    return _in_workflows(query) if scan.workflows else query
 
 
 def _in_state(state: TaskState, scan: TaskScan) -> dict[str, Any]:

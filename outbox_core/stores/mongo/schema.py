@@ -501,7 +501,7 @@ _CAUSES = (
             _index(
                 "tasks_by_error",
                 *("error_class", "state", "updated_at", "_id", "bot_id", "error_at"),
-                *("waits_for", "attempts", "retries", "tenant_id", "kind"),
+                *("waits_for", "attempts", "retries", "queue", "kind"),
                 partialFilterExpression={
                     "kind": TASK,
                     "error_class": {"$gt": ""},

@@ -11,7 +11,15 @@ from outbox_core.effects.model import LAUNCH, PROJECTION
 from outbox_core.effects.states import State
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
 from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.tasks import ERROR_INDEX, error_filter, scan_filter, scan_index, scan_order, scan_range
+from outbox_core.stores.codec.tasks import (
+    ERROR_INDEX,
+    error_filter,
+    error_stages,
+    scan_filter,
+    scan_index,
+    scan_order,
+    scan_range,
+)
 from outbox_core.stores.mongo.claimed import read_claimed
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import raw, readable
@@ -62,18 +70,15 @@ class MongoSearch:
         return read_claimed(self._database, now).started
 
     def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
-        group = {
-            "_id": {"name": "$bot_id", "error": "$error_class", "at": "$error_at", "state": "$state"},
-            "tasks": {"$sum": 1},
-            "first_at": {"$min": "$updated_at"},
-            "last_at": {"$max": "$updated_at"},
-            "example": {"$last": "$_id"},
-        }
-        stages = [{"$match": error_filter(scan)}, {"$group": group}, {"$sort": {"tasks": -1}}]
-        pipeline: list[dict[str, Any]] = [*stages, {"$limit": _MAX_ERROR_GROUPS}]
+        pipeline = [*error_stages(scan), {"$sort": {"tasks": -1}}, {"$limit": _MAX_ERROR_GROUPS}]
         with translated():
             found = list(self._database[EFFECTS].aggregate(pipeline, hint=ERROR_INDEX, batchSize=_MAX_ERROR_GROUPS))
         return [_error_count(one) for one in found]
+
+    def error_classes(self, scan: TaskScan) -> Sequence[str]:
+        pipeline: list[dict[str, Any]] = [{"$match": error_filter(scan)}, {"$group": {"_id": "$error_class"}}]
+        with translated():
+            return [one["_id"] for one in self._database[EFFECTS].aggregate(pipeline, hint=ERROR_INDEX)]
 
     def count_failed_bots(self, tenant_id: str | None) -> int:
         kinds = [LAUNCH, PROJECTION]

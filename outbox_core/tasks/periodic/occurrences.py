@@ -58,8 +58,10 @@ def due_records(schedule: StoredSchedule, now: datetime, up_since: datetime) -> 
 
 def with_due_kept(schedule: StoredSchedule, now: datetime) -> StoredSchedule:
     """Return a schedule that still calls what is due now, even if it is then paused or gets another timing."""
-    records, next_at = due_records(schedule, now, now - _LONGEST_DELAY)
-    return replace(schedule, requested=records, next_at=next_at)
+    for _ in range(2):  # The occurrences of an outage can fill the first pass.
+        records, next_at = due_records(schedule, now, now - _LONGEST_DELAY)
+        schedule = replace(schedule, requested=records, next_at=next_at)
+    return schedule
 
 
 @lru_cache(maxsize=256)  # Many schedules of one pass have the same timing.
