@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import SettleReport as SettleReport
     from outbox_core.effects.pauses import Pause as Pause
     from outbox_core.effects.pausing import Resumed as Resumed
+    from outbox_core.effects.quotas import Limit as Limit
     from outbox_core.errors import AccessDeniedError as AccessDeniedError
     from outbox_core.errors import BoardNotFoundError as BoardNotFoundError
     from outbox_core.errors import CardNotFoundError as CardNotFoundError
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.errors import DefinitiveError as DefinitiveError
     from outbox_core.errors import EffectNotFoundError as EffectNotFoundError
     from outbox_core.errors import InvalidInputError as InvalidInputError
+    from outbox_core.errors import LimitNotFoundError as LimitNotFoundError
     from outbox_core.errors import OutboxError as OutboxError
     from outbox_core.errors import RetryLater as RetryLater
     from outbox_core.errors import RowNotFoundError as RowNotFoundError
@@ -79,9 +81,11 @@ _EXPORTS = {
     "effects.dead_letters": "DeadLetter SettleReport",
     "effects.pauses": "Pause",
     "effects.pausing": "Resumed",
+    "effects.quotas": "Limit",
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
-    "DefinitiveError EffectNotFoundError InvalidInputError OutboxError RetryLater RowNotFoundError "
-    "ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError UnclearCommitError",
+    "DefinitiveError EffectNotFoundError InvalidInputError LimitNotFoundError OutboxError RetryLater "
+    "RowNotFoundError ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError "
+    "UnclearCommitError",
     "events.append": "Appended",
     "events.bots": "Run",
     "events.drain": "DrainReport",

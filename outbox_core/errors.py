@@ -88,6 +88,10 @@ class ScheduleNotFoundError(DefinitiveError):
     """No task has a schedule with this name."""
 
 
+class LimitNotFoundError(DefinitiveError):
+    """No limit or durable task with this name is known."""
+
+
 class ConsumerNotFoundError(DefinitiveError):
     """The consumer is not registered for the tenant."""
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from outbox_core.common.limits import Duration, Limits
+    from outbox_core.effects.quotas import Limit
     from outbox_core.events.model import Event
     from outbox_core.lifecycle.observers import Reconciliation
 
@@ -90,6 +91,7 @@ def bot(  # noqa: PLR0913 - one keyword per option
     concurrency: int | None = None,
     rate_limit: str | float | None = None,
     per_tenant: bool = False,
+    limit: Limit | None = None,
     ordering_key: Callable[[Event], object] | None = None,
     on_dead_letter: str = "block",
 ) -> Callable[[_Function], _Function]:
@@ -112,6 +114,7 @@ def bot(  # noqa: PLR0913 - one keyword per option
             concurrency=concurrency,
             rate_limit=rate_limit,
             per_tenant=per_tenant,
+            limit=limit,
             ordering_key=ordering_key,
             on_dead_letter=on_dead_letter,
         )

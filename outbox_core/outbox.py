@@ -13,6 +13,7 @@ from outbox_core.events.api import EventMethods
 from outbox_core.events.append import append_events
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.operations.api import OperatorMethods
+from outbox_core.operations.limits.api import LimitMethods
 from outbox_core.operations.pausing import PauseMethods
 from outbox_core.operations.schedules.api import ScheduleOperatorMethods
 from outbox_core.operations.tasks.api import TaskOperatorMethods
@@ -46,6 +47,7 @@ class Outbox(
     OperatorMethods,
     TaskOperatorMethods,
     ScheduleOperatorMethods,
+    LimitMethods,
     PauseMethods,
     FormerMethods,
     WorkerMethods,

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import Clock, Entropy, Interrupt
+from outbox_core.effects.controls import KnownControls
 from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.handlers import Registry
 from outbox_core.telemetry.context import LogThrottle, Spans
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.projectors import Projector
     from outbox_core.effects.hints import Hints
+    from outbox_core.effects.quotas import Quota
     from outbox_core.events.bots import Bot
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.events import LifecycleEvent
@@ -77,6 +79,7 @@ class Runtime:
     stopping: Callable[[], bool] = _never
     scope: RunScope = no_scope
     tasks: Tasks = field(default_factory=dict[str, "TaskHandler"])
+    controls: KnownControls = field(default_factory=KnownControls)
 
     def flow(self, bot_id: str) -> Flow:
         """Return the flow options of a bot or task, or NO_FLOW if this process does not know it."""
@@ -84,3 +87,13 @@ class Runtime:
             return NO_FLOW
         handler = self.bots.get(bot_id) or self.tasks.get(bot_id)
         return NO_FLOW if handler is None else handler.flow
+
+    def quota(self, bot_id: str) -> Quota | None:
+        """Return the limit of a bot or task, without overrides, or None if its calls need no permit."""
+        quota = self.flow(bot_id).quota(bot_id)
+        return quota if self.controls.stored.restricts(quota) else None
+
+    def declared_quotas(self) -> dict[str, Quota]:
+        """Return the limits that this process's code gives to its bots and tasks, by their ids."""
+        flows = {bot_id: self.flow(bot_id) for bot_id in (*self.bots.ids(), *self.tasks.keys())}
+        return {bot_id: flow.quota(bot_id) for bot_id, flow in flows.items() if flow.limited}

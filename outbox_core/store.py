@@ -299,7 +299,7 @@ class AuditLog(Protocol):
         Raises ContentionError if another writer has already recorded the event.
         """
 
-    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction) -> None:
+    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction, **detail: str) -> None:
         """Record an operator's request in the transaction, unless that operation has been recorded."""
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:

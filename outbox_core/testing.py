@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
 
 from outbox_core.common.limits import Duration, as_duration
+from outbox_core.effects.admission import Admission
 from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
@@ -200,8 +201,12 @@ class OutboxTest:
             self.advance(min([end, *(at for at in times if at and at > self.now)]) - self.now)
 
     def _permit_times(self) -> list[datetime]:
-        limiters = (self.outbox.twin.limiters.read(str(key)) for key in self.outbox.twin.storage.documents("limiters"))
-        return [self.now + timedelta(seconds=one.wait_s) for one in limiters if one.wait_s]
+        store = self.outbox.store
+        waits: list[float] = []
+        for queue, tenant_ids in store.maintenance.due_queues().items():
+            if admission := Admission.of(store, self.outbox.runtime, queue):
+                waits += map(admission.time_to_start, tenant_ids)
+        return [self.now + timedelta(seconds=wait_s) for wait_s in waits if wait_s]
 
     def _occurrences(self) -> list[datetime]:
         schedules = self.outbox.twin.storage.documents("schedules").values()

@@ -234,3 +234,9 @@ def named_outbox(named_database: Database) -> Iterator[Outbox]:
     opened = Outbox.from_settings()
     yield opened
     opened.close()
+
+
+@pytest.fixture
+def own_limits(monkeypatch):
+    """Let the test define a `Limit` whose name other tests use too."""
+    monkeypatch.setattr("outbox_core.effects.quotas._defined", {})

@@ -17,6 +17,7 @@ from outbox_core.errors import OutboxError
 _TASK_COMMANDS = {
     "tasks": "outbox_core.cli.tasks:tasks",
     "schedules": "outbox_core.cli.schedules:schedules",
+    "limits": "outbox_core.cli.limits:limits",
     "dev": "outbox_core.cli.dev:dev",
     "schema": "outbox_core.cli.deployment:schema",
     "doctor": "outbox_core.cli.deployment:doctor",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.redaction import safe_repr
@@ -275,6 +275,17 @@ def parse_duration(text: str) -> timedelta:
     if timedelta(0) < duration < timedelta(milliseconds=1):
         raise ValueError(f"{safe_repr(text)} is shorter than a millisecond; use for example 500ms")
     return duration
+
+
+def http_date(text: str) -> datetime | None:
+    """Parse the date in an HTTP header, or return None."""
+    from email.utils import parsedate_to_datetime  # noqa: PLC0415 - senders do not need it
+
+    try:
+        parsed = parsedate_to_datetime(text)
+        return parsed.replace(tzinfo=UTC) if parsed.tzinfo is None else parsed.astimezone(UTC)
+    except (ValueError, TypeError, IndexError, OverflowError):
+        return None
 
 
 def as_duration(value: object, name: str) -> timedelta:

@@ -7,14 +7,15 @@ of earlier releases do not consume.
 
 from __future__ import annotations
 
-import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import as_id, fitting_id, join_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import require_synchronous
+from outbox_core.effects.quotas import Limit, Quota, require_between
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -28,12 +29,9 @@ _LIMIT = "#limit:"
 _LARGE = "#large:"
 
 MAX_PRIORITY = 255
-_MAX_CONCURRENCY = _MAX_ATTEMPTS = 1_000
+_MAX_ATTEMPTS = 1_000
 _MAX_KEY_CHARS = 200
 _MAX_OWN_BACKOFF = timedelta(days=1)
-_RATE = re.compile(r"(\d{1,9}(?:\.\d{1,20})?)(?:/([smh]))?", re.ASCII)
-_PERIOD_S = {"s": 1, "m": 60, "h": 3_600}
-_RATE_RANGE = (1 / (365 * 86_400), 100_000)
 
 
 def is_queue_name(name: object) -> bool:
@@ -84,7 +82,7 @@ class RetryPolicy:
     def parse(cls, max_attempts: int | None, backoff: object) -> RetryPolicy:
         """Validate the options of `@bot`. Raises InvalidInputError."""
         if max_attempts is not None:
-            _require_between("max_attempts", max_attempts, 1, _MAX_ATTEMPTS)
+            require_between("max_attempts", max_attempts, 1, _MAX_ATTEMPTS)
         if isinstance(backoff, list | tuple) and backoff:
             delays = tuple(as_duration(delay, "backoff") for delay in backoff)
             return cls(max_attempts=max_attempts or len(delays) + 1, backoff=delays)
@@ -144,18 +142,21 @@ class Flow:
     per_tenant: bool = False
     ordering_key: Callable[..., object] | None = None
     on_dead_letter: str = "block"
-    rate: float = field(init=False)
-    """Starts per second, or 0 for no limit."""
+    limit: Limit | None = None
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "rate", _parse_rate(self.rate_limit))
+        own = Quota("", rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
+        if not isinstance(self.limit, Limit | None):
+            raise InvalidInputError(f'limit: {self.limit!r:.80} is not a Limit, such as Limit("api", rate_limit="5/s")')
+        if self.limit and (own.limits or own.per_tenant):
+            raise InvalidInputError(
+                "limit: cannot be combined with rate_limit, concurrency or per_tenant; pass those to the Limit"
+            )
         if not is_queue_name(self.queue):
             raise InvalidInputError(f'queue: {self.queue!r:.80} is not a queue name; use for example "reports"')
-        _require_between("priority", self.priority, -MAX_PRIORITY, MAX_PRIORITY)
-        if self.concurrency is not None:
-            _require_between("concurrency", self.concurrency, 1, _MAX_CONCURRENCY)
-        if self.per_tenant not in (True, False) or (self.per_tenant and not self.limited):
-            raise InvalidInputError("per_tenant: must be a bool, and needs concurrency or rate_limit")
+        require_between("priority", self.priority, -MAX_PRIORITY, MAX_PRIORITY)
+        if self.per_tenant and not own.limits:
+            raise InvalidInputError("per_tenant: needs concurrency or rate_limit")
         if self.on_dead_letter not in ("block", "continue"):
             raise InvalidInputError(f'on_dead_letter: {self.on_dead_letter!r:.80} must be "block" or "continue"')
         if (function := self.ordering_key) is not None:
@@ -164,13 +165,13 @@ class Flow:
     @property
     def limited(self) -> bool:
         """Whether a start needs a permit."""
-        return bool(self.concurrency or self.rate)
+        return bool(self.concurrency or self.rate_limit or self.limit)
 
-    def limits_text(self) -> str:
-        """Describe the limits for an operator."""
-        limits = {"concurrency": self.concurrency, "rate_limit": self.rate_limit}
-        text = " and ".join(f"{name}={value}" for name, value in limits.items() if value)
-        return f"{text} {'per tenant' if self.per_tenant else 'across all tenants'}"
+    def quota(self, bot_id: str) -> Quota:
+        """Return the limit that the code gives to a bot or task. It may limit nothing."""
+        if self.limit:
+            return self.limit.quota
+        return _own_quota(bot_id, rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
 
     def stored_queue(self, queue: str, bot_id: str) -> str:
         """Return the stored queue of an effect that runs in a broker queue."""
@@ -187,17 +188,7 @@ class Flow:
         return OrderingKey(join_key(scope, storable), self.on_dead_letter == "block")
 
 
-def _parse_rate(value: object) -> float:
-    if value is None:
-        return 0.0
-    found = _RATE.fullmatch(str(value).strip())
-    rate = float(found[1]) / _PERIOD_S[found[2] or "s"] if found else 0.0
-    if not _RATE_RANGE[0] <= rate <= _RATE_RANGE[1]:
-        raise InvalidInputError(
-            f'rate_limit: {value!r:.80} is not a rate above 0 and up to 100000/s; use for example "10/s", "100/m" '
-            'or "500/h"'
-        )
-    return rate
+_own_quota = lru_cache(maxsize=10_000)(Quota)
 
 
 def _require_function(value: object) -> None:
@@ -207,11 +198,6 @@ def _require_function(value: object) -> None:
             "for a bot, or `lambda order_id: order_id` for a task"
         )
     require_synchronous(value, "ordering_key", InvalidInputError)
-
-
-def _require_between(name: str, value: object, low: int, high: int) -> None:
-    if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        raise InvalidInputError(f"{name}: {value!r:.80} must be a whole number from {low} to {high}, for example 2")
 
 
 NO_FLOW, DEFAULT_RETRIES = Flow(), RetryPolicy()

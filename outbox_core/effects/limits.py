@@ -4,6 +4,9 @@ A permit is taken before its effect is claimed and needs no release: it counts w
 be written, and then while it holds the effect. The rate uses the generic cell rate algorithm, and a permit
 whose effect never begins is refunded.
 
+The stored queues of a limit take turns: one that waits has a permit reserved, which only the queues that were served
+longer ago can take. Rate that would otherwise be lost is not reserved.
+
 Permits are granted by one atomic update. A killed worker's transaction would lock the limit for a minute.
 """
 
@@ -12,20 +15,22 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
+from outbox_core.effects.order import EPOCH
+from outbox_core.effects.quotas import capacity_of
 from outbox_core.effects.states import State
 from outbox_core.telemetry.metrics import is_number
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.flow import Flow
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.controls import Controls, Hold, Override
+    from outbox_core.effects.quotas import Quota
 
-
-BURST_S = 0.25
-"""How much unused rate is saved, so that a worker that wakes late loses none."""
 
 LIMITER_TTL = timedelta(days=400)
 RESERVED_FOR = CLAIM_ARRIVAL + CLAIM_WRITE_TIME
@@ -33,6 +38,7 @@ RESERVED_FOR = CLAIM_ARRIVAL + CLAIM_WRITE_TIME
 ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone", "attempts")
 
 TENANT_LIMIT = "#slots"
+MAX_COUNTED = 100_000
 
 
 class Permit(NamedTuple):
@@ -51,22 +57,35 @@ class Permit(NamedTuple):
         return row.get("state") != State.CLAIMED
 
 
+class Place(NamedTuple):
+    """A stored queue's place in the order of turns. It waits for a permit `until` then, and last served `tenant`."""
+
+    queue: str
+    tenant: str
+    until: datetime
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PermitRequest:
-    """A claim's request to remove the `ended` permits, and add the first `count` of `offers` that are free."""
+    """A claim's request to remove the `ended` permits, and add the first `count` of `offers` that are free.
 
-    flow: Flow
+    If any is granted, its queue moves to the last place, where it waits until `waits_until`.
+    """
+
+    quota: Quota
     tenant_id: str
     queue: str
     count: int
     offers: Sequence[Permit]
     ended: Sequence[Permit] = ()
+    waits_until: datetime = EPOCH
 
     def fields(self) -> dict[str, Any]:
         """Return the fields of the limiter that describe its last request."""
         return {
-            "rate": self.flow.rate,
-            "limits": self.flow.limits_text(),
+            "rate": self.quota.rate,
+            "burst": self.quota.burst or 1,
+            "limits": self.quota.text(),
             "last_tenant": self.tenant_id,
             "queue": self.queue,
         }
@@ -77,14 +96,18 @@ class Limiter:
     """A limit's state at server time `now`.
 
     `owed` is the number of starts at `granted_at` that the rate had not yet covered. It is a count, so a changed rate
-    applies at once.
+    applies at once. `places` begins with the queue that was served longest ago. `ahead` is set by `seen_from`.
     """
 
     now: datetime
     granted_at: datetime
     owed: float = 0.0
     rate: float = 0.0
+    burst: float = 1
     permits: tuple[Permit, ...] = ()
+    places: tuple[Place, ...] = ()
+    ahead: tuple[Place, ...] = ()
+    held_until: datetime = EPOCH
     last_tenant: str = ""
     queue: str = ""
     limits: str = ""
@@ -93,39 +116,75 @@ class Limiter:
     def of(cls, stored: Mapping[str, Any], now: datetime) -> Limiter:
         """Decode a document. A damaged field gets its default, so that it cannot stop the bot."""
         at = stored.get("granted_at")
-        listed = stored.get("permits")
-        numbers: dict[str, Any] = {n: stored[n] for n in ("owed", "rate") if is_number(stored.get(n))}
+        held_until = stored.get("held_until")
+        numbers: dict[str, Any] = {n: stored[n] for n in ("owed", "rate", "burst") if is_number(stored.get(n))}
         texts: dict[str, Any] = {name: str(stored.get(name, "")) for name in ("last_tenant", "queue", "limits")}
-        permits = tuple(
-            Permit(str(one.get("effect_id")), str(one.get("claim_id")), one["until"])
-            for one in (listed if isinstance(listed, list) else ())
-            if isinstance(one, dict) and isinstance(one.get("until"), datetime)
-        )
         if not isinstance(at, datetime):
             at = now
             numbers = {}
-        return cls(now=now, granted_at=at, permits=permits, **numbers, **texts)
+        return cls(
+            now=now,
+            granted_at=at,
+            permits=tuple(Permit(*one) for one in _entries(stored.get("permits"), "effect_id", "claim_id")),
+            places=tuple(Place(*one) for one in _entries(stored.get("places"), "queue", "tenant")),
+            held_until=held_until if isinstance(held_until, datetime) else EPOCH,
+            **numbers,
+            **texts,
+        )
 
-    def current(self, flow: Flow, ended: Sequence[Permit]) -> Limiter:
-        """Apply the configured rate, and drop the permits that have ended."""
-        return replace(self, rate=flow.rate, permits=tuple(one for one in self.permits if one not in ended))
+    def current(self, quota: Quota, hold: Hold, ended: Sequence[Permit] = ()) -> Limiter:
+        """Apply the limit and the hold that are in force, and drop the permits that have ended."""
+        return replace(
+            self,
+            rate=quota.rate,
+            burst=quota.burst or 1,
+            limits=quota.text(),
+            held_until=max(self.held_until, hold.until),
+            permits=tuple(one for one in self.permits if one not in ended),
+        )
 
-    def available(self, flow: Flow, wanted: int) -> int:
+    def seen_from(self, queue: str) -> Limiter:
+        """Return it with the waiting queues that precede a stored queue, and with the last tenant of that queue."""
+        before = takewhile(lambda place: place.queue != queue, self.places)
+        ahead = tuple(place for place in before if place.until > self.now)
+        own = self.place_of(queue)
+        return replace(self, ahead=ahead, last_tenant=own.tenant if own else self.last_tenant)
+
+    def place_of(self, queue: str) -> Place | None:
+        """Return a stored queue's place, if it has one."""
+        return next((place for place in self.places if place.queue == queue), None)
+
+    def first_other(self, queue: str) -> Place | None:
+        """Return the first place at which another stored queue waits."""
+        return next((place for place in self.places if place.until > self.now and place.queue != queue), None)
+
+    def available(self, quota: Quota, wanted: int) -> int:
         """Return how many effects one claim may take."""
-        if flow.concurrency:
-            wanted = max(0, min(wanted, flow.concurrency - len(self.permits)))
-        return max(0, min(wanted, math.floor(1 + self._saved))) if self.rate else wanted
+        reserved = len(self.ahead)
+        if quota.concurrency:
+            wanted = min(wanted, quota.concurrency - len(self.permits) - reserved)
+        if self.rate:
+            owed = self.owed_now
+            wanted = min(wanted, max(math.floor(self._capacity - owed) - reserved, 0 if owed else 1))
+        return 0 if self.held_until > self.now else max(0, wanted)
 
     @property
     def wait_s(self) -> float:
+        """The time until the hold and the rate allow another start."""
+        held_s = (self.held_until - self.now).total_seconds()
+        return max(self.rate_wait_s, held_s + 0.001 if held_s > 0 else 0.0)
+
+    @property
+    def rate_wait_s(self) -> float:
         """The time until the rate allows another start, rounded up to the server's milliseconds."""
-        return math.ceil(-self._saved / self.rate * 1000 + 1) / 1000 if self.rate > 0 > self._saved else 0.0
+        missing = self.owed_now - max(0.0, self._capacity - 1 - len(self.ahead))
+        return math.ceil(missing / self.rate * 1000 + 1) / 1000 if self.rate > 0 and missing > 0 else 0.0
 
     @property
     def owed_now(self) -> float:
         """The starts that the rate has not covered by `now`."""
         elapsed = max(0.0, (self.now - self.granted_at).total_seconds())
-        return max(0.0, min(self.owed, 1 + self.rate * BURST_S) - elapsed * self.rate)
+        return max(0.0, min(self.owed, self._capacity) - elapsed * self.rate)
 
     def refunded(self, count: int, since: datetime) -> float:
         """Return `owed` without `count` unused starts that were granted at or after `since`.
@@ -136,8 +195,22 @@ class Limiter:
         return max(0.0, self.owed - max(0.0, count - covered))
 
     @property
-    def _saved(self) -> float:
-        return self.rate * BURST_S - self.owed_now
+    def _capacity(self) -> float:
+        return capacity_of(self.rate, self.burst)
+
+
+def _entries(stored: object, first: str, second: str) -> Iterator[tuple[str, str, datetime]]:
+    for one in stored if isinstance(stored, list) else ():
+        if isinstance(one, dict) and isinstance(one.get("until"), datetime):
+            yield str(one.get(first)), str(one.get(second)), one["until"]
+
+
+class QueueUse(NamedTuple):
+    """The running and the due waiting effects of a stored queue with a limit."""
+
+    queue: str
+    running: int
+    waiting: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,8 +259,29 @@ class LimiterStore(Protocol):
     def grant(self, key: str, request: PermitRequest) -> Limiter:
         """Atomically grant as much of a request as `Limiter.available` allows, and return the new state."""
 
+    def set_place(self, key: str, place: Place) -> None:
+        """Set how long a queue waits at its place. One that has never been served gets the first."""
+
     def refund(self, key: str, count: int, since: datetime) -> None:
         """Atomically set `owed` to `Limiter.refunded`. It must not be repeated after an error."""
 
     def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
         """Move those of the effects that are pending in a limit's stored queue out of that limit."""
+
+    def controls(self) -> Controls:
+        """Return all overrides, and the holds that have not ended."""
+
+    def operated(self, key: str, transaction: Transaction) -> tuple[Override | None, Hold | None]:
+        """Return the override and the hold that operators have given a limiter."""
+
+    def operate(self, key: str, override: Override | None, hold: Hold | None, transaction: Transaction) -> None:
+        """Replace what `operated` returns. This does not lock the limiter."""
+
+    def release(self, keys: Collection[str]) -> None:
+        """End the holds of these limiters, whoever made them."""
+
+    def use(self, tenant_id: str | None) -> Sequence[QueueUse]:
+        """Count the effects of each stored queue with a limit, up to MAX_COUNTED."""
+
+    def starts(self, since: datetime) -> Mapping[str, int]:
+        """Return each limiter's starts from `since`, which is the beginning of the previous minute."""

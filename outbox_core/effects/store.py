@@ -237,6 +237,9 @@ class EffectStore(EffectWriter, Protocol):
     def key_holder(self, key: str) -> Mapping[str, Any] | None:
         """Return the `_id` and `state` of the effect that holds an ordering key."""
 
+    def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
+        """Let a limiter grant nothing for this long, unless it is held for longer."""
+
     def limiter(self, bot_id: str) -> Limiter | None:
         """Return the most recently used limiter that applies to this tenant's effects of a bot."""
 

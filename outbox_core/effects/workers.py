@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.effects.quotas import Quota
 
 RECORD_INTERVAL = timedelta(seconds=10)
 SILENT_AFTER = 3 * RECORD_INTERVAL
@@ -24,6 +26,7 @@ class WorkerReport:
     `queues` are those that it consumes now. `tasks` are the stored names of its durable tasks. `running` also counts
     the `ordinary` tasks. `topics` are the kinds of new work that it can watch for, and it is `full` if it has had no
     free process for a while. If it is `periodic`, `schedules` are the versions of its `app`'s entries.
+    `limits` are those that its code gives to tasks and bots.
     """
 
     worker_id: str
@@ -41,6 +44,7 @@ class WorkerReport:
     app: str = ""
     periodic: bool = False
     schedules: Sequence[str] = ()
+    limits: Mapping[str, Quota] = field(default_factory=dict)
 
     def consumes(self, queue: str) -> bool:
         """Return whether the worker takes a queue's tasks. "" is the default queue."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import asyncio
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 from outbox_core.common.ids import require_id
 from outbox_core.common.payload import copy_json
 from outbox_core.effects.flow import DEFAULT_RETRIES, NO_FLOW, Flow, RetryPolicy
+from outbox_core.effects.holds import HoldTime, no_limit
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -48,6 +50,17 @@ class Run:
     event: Event
     attempt: int
     transaction: BotTransaction | None = None
+    on_hold: Callable[[HoldTime], None] | None = field(default=None, repr=False, compare=False)
+
+    def hold_limit(self, until: HoldTime) -> None:
+        """Let nothing start under the bot's limit, as `DurableTask.hold_limit` does."""
+        if self.on_hold is None:
+            raise no_limit("the bot")
+        self.on_hold(until)
+
+    async def ahold_limit(self, until: HoldTime) -> None:
+        """Like `hold_limit`, without blocking the event loop."""
+        await asyncio.to_thread(self.hold_limit, until)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,6 +13,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.flow import DEFAULT_RETRIES, RetryPolicy, limited_bot
+from outbox_core.effects.holds import HoldTime, hold_limit
 from outbox_core.effects.job import Job
 from outbox_core.effects.model import PROJECTION
 from outbox_core.effects.outcomes import (
@@ -233,7 +234,11 @@ def run_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Outcome | Non
     bot = runtime.bots.get(subscription.bot_id)
     if bot is None:
         return _launch_task(runtime, job)
-    launch = Launch(bot=bot, effect=effect, subscription=subscription, event=job.event, started_at=job.now())
+
+    def hold(until: HoldTime) -> None:
+        hold_limit(stores(effect.tenant_id), bot.flow.quota(bot.bot_id), f"bot {bot.bot_id}", until, job.now())
+
+    launch = Launch(bot=bot, effect=effect, subscription=subscription, event=job.event, started_at=job.now(), hold=hold)
     return _launch_bot(stores, runtime, job, launch)
 
 
@@ -351,6 +356,7 @@ class Launch:
     subscription: Subscription
     event: Event
     started_at: datetime
+    hold: Callable[[HoldTime], None]
 
     def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result
         """Call the bot with its own copy of the event and arguments, and return its result as JSON."""
@@ -360,6 +366,7 @@ class Launch:
             event=self.event.copy(),
             attempt=self.effect.attempts + 1,
             transaction=transaction,
+            on_hold=self.hold if self.bot.flow.limited else None,
         )
         with acting_for(run.tenant):
             result = self.bot.function(run, **launch_arguments(self.subscription, self.event))

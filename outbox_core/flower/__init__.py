@@ -9,7 +9,7 @@ from flower.app import rewrite_handler
 from tornado.template import Loader, Template
 from tornado.web import url
 
-from outbox_core.flower import actions, pages, schedule_pages, task_pages
+from outbox_core.flower import actions, limit_pages, pages, schedule_pages, task_pages
 from outbox_core.flower.base import Background, StaticPage
 
 _ROUTES = {
@@ -21,6 +21,8 @@ _ROUTES = {
     "/workers": task_pages.WorkersPage,
     "/schedules": schedule_pages.SchedulesPage,
     "/schedule": schedule_pages.SchedulePage,
+    "/limits": limit_pages.LimitsPage,
+    "/limit": limit_pages.LimitPage,
     "/events": pages.OverviewPage,
     "/effects": pages.EffectsPage,
     "/effect": pages.EffectDetailPage,

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import TASKS, split_key
 from outbox_core.common.limits import DEFAULT_RATE, as_duration
+from outbox_core.effects.controls import OVERRIDABLE
 from outbox_core.effects.dead_letters import SettleReport, delivery_of, operator_request, require_rate
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.steps import require_name
@@ -18,6 +19,7 @@ from outbox_core.flower.base import ActionRun, Page
 from outbox_core.flower.pages import DEAD_FILTERS
 from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
+from outbox_core.operations.limits.api import parse_values
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
@@ -75,6 +77,14 @@ _SCHEDULE_CHANGES = {
 }
 
 
+_LIMIT_CHANGES = {
+    "set": _TaskChange("Change", "Changed.", "The new values win over the code until you reset the limit."),
+    "hold": _TaskChange("Hold", "Held.", "Nothing starts under it for that time. Running calls finish."),
+    "release": _TaskChange("Release", "Released.", "Its holds end, including those that tasks have made."),
+    "reset": _TaskChange("Reset", "Reset.", "The values in the code apply again, and its holds end."),
+}
+
+
 @dataclass(frozen=True, slots=True)
 class _Action:
     """`run` takes the job, `by` and `why`, and returns a summary. `back` is the page that shows the result.
@@ -109,6 +119,10 @@ class ActionPage(Page):
             caption, _, consequence = _SCHEDULE_CHANGES[verb]
             schedule = self.outbox.task_schedule(action.target["schedule"])
             about = {"call": f"{schedule.task}({schedule.arguments})", "when": schedule.when, "state": schedule.state}
+        elif scope == "limit":
+            caption, _, consequence = _LIMIT_CHANGES[verb]
+            limit = self.outbox.limit(action.target["name"], action.target.get("tenant"))
+            about = {"allows": limit.setting.text, "tasks": ", ".join(task.name for task in limit.tasks)}
         else:
             caption = {"cancel": "Cancel the effect", "signal": "Send the signal"}.get(verb, verb.title())
             consequence = _CONSEQUENCES[verb]
@@ -161,7 +175,7 @@ class ActionPage(Page):
         self.background.start(request.operation, job, partial(action.run, job, by=request.by, why=request.why))
         return request.operation
 
-    def _action(self) -> _Action:
+    def _action(self) -> _Action:  # noqa: PLR0911 - one return per kind of action
         match verb := self.given("do"):
             case "replay-all" | "discard-all":
                 return self._settle_all(verb.removesuffix("-all"))
@@ -176,6 +190,8 @@ class ActionPage(Page):
                 return self._change_pause(verb)
             case "pause-schedule" | "resume-schedule" | "run-schedule":
                 return self._change_schedule(verb.removesuffix("-schedule"))
+            case "set-limit" | "hold-limit" | "release-limit" | "reset-limit":
+                return self._change_limit(verb.removesuffix("-limit"))
             case "signal":
                 return self._signal()
             case _:
@@ -211,6 +227,19 @@ class ActionPage(Page):
 
         back = self.link("schedule", name=schedule.schedule_id)
         return _Action(f"{verb.title()} the schedule {schedule.name}", {"schedule": schedule.schedule_id}, back, run)
+
+    def _change_limit(self, verb: str) -> _Action:
+        target = {"name": self.given("name"), **self.filters("tenant")}
+        options = parse_values({name: self.given(name) for name in OVERRIDABLE}) if verb == "set" else {}
+        if verb == "hold":
+            options = {"duration": self.given("duration")}
+        change = partial(getattr(self.outbox, f"{verb}_limit"), **target, **options)
+
+        def run(_job: ActionRun, *, by: str, why: str) -> str:
+            return "Unchanged." if change(by=by, why=why) is False else _LIMIT_CHANGES[verb].done
+
+        title = f"{_LIMIT_CHANGES[verb].caption} the limit {target['name']}"
+        return _Action(title, target, self.link("limit", **target), run)
 
     def _signal(self) -> _Action:
         target = self.filters("id", "tenant", "signal")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from outbox_core.effects.flow import Flow
     from outbox_core.effects.model import NewTask
@@ -41,3 +41,6 @@ class Tasks(Protocol):
 
     def get(self, bot_id: str, /) -> TaskHandler | None:
         """Return the task with this bot id, or None."""
+
+    def keys(self) -> Iterable[str]:
+        """Return the bot ids of the application's tasks."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import re
 from contextvars import ContextVar
 from functools import cached_property, lru_cache, partial, wraps
 from importlib import import_module
@@ -13,10 +12,12 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from celery import Task
 from celery.app.task import Context
 
-from outbox_core.common.ids import is_built_in
+from outbox_core.common.ids import is_built_in, task_bot_id
 from outbox_core.common.user_code import is_async, positional_parameters
 from outbox_core.effects.event_loop import in_event_loop, run_coroutine
 from outbox_core.effects.flow import NO_FLOW, Flow
+from outbox_core.effects.holds import HoldTime, hold_limit, no_limit
+from outbox_core.effects.quotas import Limit, is_no_rate
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
@@ -41,10 +42,6 @@ around_body: ContextVar[tuple[Task, Callable[[Callable[[], Any]], Any]] | None] 
 
 _async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", default=None)
 """The running coroutine's task and request. Celery keeps them per thread, and coroutines share one."""
-
-
-_NO_RATE = re.compile(r"0(/[smh])?")
-"""Celery's ways to turn a rate limit off."""
 
 
 class _Default(cached_property[_T]):
@@ -90,7 +87,12 @@ class DurableTask(Task):
     def bind(cls, app: Any) -> Any:
         """Validate the flow options, once Celery has applied the app's defaults and annotations."""
         bound = super().bind(app)
-        has_rate = not _NO_RATE.fullmatch(str(cls.rate_limit or 0)) and not app.conf.worker_disable_rate_limits
+        limit = getattr(cls, "limit", None)
+        if not isinstance(limit, Limit) or is_built_in(str(cls.name)):  # A base class may have one.
+            limit = None
+        has_rate = not is_no_rate(cls.rate_limit) and not app.conf.worker_disable_rate_limits
+        if limit and cls.rate_limit in _default_rates(app):
+            has_rate = False
         try:
             flow = Flow(
                 concurrency=cls.concurrency,
@@ -98,6 +100,7 @@ class DurableTask(Task):
                 per_tenant=cls.per_tenant,
                 ordering_key=cls.ordering_key,
                 on_dead_letter=cls.on_dead_letter,
+                limit=limit,
             )
             if not str(cls.name).startswith("outbox."):  # An annotation may match every task.
                 cls.outbox_unique = UniqueOptions(*(getattr(cls, name) for name in UNIQUE_OPTIONS))
@@ -172,11 +175,37 @@ class DurableTask(Task):
         replace = partial(super().replace, sig)
         return replace() if attempt is None else attempt.replace(replace)
 
+    def hold_limit(self, until: HoldTime) -> None:
+        """Let nothing start under this task's limit for a duration, or until a datetime or a Retry-After value.
+
+        Under a limit per tenant, only this tenant is held. Raises ConfigurationError if the task has no limit.
+        """
+        if not self.outbox_flow.limited and is_no_rate(self.rate_limit):
+            raise no_limit(f"task {self.name}")
+        if self.request.is_eager:
+            return
+        store = outbox_of(self).store
+        quota = self.outbox_flow.quota(task_bot_id(self.name))
+        now = store.maintenance.estimated_now()
+        hold_limit(store.tenant(current_tenant.get()), quota, f"task {self.name}", until, now)
+
+    async def ahold_limit(self, until: HoldTime) -> None:
+        """Like `hold_limit`, without blocking the event loop."""
+        await asyncio.to_thread(self.hold_limit, until)
+
     def _own_attempt(self) -> CurrentAttempt | None:
         attempt = current_attempt.get()
         if attempt is None or attempt.task is not self or self.request.id != attempt.run.effect.event_id:
             return None
         return attempt
+
+
+def _default_rates(app: Any) -> list[object]:
+    """Return the rate limits that an app gives to all of its tasks. A `Limit` replaces them."""
+    annotations = (
+        annotation.annotate_any() or {} for annotation in app.annotations if hasattr(annotation, "annotate_any")
+    )
+    return [app.conf.task_default_rate_limit, *(one.get("rate_limit") for one in annotations)]
 
 
 class _NoTransactionError(ConfigurationError, AttributeError):

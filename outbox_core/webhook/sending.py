@@ -13,8 +13,7 @@ import re
 import socket
 import time
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from email.utils import parsedate_to_datetime
+from datetime import datetime, timedelta
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +21,7 @@ import httpcore
 import httpx
 from standardwebhooks import Webhook
 
+from outbox_core.common.limits import http_date
 from outbox_core.errors import DefinitiveError, OutboxError, RetryLater
 
 if TYPE_CHECKING:
@@ -99,19 +99,11 @@ def retry_after(headers: Mapping[str, str], now: datetime) -> timedelta | None:
     if _SECONDS.fullmatch(text):
         delay = MAX_RETRY_AFTER if len(text) > _MAX_DIGITS else timedelta(seconds=int(text))
     else:
-        until = _date(text)
+        until = http_date(text)
         if until is None:
             return None
-        delay = until - (_date(headers.get("date", "")) or now)
+        delay = until - (http_date(headers.get("date", "")) or now)
     return max(MIN_RETRY_AFTER, min(delay, MAX_RETRY_AFTER))
-
-
-def _date(text: str) -> datetime | None:
-    try:
-        parsed = parsedate_to_datetime(text)
-        return parsed.replace(tzinfo=UTC) if parsed.tzinfo is None else parsed.astimezone(UTC)
-    except (ValueError, TypeError, IndexError, OverflowError):
-        return None
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,6 +70,7 @@ class WorkerMethods(Wiring):
         from outbox_core.worker.slice import run_slice
 
         def work(store: TenantStore, runtime: Runtime) -> SliceReport | None:
+            runtime.controls.update(self.store.limiters.controls(), self.store.maintenance.estimated_now())
             return run_slice(store, runtime, queue, Admission.of(self.store, runtime, queue))
 
         return self._for_tenant("run_slice", "a slice", work, tenant, token)

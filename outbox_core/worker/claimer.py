@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
-from outbox_core.effects.admission import Admission
+from outbox_core.effects.admission import Admission, is_closed
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import Reservation
 from outbox_core.effects.pauses import holds_tenant
@@ -33,6 +33,7 @@ from outbox_core.worker.poller import HORIZON
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator, Mapping, Sequence
 
+    from outbox_core.effects.admission import NextTurn
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.model import Claim
     from outbox_core.effects.pauses import Scope
@@ -98,7 +99,7 @@ class Claimer:
         """Note that a tenant has an effect that is due in a stored queue after a delay. Other workers do not know."""
         if delay_s > 0:
             self.expect(queue, tenant_id, delay_s)
-        elif effect_id not in self._claimed:
+        elif effect_id not in self._claimed and not is_closed(self._runtime, queue, tenant_id):
             if effect_id:
                 self.due.add_effects(queue, tenant_id, [effect_id])
             else:
@@ -145,6 +146,8 @@ class Claimer:
             return min(_BUSY_CHECK_S, self._overflow.announce(self.capacity.job_s))
         self.spacing.wait()
         self._settler.await_crashes()
+        if not self._runtime.controls.is_read:  # The first poll has not ended.
+            self._runtime.controls.update(self._store.limiters.controls(), self._finder.now())
         with self._claiming:
             wanted = self.capacity.wanted()
             if wanted and (turn := self.due.take(self._pool.duties(), self._group_size)):
@@ -247,9 +250,22 @@ class Claimer:
         if claim is not None and claim.more and len(claim.effects) < own:
             self.due.add(queue, [tenant_id])
         elif admission.wait_s:
-            self.expect(queue, tenant_id, admission.wait_s + (0 if claim else others * _REFUSED_GAP_S), due="permit")
+            gaps = 0 if claim else min(others, 1) if admission.is_reserved else others
+            self.expect(queue, tenant_id, admission.wait_s + gaps * _REFUSED_GAP_S, due="permit")
         if claim is not None:
             self.accept(claim, pauses)
+        if admission.next_turn is not None:
+            self._pass_turn(admission.next_turn, tenant_id, across_tenants=admission.across_tenants)
+
+    def _pass_turn(self, turn: NextTurn, tenant_id: str, *, across_tenants: bool) -> None:
+        """Claim for another queue of the limit or, if this worker does not consume it, tell those that do."""
+        if broker_queue(turn.queue) not in self._pool.duties().queues:
+            if not turn.is_timed:
+                self._overflow.tell_listeners(turn.queue, () if across_tenants else [tenant_id])
+        elif turn.wait_s:
+            self.expect(turn.queue, tenant_id, turn.wait_s, due="turn")
+        else:
+            self.announce(turn.queue, tenant_id)
 
     def accept(
         self,

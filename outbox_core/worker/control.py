@@ -14,9 +14,11 @@ from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.quotas import is_no_rate
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.sending.notices import STORED
+from outbox_core.tasks.task import is_durable
 from outbox_core.worker.internals import wrap_command
 
 if TYPE_CHECKING:
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("outbox.run")
 
 MAX_SCHEDULED = 100
-_SCHEDULED_WAIT_S = 0.7
+_REPLY_WAIT_S = 0.7
 """The reply is built in the worker's event loop, and `inspect` waits for a second by default."""
 
 
@@ -37,6 +39,7 @@ def extend_panel() -> None:
     for name in ("revoke", "terminate"):
         wrap_command(_revoke, name)
     wrap_command(_scheduled, "scheduled", "dump_schedule")
+    wrap_command(_rate_limit, "rate_limit")
 
 
 def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
@@ -57,6 +60,32 @@ def _store_revocation(outbox: Outbox, task_ids: Sequence[str]) -> None:
         _logger.warning("a revocation was not fully applied to durable tasks: %s", error)
 
 
+def _rate_limit(original: Callable[..., Any], state: Any, **options: Any) -> Any:
+    """Override the limit of a durable task. Every worker that receives the command stores the same values."""
+    name = options.get("task_name")
+    service = getattr(state.consumer, "outbox_service", None)
+    if service is None or service.outbox.finder is None or not is_durable(state.app.tasks.get(name)):
+        return original(state, **options)
+    rate = None if is_no_rate(options.get("rate_limit")) else options["rate_limit"]
+    stored = _in_thread(partial(_store_rate_limit, service.outbox, state.app.tasks[name], rate))
+    try:
+        return stored.result(_REPLY_WAIT_S)
+    except TimeoutError:
+        return {"error": "MongoDB has not answered yet; `outbox limits` shows whether the rate limit was stored"}
+
+
+def _store_rate_limit(outbox: Outbox, task: Any, rate: object) -> dict[str, str]:
+    limit = task.outbox_flow.limit
+    name = limit.name if limit else task.name
+    try:
+        outbox.set_limit(name, by="remote control", why=f"rate_limit of {task.name:.200}", rate_limit=rate)
+    except OutboxError as error:
+        _logger.warning("the rate limit of %s was not changed: %s", task.name, error)
+        return {"error": str(error)}
+    change = "rate limit disabled" if rate is None else "new rate limit set"
+    return {"ok": f"{change} successfully, for all workers until `outbox limits reset {name}`"}
+
+
 def _scheduled(original: Callable[..., Any], state: Any, **options: Any) -> Any:
     """Also list the stored calls that wait in this worker's queues."""
     scheduled = original(state, **options)
@@ -66,7 +95,7 @@ def _scheduled(original: Callable[..., Any], state: Any, **options: Any) -> Any:
     consumer = state.consumer
     queues = service.pool.duties().queues
     try:
-        documents = _in_thread(partial(_read_scheduled, service.outbox, queues)).result(_SCHEDULED_WAIT_S)
+        documents = _in_thread(partial(_read_scheduled, service.outbox, queues)).result(_REPLY_WAIT_S)
     except (TimeoutError, OutboxError) as error:
         _logger.warning("the scheduled durable tasks could not be listed: %r", error)
         return scheduled

@@ -11,6 +11,8 @@ from outbox_core.errors import OutboxError
 from outbox_core.worker.members import queue_topic
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.common.system import Clock
     from outbox_core.stores.mongo.announcing import Announcing
     from outbox_core.worker.due import DueWork
@@ -65,6 +67,10 @@ class Overflow:
             del self._unserved_since[queue]
             tenant_ids = self._due.newest(queue)
             if tenant_ids and self._members.others(queue_topic(broker_queue(queue))):
-                with suppress(OutboxError):  # The other workers' polls find the effects.
-                    self._announcing.announce_overflow(queue, tenant_ids)
+                self.tell_listeners(queue, tenant_ids)
         return 0.0
+
+    def tell_listeners(self, queue: str, tenant_ids: Sequence[str]) -> None:
+        """Make a stored queue's listeners poll, if these tenants, or without them any, have a due effect in it."""
+        with suppress(OutboxError):  # The other workers' polls find the effects.
+            self._announcing.announce_overflow(queue, tenant_ids)

@@ -89,10 +89,12 @@ class Oversight:
         own = self._members.own
         topics = () if self._pool.is_stopping() else tuple(sorted(own.topics))
         report = replace(self._pool.describe(self._runtime.worker), topics=topics, full=own.full)
+        recorded = self._recorded
+        limits = recorded.limits if recorded and recorded.tasks == report.tasks else self._runtime.declared_quotas()
+        report = replace(report, limits=limits)
         if (report.running, report.ordinary) != self._running:
             self._running = (report.running, report.ordinary)
             self._running_since = now
-        recorded = self._recorded
         if recorded is not None and now - self._running_since < _STEADY_S:
             recorded = replace(recorded, running=report.running, ordinary=report.ordinary)
         if report != recorded or now - self._recorded_at >= RECORD_INTERVAL.total_seconds():

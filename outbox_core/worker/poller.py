@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, holds_tenant
 from outbox_core.stores.codec.pauses import scopes_for_tenant
+from outbox_core.worker.closed import ClosedQueues
 from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ class Poller:
         self._runtime = runtime
         self._pool = pool
         self._members = members
+        self._closed = ClosedQueues(runtime, store.maintenance.estimated_now)
         self._poll_at = 0.0
         self._polled_at = 0.0
         self._gap_s = POLL_S
@@ -116,25 +118,30 @@ class Poller:
     def _poll(self, *, thorough: bool) -> None:
         queues = self._pool.duties().queues
         sent_at = self._runtime.clock.monotonic()
-        polled = self._polling.poll(queues, HORIZON, timedelta(seconds=self.patience_s), self.app)
-        self._poll_s += _WEIGHT * (min(POLL_S, self._runtime.clock.monotonic() - sent_at) - self._poll_s)
+        reads = self._closed.reads(queues)
+        polled = self._polling.poll(queues, HORIZON, timedelta(seconds=self.patience_s), self.app, reads)
+        if self._closed.note_polled(reads, polled, sent_at):
+            self.poll_within(0.0)
+        if not reads.searched:
+            self._poll_s += _WEIGHT * (min(POLL_S, self._runtime.clock.monotonic() - sent_at) - self._poll_s)
         self._pauses = polled.pauses
         # A pause waits for copies to expire only if it finds a live worker's report.
         if any(member.worker_id == self._runtime.worker for member in polled.members):
             self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
         self._members.update(polled.members)
-        unpaused = replace(polled, waiting=self._unpaused(polled.waiting))
-        self.on_waiting(unpaused.waiting, thorough)
+        claimable = replace(polled, waiting=self._claimable([*polled.waiting, *polled.searched]))
+        self.on_waiting(claimable.waiting, thorough)
         for callback in self.on_polled:
-            callback(unpaused)
+            callback(claimable)
         started = self._runtime.clock.monotonic()
         if polled.cut_at is not None and started >= self._search_at:
-            self.on_waiting(self._unpaused(self._polling.poll_rest(polled, queues, HORIZON)), thorough)
+            rest = self._polling.poll_rest(polled, queues, HORIZON, self._closed.queues)
+            self.on_waiting(self._claimable(rest), thorough)
             used_s = self._runtime.clock.monotonic() - started
             # A search that waited for an election or a new connection says nothing about the next one.
             self._search_at = started + min(_BACKLOG_COST * used_s, self._runtime.limits.sweep_tick.total_seconds())
 
-    def _unpaused(self, waiting: Sequence[Waiting]) -> Sequence[Waiting]:
-        """Leave out the effects of paused tenants, which stay due but cannot be claimed."""
+    def _claimable(self, waiting: Sequence[Waiting]) -> Sequence[Waiting]:
+        """Leave out the effects of paused tenants and closed limits, which stay due but cannot be claimed."""
         paused = {scope.tenant_id for scope in self._pauses if scope.kind is PauseKind.TENANT}
-        return [one for one in waiting if one.tenant_id not in paused]
+        return self._closed.open_ones([one for one in waiting if one.tenant_id not in paused])

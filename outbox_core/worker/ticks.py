@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import TICK_SHARE
+from outbox_core.effects.admission import is_closed
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue, hint_unblock, unblock
 from outbox_core.effects.pausing import release_paused, resumable_subscriptions, sweep_lifted
@@ -74,7 +75,10 @@ def _unblock_tenants(store: Store, runtime: Runtime) -> None:
 
 def _dispatch_due(store: Store, runtime: Runtime) -> int:
     due_tenants = store.maintenance.due_tenants()
-    queues = {"": due_tenants, **store.maintenance.due_queues()} if due_tenants else {}
+    queues = store.maintenance.due_queues() if due_tenants else {}
+    closed = {tenant_id for queue, due in queues.items() for tenant_id in due if is_closed(runtime, queue, tenant_id)}
+    # A tenant with a closed limit always has due effects. Polls find those in its default queue.
+    queues = {"": [tenant_id for tenant_id in due_tenants if tenant_id not in closed], **queues}
     dispatched = sum(hint_queue(runtime.hints, tenant_id, queue) for queue, due in queues.items() for tenant_id in due)
     if any(map(broker_queue, queues)):
         _check_consumers(store, runtime)

@@ -6,11 +6,13 @@ import time
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core import bot, projector
+from outbox_core import Limit, bot, projector
 from outbox_core.errors import DefinitiveError, RetryLater
 from tests.chaos.journal import (
+    BURST,
     CONCURRENCY,
     COUNTED,
+    HOLD_S,
     RATE,
     SLOW_LIMIT,
     TIMED_LIMIT,
@@ -88,6 +90,15 @@ def later(run: Run) -> None:
 
 bot("narrow", concurrency=CONCURRENCY)(plain)
 bot("paced", rate_limit=RATE, queue="paced")(plain)
+_SHARED = Limit("shared", rate_limit=2 * RATE, burst=BURST, concurrency=CONCURRENCY)
+bot("sharing", limit=_SHARED, queue="paced")(plain)
+
+
+@bot("holding", limit=_SHARED)
+def holding(run):
+    if run.event.seq % 10 == 0:
+        run.hold_limit(HOLD_S)
+    plain(run)
 
 
 @bot("ordered", ordering_key=lambda event: ordering_key(event.seq), backoff=["200ms"], max_attempts=20)

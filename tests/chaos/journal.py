@@ -25,7 +25,7 @@ SLOW_LIMIT = timedelta(seconds=45)
 TIMED_LIMIT = timedelta(minutes=2)
 
 
-CONCURRENCY, RATE = 2, 2
+CONCURRENCY, RATE, BURST, HOLD_S = 2, 2, 5, 1
 
 
 def ordering_key(seq):

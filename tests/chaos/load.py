@@ -40,7 +40,7 @@ LIFE = "life"
 """Its cards are deleted and restored, which its consumers observe."""
 
 FLOW = "flow"
-FLOW_BOTS = ("ordered", "narrow", "paced")
+FLOW_BOTS = ("ordered", "narrow", "paced", "sharing", "holding")
 TENANTS = (*SHOPS, BOARD, SHOTS, FORGE, LIFE, FLOW)
 
 ORDERS = "chaos_orders"

@@ -5,6 +5,7 @@ from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import Flow
 from outbox_core.effects.hints import unblock
 from outbox_core.effects.limits import Permit, PermitRequest
+from outbox_core.effects.quotas import Quota
 from outbox_core.events.append import append_events, new_event
 from outbox_core.events.bots import Bot
 from outbox_core.events.drain import drain_tenant
@@ -75,5 +76,7 @@ class World:
 def use_limiter(store, key, claim_id="claim"):
     """Ask for five starts at one an hour, and return how many were granted."""
     offers = [Permit(f"acme|{claim_id}|{number}", claim_id, store.maintenance.now()) for number in range(5)]
-    request = PermitRequest(flow=Flow(rate_limit="1/h"), tenant_id="acme", queue=LIMITED, count=5, offers=offers)
+    request = PermitRequest(
+        quota=Quota("work", rate_limit="1/h"), tenant_id="acme", queue=LIMITED, count=5, offers=offers
+    )
     return sum(permit.claim_id == claim_id for permit in store.limiters.grant(key, request).permits)

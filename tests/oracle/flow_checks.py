@@ -2,7 +2,7 @@
 
 from collections import Counter
 from datetime import timedelta
-from itertools import accumulate
+from itertools import accumulate, pairwise
 
 _BURST_S, _CLAIM_ARRIVAL_S = 0.25, 3
 
@@ -30,12 +30,23 @@ def peak_leases(versions):
     return peak
 
 
-def rate_violations(versions, rate):
+def rate_violations(versions, rate, burst=1):
     claims = {(row["_id"], row["claims"]): row["claimed_at"] for row in versions if row["state"] == "claimed"}
     ahead = [count - rate * at.timestamp() for count, at in enumerate(sorted(claims.values()))]
     excess = max((one - least for one, least in zip(ahead, accumulate(ahead, min), strict=True)), default=0)
-    if excess > rate * (_BURST_S + _CLAIM_ARRIVAL_S):
+    if excess > max(burst - 1, rate * _BURST_S) + rate * _CLAIM_ARRIVAL_S:
         yield f"claims were {excess:.1f} ahead of the rate of {rate}/s"
+
+
+def hold_violations(versions):
+    """No version of a limiter that was written during a hold has a new permit, and no hold is shortened."""
+    for earlier, later in pairwise(versions):
+        until = earlier.get("held_until")
+        added = [permit for permit in later.get("permits", ()) if permit not in earlier.get("permits", ())]
+        if until and added and later["granted_at"] < until:
+            yield f"{added[0]['effect_id']} was permitted during a hold"
+        if until and later["held_until"] < until:
+            yield f"the hold until {until} was shortened"
 
 
 def occurrence_violations(times, first, next_at):

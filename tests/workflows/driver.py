@@ -89,6 +89,10 @@ class Driver:
             self.outbox.signal(self.root, "go", value, signal_id=f"s{self.signals}", tenant=self.tenant)
             self.ledger.write("signal", value=value, sql=False)
 
+    def hold(self, draw):
+        self.outbox.hold_limit("programs", 1 + 2 * draw, self.tenant, **OPERATOR)
+        self.ledger.write("held", seconds=1 + 2 * draw)
+
     def retry(self, draw):
         """Retry one failed task, or all. What has been stopped is left alone."""
         failed = sorted(task_id for task_id, state in self.states().items() if state == "failed")
@@ -154,7 +158,8 @@ class KitDriver(Driver):
             due = self.outbox.tenant(self.tenant).effects.next_due()
             if due is None or due > self.kit.now + timedelta(days=1):
                 return
-            self.kit.advance(max(due - self.kit.now, timedelta(milliseconds=1)))
+            is_limited = due <= self.kit.now and self.program.get("limited")
+            self.kit.advance(max(due - self.kit.now, timedelta(milliseconds=200 if is_limited else 1)))
 
     def crash(self):
         if self.in_step:

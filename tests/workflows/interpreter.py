@@ -14,7 +14,10 @@ from uuid import uuid4
 from celery import chain, chord, group
 from celery.exceptions import Ignore
 
-from tests.workflows.programs import MAX_RETRIES
+from outbox_core import Limit
+from tests.workflows.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES
+
+LIMIT = Limit("programs", rate_limit=LIMIT_RATE, burst=LIMIT_BURST, concurrency=2, per_tenant=True)
 
 
 class Ledger:
@@ -91,8 +94,9 @@ def register(app, ledger_of):
     shared = {"bind": True, "shared": False, "default_retry_delay": 0.2, "max_retries": MAX_RETRIES}
     retrying = {**shared, "autoretry_for": (Exception,)}
     for name, function in (("node", run), ("async_node", run_async)):
-        app.task(function, name=name, on_failure=on_failure, **shared)
-        app.task(function, name=f"retrying_{name}", on_failure=on_failure, **retrying)
+        for prefix, limit in (("", None), ("limited_", LIMIT)):
+            app.task(function, name=prefix + name, on_failure=on_failure, limit=limit, **shared)
+            app.task(function, name=f"{prefix}retrying_{name}", on_failure=on_failure, limit=limit, **retrying)
     app.task(keyed, name="ordered", ordering_key=key, **retrying)
     app.task(keyed, name="unique", unique_key=key, **retrying)
     app.task(keyed, name="debounced", unique_key=key, debounce=0.3, **{**retrying, "default_retry_delay": 3})
@@ -109,7 +113,8 @@ def signature_of(app, canvas):
         return group([signature_of(app, one) for one in canvas["group"]], app=app)
     if "chord" in canvas:
         return chord([signature_of(app, one) for one in canvas["chord"]], signature_of(app, canvas["body"]), app=app)
-    task = app.tasks["retrying_" * canvas["retries"] + "async_" * canvas["async"] + "node"]
+    prefix = "limited_" * canvas.get("limited", 0)
+    task = app.tasks[prefix + "retrying_" * canvas["retries"] + "async_" * canvas["async"] + "node"]
     return task.si(canvas).set(task_id=canvas["name"]) if canvas["own_id"] else task.si(canvas)
 
 
@@ -134,6 +139,9 @@ class _Run:
 
     async def body(self):
         self.note("run", task_id=self.task.request.id)
+        if self.node.get("holds") and not self.ledger.count("held", node=self.node["name"]):
+            self.task.hold_limit(self.node["holds"])
+            self.note("held", seconds=self.node["holds"])
         if self.node["ignores"] and not self.is_healed:
             self.note("ignored")
             raise Ignore

@@ -1,13 +1,13 @@
 """Judge the ledger of a program by the rules for workflows. It imports nothing from the product.
 
-The driver's own entries say what it did: `crash`, `shutdown`, `stopped`, `retried`, `signal`, `called` and `healed`.
-Its last entry, `end`, has the states of the program's tasks and the warnings that were logged.
+The driver's own entries say what it did: `crash`, `shutdown`, `stopped`, `retried`, `signal`, `called`, `held` and
+`healed`. Its last entry, `end`, has the states of the program's tasks and the warnings that were logged.
 """
 
 from collections import defaultdict
-from itertools import pairwise
+from itertools import combinations, pairwise
 
-from tests.workflows.programs import MAX_RETRIES, nodes_of
+from tests.workflows.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES, nodes_of
 
 _UNFINISHED = {"waiting", "scheduled", "running", "retrying", "suspended", "paused"}
 
@@ -174,6 +174,23 @@ class _Judge:
             for began in self.of("began"):
                 if began["index"] > shutdown["index"] and began["run"] in earlier:
                     yield f"{began['step']} began on a worker that was shutting down"
+
+    def limited_runs(self):
+        limited = {node["name"] for node in self.nodes if node.get("limited")}
+        return [run for run in self.of("run") if run["node"] in limited]
+
+    def rule_10_a_shared_rate_is_kept(self):
+        times = [run["at"] for run in self.limited_runs()]
+        delay_s = 0.001 if self.exact else 5  # A permit can be used this late.
+        for (first, began), (last, ended) in combinations(enumerate(times), 2):
+            if last - first + 1 > LIMIT_BURST + LIMIT_RATE * (ended - began + delay_s):
+                yield f"{last - first + 1} limited runs began in {ended - began:.2f} s"
+
+    def rule_10_nothing_starts_during_a_hold(self):
+        for hold in self.of("held") if self.exact else ():
+            for run in self.limited_runs():
+                if run["index"] > hold["index"] and run["at"] < hold["at"] + hold["seconds"] - 0.002:
+                    yield f"{run['node']} began {run['at'] - hold['at']:.2f} s into a hold of {hold['seconds']:.2f} s"
 
 
 def _replacements(node):

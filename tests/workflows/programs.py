@@ -12,8 +12,23 @@ HANDLING = ("none", "none", "catch", "wrap", "undo")
 """What a task does with an operation's exception: nothing, go on, raise another, or run a step and raise it again."""
 
 
+LIMIT_RATE, LIMIT_BURST = 4, 3
+
+
 def generate(seed):
-    return _Generator(seed).program()
+    program = _Generator(seed).program()
+    return _with_limit(program) if seed % 4 == 3 else program
+
+
+def _with_limit(program):
+    """Put most nodes under one shared limit, which some of them hold in their first run, and so may an operator."""
+    dice = random.Random(f"limit {program['seed']}")  # noqa: S311 - no secret
+    for node in (*nodes_of(program["root"]), *nodes_of(program["after"])):
+        node["limited"] = dice.random() < 0.8
+        node["holds"] = dice.choice((0, 0, 1, 3)) * node["limited"]
+    hold = {"kind": "hold", "after": dice.randint(0, 3), "draw": dice.random()}
+    program["actions"].insert(dice.randint(0, len(program["actions"])), hold)
+    return {**program, "limited": True}
 
 
 class _Generator:

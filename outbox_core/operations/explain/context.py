@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.pauses import PauseKind
+from outbox_core.effects.quotas import Quota
 from outbox_core.effects.states import State
 from outbox_core.effects.workers import default_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.store import Cursor
 from outbox_core.operations.explain.history import moment
+from outbox_core.operations.limits.reading import declared_quotas
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
+    from outbox_core.effects.limits import Limiter
     from outbox_core.effects.pauses import Pause
     from outbox_core.effects.workers import Worker
     from outbox_core.events.model import LogEntry
@@ -29,11 +32,21 @@ _MAX_ENTRIES = 100
 """Maximum batches read per event. An event is drained again if the cursor is rewound."""
 
 
+class AppliedLimit(NamedTuple):
+    """The limit of a task or bot, as it applies to one tenant."""
+
+    name: str
+    is_shared: bool
+    limiter: Limiter
+    held_by: str = ""
+
+
 class ExplainContext:
     """A view of one tenant. The head and cursor are read first, everything else on demand.
 
     Effects and journal entries must be read after the cursor, or a concurrent drain could make an event appear drained
     without its effects. `now` is server time. Workers and permits are read from `deployment`, if it is given.
+    `own_quotas` are the limits in this process's code.
     """
 
     def __init__(
@@ -42,6 +55,7 @@ class ExplainContext:
         self.store = store
         self.deployment = deployment
         self.limits = limits
+        self.own_quotas: Mapping[str, Quota] = {}
         head = store.log.head()
         self.cursor = store.progress.look() or Cursor(seq=0, rev=0, now=head.now)
         self.head = head.last_seq if head.last_seq >= self.cursor.seq else store.log.head().last_seq
@@ -116,10 +130,28 @@ class ExplainContext:
                 return f"the dead letter {holder['_id']} holds the key until it is replayed or discarded"
             return f"{holder['_id']} holds the key and is {holder.get('state')}"
         bot_id = limited_bot(str(document.get("queue"))) if document.get("state") == State.PENDING else ""
-        limiter = self.store.effects.limiter(bot_id) if bot_id else None
-        if limiter is None:
+        limit = self.limit_of(bot_id) if bot_id else None
+        if limit is None:
             return ""
-        return f"limited to {limiter.limits}; the last start was at {moment(limiter.granted_at)}"
+        limiter = limit.limiter
+        text = f"{f'sharing the limit {limit.name},' if limit.is_shared else 'limited to'} {limiter.limits}"
+        if limiter.held_until > limiter.now:
+            return f"{text}; that is held until {moment(limiter.held_until)} by {limit.held_by}"
+        return f"{text}; the last start was at {moment(limiter.granted_at)}"
+
+    def limit_of(self, bot_id: str) -> AppliedLimit | None:
+        """Return the limit of a task or bot. If no worker has reported one, it is the one that was last used."""
+        if self.deployment is not None:
+            quota = declared_quotas(self.own_quotas, self.workers or ()).get(bot_id) or Quota(bot_id)
+            controls = self.deployment.limiters.controls()
+            if controls.restricts(quota):
+                tenant_id = self.store.tenant_id
+                hold = controls.hold(quota, tenant_id)
+                limiter = self.deployment.limiters.read(quota.limiter_key(tenant_id))
+                limiter = limiter.current(controls.applied(quota, tenant_id), hold)
+                return AppliedLimit(quota.name, quota.is_shared, limiter, hold.by)
+        last = self.store.effects.limiter(bot_id)
+        return None if last is None else AppliedLimit(bot_id, is_shared=False, limiter=last)
 
     def tenant_paused(self) -> str:
         """Describe the tenant's pause, or return "" if there is none."""

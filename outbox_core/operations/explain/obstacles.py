@@ -11,6 +11,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.limits import TENANT_LIMIT
 from outbox_core.effects.pauses import PauseKind
+from outbox_core.effects.quotas import capacity_of
 from outbox_core.effects.states import State
 from outbox_core.operations.explain.history import moment, span
 from outbox_core.operations.tasks.pausing import resume_command
@@ -22,10 +23,11 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.workers import Worker
-    from outbox_core.operations.explain.context import ExplainContext
+    from outbox_core.operations.explain.context import AppliedLimit, ExplainContext
 
 _MAX_AHEAD = 1_000
 _MAX_LISTED = 5
+_LONGEST_WAIT_S = 3_650 * 86_400
 _CONCURRENCY = re.compile(r"concurrency=(\d{1,9})")
 _BUILT_IN = ("celery.", "outbox.")
 _UNLISTED = "workers of an earlier release, or without the privilege to report, are not listed"
@@ -85,16 +87,34 @@ def _ordering(context: ExplainContext, effect: Mapping[str, Any]) -> str:
 def _limits(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[str]:
     effects = context.store.effects
     name = limited_bot(stored_text(effect, "queue"))
-    limiter = effects.limiter(name) if name else None
-    if limiter is not None and (use := _use(context, limiter)):
-        yield f"it is limited to {limiter.limits}, {use}; {_ahead(context, effect)}; wait, or raise the limit"
+    limit = context.limit_of(name) if name else None
+    if limit is not None and (use := _use(context, limit)):
+        yield _limit_text(context, effect, limit, use)
     slots = effects.limiter(TENANT_LIMIT)
     if slots is not None and (holders := _holders_if_full(context, slots)):
         yield f"all slots of its tenant are in use by {holders}; wait, or raise OUTBOX_TENANT_SLOTS"
 
 
-def _use(context: ExplainContext, limiter: Limiter) -> str:
+def _limit_text(context: ExplainContext, effect: Mapping[str, Any], limit: AppliedLimit, use: str) -> str:
+    limiter = limit.limiter
+    count = _count_ahead(context, effect)
+    wait_s = limiter.wait_s
+    if limiter.rate:
+        saved = capacity_of(limiter.rate, limiter.burst) - limiter.owed_now
+        wait_s = max(wait_s, (count + 1 - saved) / limiter.rate)
+    start = "when a call ends" if count == 0 else "after those"
+    if wait_s > 0:
+        start = f"at {moment(limiter.now + timedelta(seconds=min(wait_s, _LONGEST_WAIT_S)))} at the earliest"
+    subject = f"it shares the limit {limit.name}," if limit.is_shared else "it is limited to"
+    remedy = f"`outbox limits {'release' if limiter.held_until > limiter.now else 'set'} {limit.name}` changes that"
+    return f"{subject} {limiter.limits}, {use}; {_ahead_text(count)}; it may start {start}; {remedy}"
+
+
+def _use(context: ExplainContext, limit: AppliedLimit) -> str:
     """Describe how a limit is used up, or return "" if it is not."""
+    limiter = limit.limiter
+    if limiter.held_until > limiter.now:
+        return f"held until {moment(limiter.held_until)} by {limit.held_by}"
     if holders := _holders_if_full(context, limiter):
         return f"in use by {holders}"
     return f"and the next start is in {span(timedelta(seconds=limiter.wait_s))}" if limiter.owed_now else ""
@@ -157,7 +177,7 @@ def _unknown_name(name: str, live: Sequence[Worker]) -> str:
 
 def _turn(context: ExplainContext, effect: Mapping[str, Any]) -> str:
     """Describe the wait of a due task that nothing else holds back."""
-    ahead = _ahead(context, effect)
+    ahead = _ahead_text(_count_ahead(context, effect))
     if context.workers is None:
         queue = broker_queue(stored_text(effect, "queue"))
         denied = "; to see the workers, run `outbox schema --roles`" if context.deployment else ""
@@ -171,10 +191,13 @@ def _turn(context: ExplainContext, effect: Mapping[str, Any]) -> str:
     return f"a worker should take it shortly; {ahead}"
 
 
-def _ahead(context: ExplainContext, effect: Mapping[str, Any]) -> str:
+def _count_ahead(context: ExplainContext, effect: Mapping[str, Any]) -> int:
     """Count within the tenant, because tenants take turns."""
     line = context.store.effects.next_in_queue(stored_text(effect, "queue"), _MAX_AHEAD)
-    count = line.index(effect["_id"]) if effect["_id"] in line else len(line)
+    return line.index(effect["_id"]) if effect["_id"] in line else len(line)
+
+
+def _ahead_text(count: int) -> str:
     if not count:
         return "it is its tenant's next task"
     amount = f"at least {count:,}" if count == _MAX_AHEAD else str(count)

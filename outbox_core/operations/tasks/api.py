@@ -106,7 +106,7 @@ class TaskOperatorMethods(Wiring):
         from outbox_core.operations.tasks.detail import task_detail
 
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
-        return task_detail(self.store, self.runtime.limits, task_id, tenant_id)
+        return task_detail(self.store, self.runtime.limits, task_id, tenant_id, self.runtime.declared_quotas())
 
     def workflow(self, any_id: Id, tenant: Id | None = None) -> WorkflowView | None:
         """Return the chain, group, chord or calling task that an id belongs to, or None if it is in none.

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
+    from outbox_core.effects.quotas import Quota
     from outbox_core.operations.explain.model import EffectExplanation
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.store import Store
@@ -48,10 +49,13 @@ class TaskDetail:
     log: str = ""
 
 
-def task_detail(store: Store, limits: Limits, any_id: object, tenant_id: str | None) -> TaskDetail:
+def task_detail(
+    store: Store, limits: Limits, any_id: object, tenant_id: str | None, own_quotas: Mapping[str, Quota] | None = None
+) -> TaskDetail:
     """Describe a task, given its task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
     effect = find_task(store, as_id(any_id), tenant_id)
     context = ExplainContext(store.tenant(effect["tenant_id"]), limits, store.pauses.all(), store)
+    context.own_quotas = own_quotas or {}
     if effect.get("state") == State.CLAIMED:
         effect = marked(effect, store.search.started(context.now))
     explanation = explain_stored(context, effect["_id"], effect)

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.effects.workers import SILENT_AFTER, Member, Worker
+from outbox_core.stores.codec.limiters import decode_quota
 from outbox_core.stores.codec.transitions import NOW
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from outbox_core.effects.quotas import Quota
     from outbox_core.effects.workers import WorkerReport
 
 WORKERS = "workers"
@@ -21,6 +23,7 @@ WORKERS = "workers"
 def report_update(report: WorkerReport) -> list[dict[str, Any]]:
     """Return the update that stores a report in the document with its `worker_id`."""
     lists = {name: list(getattr(report, name)) for name in ("queues", "tasks", "topics", "schedules")}
+    lists["limits"] = [{"task": bot_id, **asdict(quota)} for bot_id, quota in report.limits.items()]
     values = asdict(report) | lists
     fields = {name: {"$literal": value} for name, value in values.items() if name != "worker_id"}
     return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
@@ -50,6 +53,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         app=stored_text(document, "app"),
         periodic=document.get("periodic") is True,
         schedules=_names(document.get("schedules")),
+        limits=_limits(document.get("limits")),
         started_at=document["started_at"],
         seen_at=document["seen_at"],
         alive=not stopped and now - document["seen_at"] < SILENT_AFTER,
@@ -59,6 +63,11 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
 def decode_member(document: Mapping[str, Any]) -> Member:
     """Decode the fields by which workers divide new work. A worker of an earlier release has no topics."""
     return Member(str(document["_id"]), frozenset(_names(document.get("topics"))), document.get("full") is True)
+
+
+def _limits(stored: object) -> dict[str, Quota]:
+    entries = [one for one in stored if isinstance(one, dict)] if isinstance(stored, list) else []
+    return {stored_text(one, "task"): quota for one in entries if (quota := decode_quota(one))}
 
 
 def _names(stored: object) -> tuple[str, ...]:

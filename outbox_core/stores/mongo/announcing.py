@@ -94,8 +94,9 @@ class Announcing:
         return self._watch(watched, [{"$match": wanted}, {"$project": {"tenant_id": "$fullDocument.tenant_id"}}])
 
     def announce_overflow(self, queue: str, tenant_ids: Sequence[str]) -> None:
-        """Tell all of a stored queue's listeners if these tenants have a due effect in it, by changing one."""
-        query = {"queue": queue or None, "tenant_id": {"$in": list(tenant_ids)}, "state": State.PENDING.value, **DUE}
+        """Tell all of a stored queue's listeners if these tenants, or any, have a due effect, by changing one."""
+        tenants = {"$in": list(tenant_ids)} if tenant_ids else {"$gt": ""}
+        query = {"queue": queue or None, "tenant_id": tenants, "state": State.PENDING.value, **DUE}
         effects = self._database[Watched.EFFECTS.value]
         # The open transaction of a unique call can lock the effect.
         with translated(), pymongo.timeout(_OVERFLOW_WRITE_S):

@@ -54,13 +54,13 @@ class MongoAuditLog:
         ):
             raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
 
-    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction) -> None:
+    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction, **detail: str) -> None:
         key = join_key(code, request.operation)
         if audited(transaction, self._tenant, [key]):
             return
         now = server_now(self._audit.database)
         record = audit_document(
-            self._tenant, key=key, code=code, subject=subject, at=now, by=request.by, why=request.why, detail={}
+            self._tenant, key=key, code=code, subject=subject, at=now, by=request.by, why=request.why, detail=detail
         )
         if not write_audits(transaction, [record]):
             raise ContentionError(f"the audit record of {subject} was written concurrently")

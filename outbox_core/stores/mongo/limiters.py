@@ -7,23 +7,27 @@ from typing import TYPE_CHECKING, Any, cast
 from pymongo import ReturnDocument
 
 from outbox_core.common.ids import ID_PATTERN, is_id, split_key
-from outbox_core.effects.flow import unlimited_queue
-from outbox_core.effects.limits import BURST_S, ROW_FIELDS, Limiter, Permit, Survey
-from outbox_core.effects.order import EPOCH
+from outbox_core.effects.flow import limited_bot, unlimited_queue
+from outbox_core.effects.limits import MAX_COUNTED, ROW_FIELDS, Limiter, QueueUse, Survey
 from outbox_core.effects.states import State
+from outbox_core.stores.codec import limiters as codec
 from outbox_core.stores.codec.transitions import DUE, NOW
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT, server_now
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER
+from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
 from outbox_core.stores.mongo.locks import claimable
+from outbox_core.stores.mongo.maintenance import distinct_values
+from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
-    from datetime import datetime
+    from datetime import datetime, timedelta
 
     from pymongo.database import Database
 
-    from outbox_core.effects.limits import PermitRequest
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.controls import Controls, Hold, Override
+    from outbox_core.effects.limits import PermitRequest, Place
 
 _FEW_DUE = 16
 _IS_ID = {"$regex": f"^{ID_PATTERN}\\z"}
@@ -35,7 +39,7 @@ class MongoLimiters:
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
         latest = database.with_options(codec_options=TOLERANT, read_concern=LOCAL)
-        self._limiters = latest["limiters"]
+        self._limiters = latest[codec.LIMITERS]
         self._effects = latest["trigger_effects"]
 
     def read(self, key: str) -> Limiter:
@@ -96,10 +100,19 @@ class MongoLimiters:
     def grant(self, key: str, request: PermitRequest) -> Limiter:
         with translated():
             found = self._limiters.find_one_and_update(
-                {"_id": key}, _granting(request), upsert=True, return_document=ReturnDocument.AFTER
+                {"_id": key}, codec.granting(request), upsert=True, return_document=ReturnDocument.AFTER
             )
         stored = cast("dict[str, Any]", found)  # An upsert always returns one.
         return Limiter.of(stored, stored["granted_at"])
+
+    def set_place(self, key: str, place: Place) -> None:
+        with translated():
+            self._limiters.update_one({"_id": key}, codec.placing(place))
+
+    def hold(self, key: str, length: timedelta, by: str) -> None:
+        """Implement `EffectStore.hold_limiter`."""
+        with translated():
+            self._limiters.update_one({"_id": key}, codec.holding(length, by), upsert=True)
 
     def refund(self, key: str, count: int, since: datetime) -> None:
         covered = {"$multiply": [{"$max": [0, {"$subtract": ["$granted_at", since]}]}, "$rate", 0.001]}
@@ -113,37 +126,41 @@ class MongoLimiters:
         with translated():
             self._effects.update_many(query, {"$set": {"queue": unlimited_queue(queue) or None}}, hint=BY_ID)
 
+    def controls(self) -> Controls:
+        with translated():
+            return codec.decode_controls(self._limiters.aggregate(codec.control_stages(estimated_now(self._database))))
 
-def _granting(request: PermitRequest) -> list[dict[str, Any]]:
-    """Return the update for a request. It computes `Limiter.owed_now` and `Limiter.available` on the server."""
-    flow = request.flow
-    burst = 1 + flow.rate * BURST_S
-    since = {"$cond": [_has_type("$granted_at", "date"), "$granted_at", EPOCH]}
-    covered = {"$multiply": [{"$max": [0, {"$subtract": [NOW, since]}]}, flow.rate / 1000]}
-    owed = {"$min": [{"$cond": [{"$isNumber": "$owed"}, "$owed", 0]}, burst]}
-    ended = {"$in": [[f"$$this.{name}" for name in Permit._fields], {"$literal": list(map(list, request.ended))}]}
-    valid = map(_has_type, (f"$$this.{name}" for name in Permit._fields), ("string", "string", "date"))
-    live = {"$and": [*valid, {"$not": [ended]}]}
-    offers = {"$literal": [offer._asdict() for offer in request.offers]}
-    free = {"$filter": {"input": offers, "cond": {"$not": [{"$in": ["$$this.effect_id", "$permits.effect_id"]}]}}}
-    bounds: list[object] = [request.count, {"$size": "$free"}]
-    if flow.rate:
-        bounds.append({"$floor": {"$subtract": [burst, "$owed"]}})
-    if flow.concurrency:
-        bounds.append({"$subtract": [flow.concurrency, {"$size": "$permits"}]})
-    before = {
-        "owed": {"$max": [0, {"$subtract": [owed, covered]}]},
-        "permits": {"$filter": {"input": {"$cond": [{"$isArray": "$permits"}, "$permits", []]}, "cond": live}},
-        "granted_at": {"$max": [NOW, since]},  # $$NOW is when the command began, which may precede another's write.
-    }
-    after = {
-        "owed": {"$add": ["$owed", "$granted"]},
-        "permits": {"$concatArrays": ["$permits", {"$slice": ["$free", "$granted"]}]},
-        **{name: {"$literal": value} for name, value in request.fields().items()},
-    }
-    stages = (before, {"free": free}, {"granted": {"$max": [0, {"$min": bounds}]}}, after)
-    return [*({"$set": stage} for stage in stages), {"$unset": ["free", "granted"]}]
+    def operated(self, key: str, transaction: Transaction) -> tuple[Override | None, Hold | None]:
+        with translated():
+            found = self._limiters.find_one({"_id": codec.OPERATED + key}, session=session_of(transaction))
+        return codec.decode_override(found or {}), codec.decode_hold(found or {})
 
+    def operate(self, key: str, override: Override | None, hold: Hold | None, transaction: Transaction) -> None:
+        update = codec.operating(override, hold)
+        with translated():
+            self._limiters.update_one(
+                {"_id": codec.OPERATED + key}, update, upsert=True, session=session_of(transaction)
+            )
 
-def _has_type(value: str, name: str) -> dict[str, Any]:
-    return {"$eq": [{"$type": value}, name]}
+    def release(self, keys: Collection[str]) -> None:
+        ids = [*keys, *(codec.OPERATED + key for key in keys)]
+        with translated():
+            self._limiters.update_many({"_id": {"$in": ids}}, {"$unset": {"held_until": "", "held_by": ""}})
+
+    def use(self, tenant_id: str | None) -> Sequence[QueueUse]:
+        live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
+        queues = filter(limited_bot, distinct_values(self._database, "queue", live, "queued"))
+        now = server_now(self._database)
+        own = {"tenant_id": tenant_id} if tenant_id else {}
+
+        def count(queue: str, state: State, comparison: str) -> int:
+            query = {"queue": queue, "state": state.value, "not_before": {comparison: now}, **own}
+            with translated():
+                return self._effects.count_documents(query, limit=MAX_COUNTED, hint="queued" if own else "due")
+
+        return [QueueUse(one, count(one, State.CLAIMED, "$gt"), count(one, State.PENDING, "$lte")) for one in queues]
+
+    def starts(self, since: datetime) -> Mapping[str, int]:
+        with translated():
+            found = self._limiters.find({"granted_at": {"$gte": since}}, ["minute", "starts", "earlier_starts"])
+            return {str(one["_id"]): codec.starts_since(one, since) for one in found}

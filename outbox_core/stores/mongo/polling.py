@@ -19,6 +19,7 @@ from outbox_core.effects.flow import broker_queue, limited_queue, queue_prefixes
 from outbox_core.effects.states import State
 from outbox_core.effects.workers import MEMBER_FOR
 from outbox_core.errors import AccessDeniedError
+from outbox_core.stores.codec.limiters import LIMITERS, control_stages, decode_controls
 from outbox_core.stores.codec.pauses import IS_OVER, PAUSES, scopes_of
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 from outbox_core.stores.codec.workers import WORKERS, decode_member
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
+    from outbox_core.effects.controls import Controls
     from outbox_core.effects.pauses import Scope
     from outbox_core.effects.workers import Member
 
@@ -73,13 +75,29 @@ class DueSchedule:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LimitReads:
+    """What a poll reads of limits. The `closed` stored queues stay out of its sample.
+
+    For those that are `searched`, it reads one index key of each tenant instead.
+    """
+
+    closed: Collection[str] = ()
+    searched: Collection[str] = ()
+    controls: bool = False
+
+
+_NO_LIMIT_READS = LimitReads()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Polled:
     """The result of a poll.
 
     `waiting` is a sample. If it is complete only up to a stored queue, `cut_at` names that queue. `undrained` and
     `blocked` hold up to SAMPLE tenants with new events and changed ordering keys, and whether no worker seems to be
     handling them. `ticks` holds the time until each tick is due. If `pause_is_over`, a pause must be lifted.
-    `schedules` has the first one that was set at run time, and a sample of the app's entries.
+    `schedules` has the first one that was set at run time, and a sample of the app's entries. `searched` and `controls`
+    answer the `LimitReads`.
     """
 
     waiting: Sequence[Waiting]
@@ -91,6 +109,8 @@ class Polled:
     ticks: Mapping[str, timedelta]
     pause_is_over: bool = False
     schedules: Sequence[DueSchedule] = ()
+    searched: Sequence[Waiting] = ()
+    controls: Controls | None = None
 
 
 class Polling:
@@ -101,20 +121,29 @@ class Polling:
         self._effects = database[_EFFECTS]
         self._denied_until = 0.0
 
-    def poll(self, queues: Collection[str], horizon: timedelta, patience: timedelta, app: str = "") -> Polled:
+    def poll(
+        self,
+        queues: Collection[str],
+        horizon: timedelta,
+        patience: timedelta,
+        app: str = "",
+        limits: LimitReads = _NO_LIMIT_READS,
+    ) -> Polled:
         """Read, in one command, the effects that are due in these queues within `horizon`, and the rest of `Polled`.
 
         Work that is newer than `patience` is probably being handled by the worker to which it was announced.
         """
+        now = estimated_now(self._database)
+        pipeline = _poll_stages(queues, now, horizon, patience, app, limits)
         with_members = time.monotonic() >= self._denied_until
         try:
-            found = self._read(queues, horizon, patience, app, with_members=with_members)
+            found = self._read([*pipeline, _members(now)] if with_members else pipeline)
         except AccessDeniedError:
             if not with_members:
                 raise
-            # The reports need a privilege of their own.
-            found = self._read(queues, horizon, patience, app, with_members=False)
+            found = self._read(pipeline)  # The reports need a privilege of their own.
             self._denied_until = time.monotonic() + _DENIED_RETRY_S
+        searched = ((queue, one["_id"]) for queue in limits.searched for one in found[queue])
         sample = found[_EFFECTS]
         return Polled(
             waiting=_waiting(sample),
@@ -126,42 +155,31 @@ class Polling:
             blocked=_neglected(found["blocked"]),
             ticks={one["_id"]: one["next_at"] - one["now"] for one in found["ticks"] if _has_time(one)},
             schedules=[_due_schedule(one) for one in found[SCHEDULES] if isinstance(one.get("fire_at"), datetime)],
+            searched=[Waiting(queue, tenant_id, now, -math.inf) for queue, tenant_id in searched if is_id(tenant_id)],
+            controls=decode_controls(found[LIMITERS]) if limits.controls else None,
         )
 
-    def _read(
-        self, queues: Collection[str], horizon: timedelta, patience: timedelta, app: str, *, with_members: bool
-    ) -> Mapping[str, list[dict[str, Any]]]:
-        now = estimated_now(self._database)
-        pipeline = [
-            *_sample(queues, now + horizon),
-            _union(PAUSES, [{"$match": {"lifted_at": None}}, {"$project": {"over": IS_OVER}}]),
-            _union("ticks", [{"$match": {"_id": {"$in": ["drain", "sweep"]}}}, {"$set": {"now": NOW}}]),
-            _union("event_sequences", _undrained(patience)),
-            _union(_EFFECTS, _blocked(patience), source="blocked"),
-            _union(SCHEDULES, _schedules("", now + horizon, 1)),
-        ]
-        if app:
-            pipeline.append(_union(SCHEDULES, _schedules(app, now + horizon, SAMPLE)))
-        if with_members:
-            live = {"seen_at": {"$gt": now - MEMBER_FOR}, "stopped": {"$ne": True}}
-            pipeline.append(_union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1}}]))
+    def _read(self, pipeline: Stages) -> Mapping[str, list[dict[str, Any]]]:
         found = defaultdict(list)
         with translated():
             for document in self._effects.aggregate(pipeline, hint="due", batchSize=_BATCH):
                 found[document.get("source", _EFFECTS)].append(document)
         return found
 
-    def poll_rest(self, polled: Polled, queues: Collection[str], horizon: timedelta) -> Sequence[Waiting]:
+    def poll_rest(
+        self, polled: Polled, queues: Collection[str], horizon: timedelta, closed: Collection[str] = ()
+    ) -> Sequence[Waiting]:
         """Return what a backlog kept out of a poll's sample, with two commands for each stored queue that has one."""
         now = estimated_now(self._database)
         rest: list[Waiting] = []
         waiting = polled.waiting
         queue = polled.cut_at
         while queue is not None:
-            if not waiting or waiting[-1].delay_s <= 0:  # Otherwise the sample has all of the queue's due effects.
+            is_sampled = waiting and waiting[-1].delay_s > 0  # The sample has all of the queue's due effects.
+            if not is_sampled and queue not in closed:
                 rest += self._due_tenants(queue, now)
             with translated():
-                pipeline = _sample(queues, now + horizon, after=queue)
+                pipeline = _sample(queues, now + horizon, closed, after=queue)
                 sample = list(self._effects.aggregate(pipeline, hint="due"))
             waiting = _waiting(sample)
             rest += waiting
@@ -171,16 +189,45 @@ class Polling:
 
     def _due_tenants(self, queue: str, now: datetime) -> list[Waiting]:
         """Read one index key for each tenant that has pending effects in the queue."""
-        query = {
-            "queue": queue or _DEFAULT_QUEUE,
-            "tenant_id": {"$gt": ""},
-            "state": _PENDING,
-            "not_before": {"$gte": FIRST_DATE, "$lte": now},
-        }
         with translated():
             # For the default queue, only `distinct` skips over a tenant's keys; a $group reads them all.
-            tenant_ids = self._effects.distinct("tenant_id", query)
+            tenant_ids = self._effects.distinct("tenant_id", _due_in(queue, now))
         return [Waiting(queue, tenant_id, now, -math.inf) for tenant_id in filter(is_id, tenant_ids)]
+
+
+def _due_in(queue: str, now: datetime) -> dict[str, Any]:
+    return {
+        "queue": queue or _DEFAULT_QUEUE,
+        "tenant_id": {"$gt": ""},
+        "state": _PENDING,
+        "not_before": {"$gte": FIRST_DATE, "$lte": now},
+    }
+
+
+def _poll_stages(
+    queues: Collection[str], now: datetime, horizon: timedelta, patience: timedelta, app: str, limits: LimitReads
+) -> Stages:
+    pipeline = [
+        *_sample(queues, now + horizon, limits.closed),
+        _union(PAUSES, [{"$match": {"lifted_at": None}}, {"$project": {"over": IS_OVER}}]),
+        _union("ticks", [{"$match": {"_id": {"$in": ["drain", "sweep"]}}}, {"$set": {"now": NOW}}]),
+        _union("event_sequences", _undrained(patience)),
+        _union(_EFFECTS, _blocked(patience), source="blocked"),
+        _union(SCHEDULES, _schedules("", now + horizon, 1)),
+    ]
+    if app:
+        pipeline.append(_union(SCHEDULES, _schedules(app, now + horizon, SAMPLE)))
+    if limits.controls:
+        pipeline.append(_union(LIMITERS, control_stages(now)))
+    for queue in limits.searched:
+        tenants: Stages = [{"$match": _due_in(queue, now)}, {"$group": {"_id": "$tenant_id"}}]
+        pipeline.append(_union(_EFFECTS, tenants, source=queue))
+    return pipeline
+
+
+def _members(now: datetime) -> dict[str, Any]:
+    live = {"seen_at": {"$gt": now - MEMBER_FOR}, "stopped": {"$ne": True}}
+    return _union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1}}])
 
 
 def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
@@ -191,13 +238,14 @@ def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
     return [*(queue for queue in queues if queue > after), *limited]
 
 
-def _sample(queues: Collection[str], until: datetime, after: str | None = None) -> Stages:
+def _sample(queues: Collection[str], until: datetime, closed: Collection[str], after: str | None = None) -> Stages:
     """Return the stages that read the first pending effects from index keys, by stored queue and due time."""
-    conditions: list[dict[str, Any]] = [{"$in": stored_queues(queues, after or "")}]
+    is_open = {"$nin": sorted(closed)} if closed else {}
+    conditions: list[dict[str, Any]] = [{"$in": stored_queues(queues, after or ""), **is_open}]
     if after is None and "" in queues:
         conditions.append(_DEFAULT_QUEUE)
     elif after and after != broker_queue(after):
-        conditions.append({"$gt": after, "$lt": limited_queue(broker_queue(after), _LAST_CHARACTER)})
+        conditions.append({"$gt": after, "$lt": limited_queue(broker_queue(after), _LAST_CHARACTER), **is_open})
     pending = {"state": _PENDING, "not_before": {"$gte": FIRST_DATE, "$lte": until}}
     branches = [{**pending, "queue": condition} for condition in conditions]
     return [
@@ -251,7 +299,12 @@ def _older(moment: object, age: timedelta) -> dict[str, Any]:
 
 
 def _union(collection: str, stages: Stages, source: str = "") -> dict[str, Any]:
-    return {"$unionWith": {"coll": collection, "pipeline": [*stages, {"$set": {"source": source or collection}}]}}
+    return {
+        "$unionWith": {
+            "coll": collection,
+            "pipeline": [*stages, {"$set": {"source": {"$literal": source or collection}}}],
+        }
+    }
 
 
 def _waiting(sample: Sequence[Mapping[str, Any]]) -> list[Waiting]:

@@ -535,6 +535,15 @@ _PERIODIC = (
     ),
 )
 
+_LIMITS = (
+    Collection(
+        name="limiters",
+        # Workers' polls for holds and overrides.
+        indexes=(_index("held", "held_until", sparse=True), _index("overridden", "override.at", sparse=True)),
+        of_tenant=False,
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG),
     SchemaStep(number=2, name="drain", collections=_DRAIN),
@@ -555,6 +564,7 @@ STEPS = (
     SchemaStep(number=17, name="chunks", collections=_CHUNKS),
     SchemaStep(number=18, name="causes", collections=_CAUSES),
     SchemaStep(number=19, name="periodic", collections=_PERIODIC),
+    SchemaStep(number=20, name="limits", collections=_LIMITS),
 )
 
 

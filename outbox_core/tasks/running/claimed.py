@@ -48,7 +48,7 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
         return _unknown(effect.bot_id)
     if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.
         return Hung()
-    if handler.flow.limited and not limited_bot(effect.queue) and not drop_reason(effect, job.now()):
+    if runtime.quota(effect.bot_id) and not limited_bot(effect.queue) and not drop_reason(effect, job.now()):
         # The sender did not know the limit. An expired call needs no permit.
         return Rerouted(Placement(limited_queue(effect.queue, effect.bot_id), effect.rank))
     return None

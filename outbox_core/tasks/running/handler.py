@@ -33,6 +33,7 @@ from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.sending.calls import RESULTS_OF, build_call, custom_headers
 from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
+from outbox_core.tasks.sending.selection import durable_names
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
 from outbox_core.tasks.task import is_durable
 
@@ -104,6 +105,10 @@ class AppTasks:
                 if is_durable(task) and task_bot_id(name) == bot_id:
                     self._handlers[bot_id] = Handler(task, self)
         return self._handlers.get(bot_id)
+
+    def keys(self) -> list[str]:
+        """Return the bot ids of the application's durable tasks."""
+        return list(map(task_bot_id, durable_names(self.app)))
 
     def define_schedule(self, name: str, signature: Any, **options: Any) -> Definition:
         """Return what `Outbox.schedule_task` stores. `Outbox` itself cannot import Celery."""

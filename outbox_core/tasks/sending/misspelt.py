@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Task
 
+from outbox_core.effects.quotas import Limit
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS
 
 if TYPE_CHECKING:
@@ -35,6 +36,11 @@ def warn_of_task_options(cls: Any, *, is_durable: bool) -> None:
         if name in _TASK_OPTIONS:
             if not is_durable and getattr(cls, name):
                 _logger.warning("task %s: %s has no effect, because the task is not durable", cls.name, name)
+        elif isinstance(vars(cls).get(name), Limit) and not isinstance(getattr(cls, "limit", None), Limit):
+            _logger.warning("task %s: the Limit in %s has no effect; did you mean limit?", cls.name, name)
+        elif name == "limit":
+            if not is_durable and isinstance(cls.limit, Limit):
+                _logger.warning("task %s: limit has no effect, because the task is not durable", cls.name)
         elif name in _IN_CELERY:
             if is_durable:
                 _logger.warning("task %s: %s has no effect; did you mean %s?", cls.name, name, _IN_CELERY[name])

@@ -21,7 +21,7 @@ from outbox_core.stores.mongo.limiters import MongoLimiters
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import datetime
+    from datetime import datetime, timedelta
 
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition
     from outbox_core.effects.limits import Limiter
@@ -86,6 +86,9 @@ class Operations(EffectCollections):
     def limiter(self, bot_id: str) -> Limiter | None:
         found = map(MongoLimiters(self._database).read, (bot_id, join_key(self._tenant, bot_id)))
         return max((one for one in found if one.limits), key=lambda one: one.granted_at, default=None)
+
+    def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
+        MongoLimiters(self._database).hold(key, length, by)
 
     def _dead_filter(self, filters: DeadFilter) -> dict[str, Any] | None:
         """Build the filter for dead letters, without its time range. Return None if no effect can match."""

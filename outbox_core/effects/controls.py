@@ -1,0 +1,106 @@
+"""Operators' overrides of limits, and the holds that are in force. Workers keep a copy, which their polls refresh."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.effects.order import EPOCH
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.effects.quotas import Quota
+
+OVERRIDABLE = ("rate_limit", "burst", "concurrency")
+
+_NOTICE = timedelta(seconds=2)
+"""Workers look at a limit again this long before it opens, which leaves time for a poll and for setting a timer."""
+
+_LONGEST_WAIT = timedelta(seconds=30)
+"""A worker does not learn that another one has returned unused rate, so it asks again after this long."""
+
+_MAX_WAITS = 100_000
+
+
+class Hold(NamedTuple):
+    """Nothing starts before `until`. `by` names the task, or the operator and the reason."""
+
+    until: datetime = EPOCH
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Override:
+    """The `values` of OVERRIDABLE that replace the code's. None removes that part of the limit."""
+
+    values: Mapping[str, Any]
+    by: str
+    why: str
+    at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class Controls:
+    """The overrides and holds, by the keys of their limiters."""
+
+    overrides: Mapping[str, Override] = field(default_factory=dict)
+    holds: Mapping[str, Hold] = field(default_factory=dict)
+
+    def applied(self, quota: Quota, tenant_id: str) -> Quota:
+        """Return the limit that is in force. A tenant's override wins over the one for all tenants."""
+        for key in dict.fromkeys((quota.key, quota.limiter_key(tenant_id))):
+            if override := self.overrides.get(key):
+                quota = replace(quota, **override.values)
+        return quota
+
+    def hold(self, quota: Quota, tenant_id: str) -> Hold:
+        """Return the longer of the holds of all tenants and of this one. It may have ended."""
+        return max(self.holds.get(key, _NO_HOLD) for key in (quota.key, quota.limiter_key(tenant_id)))
+
+    def restricts(self, quota: Quota) -> bool:
+        """Return whether calls need permits. An operator can limit a task that has no limit in its code."""
+        return quota.limits or quota.key in self.holds or self.applied(quota, "").limits
+
+
+_NO_HOLD = Hold()
+
+
+class KnownControls:
+    """A process's copy of the controls, and the times at which the rates that refused it allow another start."""
+
+    def __init__(self) -> None:
+        self.stored = Controls()
+        self._read_at = EPOCH
+        self._waits: dict[str, datetime] = {}
+
+    @property
+    def is_read(self) -> bool:
+        """Whether `update` has been called."""
+        return self._read_at > EPOCH
+
+    def update(self, stored: Controls, now: datetime) -> bool:
+        """Replace the copy. Returns whether an operator may have allowed more."""
+        before = self.stored
+        self.stored = stored
+        self._read_at = now
+        holds = ((hold, stored.holds.get(key, _NO_HOLD)) for key, hold in before.holds.items())
+        is_released = any(old.until > max(new.until, now + _NOTICE) for old, new in holds)
+        is_changed = stored.overrides != before.overrides
+        if is_changed or len(self._waits) > _MAX_WAITS:
+            self._waits = {}
+        return is_released or is_changed
+
+    def note_wait(self, key: str, now: datetime, wait_s: float) -> None:
+        """Note how long a limiter's rate allows no start."""
+        wait = timedelta(seconds=wait_s)
+        if wait > _NOTICE:
+            self._waits[key] = now + min(wait, _LONGEST_WAIT)
+        else:
+            self._waits.pop(key, None)
+
+    def is_closed(self, quota: Quota, tenant_id: str) -> bool:
+        """Return whether nothing of a tenant, or for "" of any tenant, can start soon after the copy was read."""
+        waits_until = self._waits.get(quota.limiter_key(tenant_id), EPOCH)
+        return max(waits_until, self.stored.hold(quota, tenant_id).until) > self._read_at + _NOTICE

@@ -1,0 +1,154 @@
+"""What a limit allows: `Limit`, which tasks and bots share, and `Quota`, which also describes one of their own."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import KW_ONLY, dataclass, field
+
+from outbox_core.common.ids import join_key, require_id
+from outbox_core.errors import ConfigurationError, InvalidInputError
+
+BURST_S = 0.25
+"""How much unused rate is always saved, so that a worker that wakes late loses none."""
+
+SHARED = "#limit:"
+"""Begins the key of a `Limit`, which may therefore have the name of a task."""
+
+_MAX_CONCURRENCY = 1_000
+_MAX_BURST = 1_000_000
+_RATE = re.compile(r"(\d{1,9}(?:\.\d{1,20})?)(?:/([smh]))?", re.ASCII)
+_PERIOD_S = {"s": 1, "m": 60, "h": 3_600}
+_RATE_RANGE = (1 / (365 * 86_400), 100_000)
+_NO_RATE = re.compile(r"0(\.0*)?(/[smh])?")
+
+
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """A limit's values, which may all be absent. Raises InvalidInputError if one is invalid.
+
+    `key` is the id of the task or bot whose own limit it is, or SHARED and a name. `rate` is in starts per second.
+    """
+
+    key: str
+    _: KW_ONLY
+    rate_limit: str | float | None = field(default=None, compare=False)
+    burst: int | None = None
+    concurrency: int | None = None
+    per_tenant: bool = False
+    rate: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "rate", _parse_rate(self.rate_limit))
+        if self.burst is not None:
+            require_between("burst", self.burst, 1, _MAX_BURST)
+        if self.concurrency is not None:
+            require_between("concurrency", self.concurrency, 1, _MAX_CONCURRENCY)
+        if self.per_tenant not in (True, False):
+            raise InvalidInputError(f"per_tenant: {self.per_tenant!r:.80} must be True or False")
+
+    @property
+    def name(self) -> str:
+        """The name by which operators know it."""
+        return self.key.removeprefix(SHARED)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether it is a `Limit`."""
+        return self.key.startswith(SHARED)
+
+    @property
+    def limits(self) -> bool:
+        """Whether it has a rate or a concurrency."""
+        return bool(self.concurrency or self.rate)
+
+    def limiter_key(self, tenant_id: str) -> str:
+        """Return the key of a tenant's limiter. For "", return the key that applies to all tenants."""
+        return join_key(tenant_id, self.key) if self.per_tenant and tenant_id else self.key
+
+    def text(self) -> str:
+        """Describe it for an operator."""
+        values = {"concurrency": self.concurrency, "rate_limit": self.rate_limit, "burst": self.rate and self.burst}
+        text = " and ".join(f"{name}={value}" for name, value in values.items() if value)
+        return f"{text} {'per tenant' if self.per_tenant else 'across all tenants'}" if text else "unlimited"
+
+
+_defined: dict[str, Quota] = {}
+
+
+@dataclass(frozen=True, slots=True)
+class Limit:
+    """One limit for all the tasks and bots that have it as their `limit`, across workers and queues.
+
+    `rate_limit` is written as in Celery, and `burst` calls may start at once after a quiet time. With `per_tenant`,
+    each tenant has the whole limit. Raises ConfigurationError if a value is invalid, or this process has another
+    definition of the name.
+    """
+
+    name: str
+    _: KW_ONLY
+    rate_limit: str | float | None = None
+    burst: int | None = None
+    concurrency: int | None = None
+    per_tenant: bool = False
+    quota: Quota = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        try:
+            quota = self._validated()
+        except InvalidInputError as error:
+            raise ConfigurationError(f"Limit {self.name!r:.80}: {error}") from None
+        first = _defined.setdefault(self.name, quota)
+        if first != quota:
+            raise ConfigurationError(
+                f"Limit {self.name!r} is defined twice, as {first.text()} and as {quota.text()}; "
+                "define it once, and import it"
+            )
+        object.__setattr__(self, "quota", quota)
+
+    def _validated(self) -> Quota:
+        quota = Quota(
+            SHARED + require_id(self.name, "name"),
+            rate_limit=self.rate_limit,
+            burst=self.burst,
+            concurrency=self.concurrency,
+            per_tenant=self.per_tenant,
+        )
+        if not quota.limits:
+            raise InvalidInputError('it needs rate_limit or concurrency, for example rate_limit="10/s"')
+        require_rate_for_burst(quota)
+        return quota
+
+
+def require_rate_for_burst(quota: Quota) -> None:
+    """Raise InvalidInputError if a burst would have no effect."""
+    if quota.burst and not quota.rate:
+        raise InvalidInputError("burst: needs a rate_limit")
+
+
+def capacity_of(rate: float, burst: float | None) -> float:
+    """Return how many starts of a rate can be saved."""
+    return max(burst or 1, 1 + rate * BURST_S)
+
+
+def is_no_rate(value: object) -> bool:
+    """Return whether a value is one of Celery's ways to turn a rate limit off."""
+    return bool(_NO_RATE.fullmatch(str(value or 0)))
+
+
+def _parse_rate(value: object) -> float:
+    if value is None:
+        return 0.0
+    found = _RATE.fullmatch(str(value).strip())
+    rate = float(found[1]) / _PERIOD_S[found[2] or "s"] if found else 0.0
+    if not _RATE_RANGE[0] <= rate <= _RATE_RANGE[1]:
+        raise InvalidInputError(
+            f'rate_limit: {value!r:.80} is not a rate above 0 and up to 100000/s; use for example "10/s", "100/m" '
+            'or "500/h"'
+        )
+    return rate
+
+
+def require_between(name: str, value: object, low: int, high: int) -> None:
+    """Raise InvalidInputError unless an option is a whole number in a range."""
+    if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
+        raise InvalidInputError(f"{name}: {value!r:.80} must be a whole number from {low} to {high}, for example 2")

@@ -1,0 +1,160 @@
+"""The methods of `Outbox` with which operators read, change and hold limits."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import Id, as_id, require_id
+from outbox_core.common.limits import Duration, as_duration, duration_text
+from outbox_core.effects.controls import OVERRIDABLE, Hold, Override
+from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.effects.quotas import require_rate_for_burst
+from outbox_core.errors import InvalidInputError
+from outbox_core.events.transaction import retry_transaction
+from outbox_core.operations.limits.reading import KnownLimits, tenants_of
+from outbox_core.wiring import Wiring
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.quotas import Quota
+    from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.operations.limits.reading import LimitStatus
+
+    Operated = tuple[Override | None, Hold | None]
+
+NO_VALUE = "none"
+"""In a command or a form, this removes the rate or the concurrency of a limit."""
+
+
+class LimitMethods(Wiring):
+    """`name` is that of a `Limit`, or of a task or bot. `tenant` selects one tenant of a limit that is per tenant.
+
+    Workers apply a change within two seconds. It is audited with `by` and `why`. An unknown name raises
+    LimitNotFoundError.
+    """
+
+    def limits(self, tenant: Id | None = None) -> Sequence[LimitStatus]:
+        """Return each limit, with its use and its waiting calls."""
+        known = KnownLimits(self.store, self.runtime)
+        return known.describe(known.all(_tenant_id(tenant)), _tenant_id(tenant))
+
+    def limit(self, name: str, tenant: Id | None = None) -> LimitStatus:
+        """Return one limit."""
+        known = KnownLimits(self.store, self.runtime)
+        return known.describe([known.find(name, _tenant_id(tenant))], _tenant_id(tenant))[0]
+
+    def set_limit(self, name: str, tenant: Id | None = None, *, by: str, why: str, **values: object) -> bool:
+        """Override `rate_limit`, `burst` or `concurrency` until `reset_limit`. None removes one.
+
+        Returns False if the override had these values already.
+        """
+        if not values or values.keys() - set(OVERRIDABLE):
+            raise InvalidInputError(f"give one or more of {', '.join(OVERRIDABLE)}")
+        request = operator_request(by, why, self.runtime.entropy.token())
+        tenant_id = _tenant_id(tenant)
+        known = KnownLimits(self.store, self.runtime)
+        quota = known.find(name, tenant_id)
+        wanted = replace(known.controls.applied(quota, tenant_id), **values)  # type: ignore[arg-type]
+        if values.get("burst"):
+            require_rate_for_burst(wanted)
+        now = self.store.maintenance.now()
+
+        def change(override: Override | None, hold: Hold | None) -> Operated:
+            merged = {**(override.values if override else {}), **values}
+            if override and merged == override.values:
+                return override, hold
+            return Override(merged, request.by, request.why, now), hold
+
+        return self._operate(quota, tenant_id, "set", request, change, to=wanted.text())
+
+    def hold_limit(self, name: str, duration: Duration, tenant: Id | None = None, *, by: str, why: str) -> None:
+        """Let nothing start under a limit for this long. This replaces an operator's earlier hold."""
+        length = as_duration(duration, "duration")
+        if length <= timedelta(0):
+            raise InvalidInputError("duration: must be above 0; to end a hold, release the limit")
+        request = operator_request(by, why, self.runtime.entropy.token())
+        tenant_id = _tenant_id(tenant)
+        known = KnownLimits(self.store, self.runtime)
+        quota = known.find(name, tenant_id)
+        if not known.controls.restricts(quota):
+            raise InvalidInputError(f"{quota.name} has no limit to hold; use `outbox tasks pause`")
+        hold = Hold(self.store.maintenance.now() + length, f"{request.by}: {request.why}")
+
+        def change(override: Override | None, _hold: Hold | None) -> Operated:
+            return override, hold
+
+        self._operate(quota, tenant_id, "held", request, change, duration=duration_text(length))
+
+    def release_limit(self, name: str, tenant: Id | None = None, *, by: str, why: str) -> bool:
+        """End the holds of operators and tasks. Without `tenant`, end those of all. False if there was none."""
+        return self._restore(name, tenant, operator_request(by, why, self.runtime.entropy.token()), reset=False)
+
+    def reset_limit(self, name: str, tenant: Id | None = None, *, by: str, why: str) -> bool:
+        """Release a limit, and remove its override. Tenants keep their own overrides. False if nothing changed."""
+        return self._restore(name, tenant, operator_request(by, why, self.runtime.entropy.token()), reset=True)
+
+    def _restore(self, name: str, tenant: Id | None, request: OperatorRequest, *, reset: bool) -> bool:
+        """Holds end after the audit, because a transaction must not lock the limiters. A repeated call ends them."""
+        tenant_id = _tenant_id(tenant)
+        known = KnownLimits(self.store, self.runtime)
+        quota = known.find(name, tenant_id)
+        holds = known.controls.holds
+        tenant_ids = [tenant_id] if tenant_id else ["", *tenants_of(quota, holds)]
+        held = [key for key in map(quota.limiter_key, tenant_ids) if key in holds]
+        if not (held or (reset and quota.limiter_key(tenant_id) in known.controls.overrides)):
+            return False
+
+        def change(override: Override | None, _hold: Hold | None) -> Operated:
+            return None if reset else override, None
+
+        self._operate(quota, tenant_id, "reset" if reset else "released", request, change, holds=str(len(held)))
+        self.store.limiters.release(held)
+        return True
+
+    def _operate(
+        self,
+        quota: Quota,
+        tenant_id: str,
+        action: str,
+        request: OperatorRequest,
+        change: Callable[[Override | None, Hold | None], Operated],
+        **detail: str,
+    ) -> bool:
+        """Write and audit a change in one transaction. A limit across tenants is audited under the default tenant."""
+        limiters = self.store.limiters
+        owner = self.store.tenant(tenant_id or DEFAULT_TENANT)
+        key = quota.limiter_key(tenant_id)
+
+        def attempt(opened: OutboxTransaction) -> bool:
+            old = limiters.operated(key, opened.transaction)
+            new = change(*old)
+            if new == old and action == "set":
+                return False
+            limiters.operate(key, *new, opened.transaction)
+            owner.audit.note(f"limit:{action}", quota.name, request, opened.transaction, **detail)
+            return True
+
+        return retry_transaction(owner, self.runtime, attempt)
+
+
+def parse_values(given: Mapping[str, str | None]) -> dict[str, object]:
+    """Convert the texts of a command or a form for `set_limit`, without the empty ones."""
+    values: dict[str, object] = {}
+    for name, text in given.items():
+        if not text:
+            continue
+        if text.lower() == NO_VALUE:
+            values[name] = None
+        else:
+            is_count = name != "rate_limit" and text.isascii() and text.isdigit()
+            values[name] = int(text[:20]) if is_count else text
+    return values
+
+
+def _tenant_id(tenant: Id | None) -> str:
+    return "" if tenant is None else require_id(as_id(tenant), "tenant")

@@ -1,0 +1,175 @@
+"""The stored form of limiters, and the updates that change one atomically.
+
+What operators set is in a document of its own. It does not expire, and its transactions do not lock the limiter.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.effects.controls import OVERRIDABLE, Controls, Hold, Override
+from outbox_core.effects.limits import Permit, Place
+from outbox_core.effects.order import EPOCH, in_ms
+from outbox_core.effects.quotas import Quota, capacity_of
+from outbox_core.errors import InvalidInputError
+from outbox_core.stores.codec.transitions import NOW
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from outbox_core.effects.limits import PermitRequest
+
+    Stages = list[dict[str, Any]]
+
+LIMITERS = "limiters"
+OPERATED = "#operated:"
+
+_MAX_PLACES = 200
+_MINUTE_MS = 60_000
+
+
+def granting(request: PermitRequest) -> Stages:
+    """Return the update for a request. It computes `Limiter.owed_now` and `Limiter.available` on the server."""
+    quota = request.quota
+    capacity = capacity_of(quota.rate, quota.burst)
+    since = _date("$granted_at")
+    covered = {"$multiply": [{"$max": [0, {"$subtract": [NOW, since]}]}, quota.rate / 1000]}
+    owed = {"$min": [{"$cond": [{"$isNumber": "$owed"}, "$owed", 0]}, capacity]}
+    ended = {"$in": [[f"$$this.{name}" for name in Permit._fields], {"$literal": list(map(list, request.ended))}]}
+    offers = {"$literal": [offer._asdict() for offer in request.offers]}
+    free = {"$filter": {"input": offers, "cond": {"$not": [{"$in": ["$$this.effect_id", "$permits.effect_id"]}]}}}
+    is_held = {"$gt": [_date("$held_until"), NOW]}
+    bounds: list[object] = [{"$cond": [is_held, 0, request.count]}, {"$size": "$free"}]
+    if quota.rate:
+        bounds.append({"$floor": {"$subtract": [capacity, "$owed"]}})
+    if quota.concurrency:
+        bounds.append({"$subtract": [quota.concurrency, {"$size": "$permits"}]})
+    before = {
+        "owed": {"$max": [0, {"$subtract": [owed, covered]}]},
+        "permits": _entries("$permits", Permit._fields, {"$not": [ended]}),
+        "granted_at": {"$max": [NOW, since]},  # $$NOW is when the command began, which may precede another's write.
+    }
+    after = {
+        "owed": {"$add": ["$owed", "$granted"]},
+        "permits": {"$concatArrays": ["$permits", {"$slice": ["$free", "$granted"]}]},
+        "places": {
+            "$cond": ["$granted", _moved_last(Place(request.queue, request.tenant_id, request.waits_until)), "$places"]
+        },
+        **_counted(),
+        **{name: {"$literal": value} for name, value in request.fields().items()},
+    }
+    stages = (before, {"free": free}, {"granted": {"$max": [0, {"$min": bounds}]}}, after)
+    return [*({"$set": stage} for stage in stages), {"$unset": ["free", "granted"]}]
+
+
+def _counted() -> dict[str, Any]:
+    """Return the fields that count the starts of this minute and of the previous one."""
+    minute = {"$floor": {"$multiply": [{"$toLong": "$granted_at"}, 1 / _MINUTE_MS]}}
+    is_same = {"$eq": ["$minute", minute]}
+    is_next = {"$eq": ["$minute", {"$subtract": [minute, 1]}]}
+    return {
+        "minute": minute,
+        "starts": {"$sum": [{"$cond": [is_same, "$starts", 0]}, {"$toLong": "$granted"}]},
+        "earlier_starts": {"$cond": [is_same, "$earlier_starts", {"$cond": [is_next, "$starts", 0]}]},
+    }
+
+
+def starts_since(stored: Mapping[str, Any], since: datetime) -> int:
+    """Return a limiter's starts from the beginning of the previous minute."""
+    is_current = stored.get("minute") == in_ms(since) // _MINUTE_MS + 1
+    return stored_count(stored, "starts") + (stored_count(stored, "earlier_starts") if is_current else 0)
+
+
+def placing(place: Place) -> Stages:
+    """Return the update of `LimiterStore.set_place`."""
+    queue = {"$literal": place.queue}
+    own = {"queue": "$$this.queue", "tenant": "$$this.tenant", "until": place.until}
+    changed = {"$map": {"input": "$places", "in": {"$cond": [{"$eq": ["$$this.queue", queue]}, own, "$$this"]}}}
+    added = {"$concatArrays": [{"$literal": [place._asdict()]}, "$places"]}
+    places = {"$cond": [{"$in": [queue, "$places.queue"]}, changed, added]}
+    return [{"$set": {"places": _entries("$places", Place._fields, condition=True)}}, {"$set": {"places": places}}]
+
+
+def _moved_last(place: Place) -> dict[str, Any]:
+    others = _entries("$places", Place._fields, {"$ne": ["$$this.queue", {"$literal": place.queue}]})
+    return {"$slice": [{"$concatArrays": [others, {"$literal": [place._asdict()]}]}, -_MAX_PLACES]}
+
+
+def holding(length: timedelta, by: str) -> Stages:
+    """Return the update that holds a limiter, unless it is held for longer. `granted_at` makes a new one expire."""
+    until = {"$add": [NOW, length // timedelta(milliseconds=1) + 1]}
+    is_longer = {"$gt": [until, _date("$held_until")]}
+    fields = {
+        "held_until": {"$cond": [is_longer, until, "$held_until"]},
+        "held_by": {"$cond": [is_longer, {"$literal": by}, "$held_by"]},
+        "granted_at": {"$ifNull": ["$granted_at", NOW]},
+    }
+    return [{"$set": fields}]
+
+
+def operating(override: Override | None, hold: Hold | None) -> dict[str, Any]:
+    """Return the update of an operators' document."""
+    held = {"held_until": hold.until if hold else None, "held_by": hold.by if hold else None}
+    return {"$set": {"override": asdict(override) if override else None, **held}}
+
+
+def control_stages(now: datetime) -> Stages:
+    """Return the stages that read what `decode_controls` needs."""
+    in_force = [{"held_until": {"$gt": now}}, {"override.at": {"$gte": EPOCH}}]
+    return [{"$match": {"$or": in_force}}, {"$project": {"held_until": 1, "held_by": 1, "override": 1}}]
+
+
+def decode_controls(documents: Iterable[Mapping[str, Any]]) -> Controls:
+    """Decode limiters and operators' documents. What is damaged is left out."""
+    overrides = {}
+    holds: dict[str, Hold] = {}
+    for document in documents:
+        key = str(document["_id"]).removeprefix(OPERATED)
+        if override := decode_override(document):
+            overrides[key] = override
+        if hold := decode_hold(document):
+            holds[key] = max(hold, holds.get(key, hold))
+    return Controls(overrides, holds)
+
+
+def decode_hold(document: Mapping[str, Any]) -> Hold | None:
+    """Return a document's hold, which may have ended."""
+    until = document.get("held_until")
+    return Hold(until, stored_text(document, "held_by")) if isinstance(until, datetime) else None
+
+
+def decode_override(document: Mapping[str, Any]) -> Override | None:
+    """Return a document's override, if it is valid."""
+    stored = document.get("override")
+    if not (isinstance(stored, dict) and isinstance(stored.get("values"), dict)):
+        return None
+    values = {name: value for name, value in stored["values"].items() if name in OVERRIDABLE}
+    if decode_quota({"key": "", **values}) is None or not isinstance(stored.get("at"), datetime):
+        return None
+    return Override(values, stored_text(stored, "by"), stored_text(stored, "why"), stored["at"])
+
+
+def decode_quota(stored: Mapping[str, Any]) -> Quota | None:
+    """Return the limit with these values, if they are valid."""
+    values = {name: stored.get(name) for name in OVERRIDABLE}
+    try:
+        return Quota(stored_text(stored, "key"), per_tenant=stored.get("per_tenant") is True, **values)
+    except InvalidInputError:
+        return None
+
+
+def _entries(field: str, names: Sequence[str], condition: object) -> dict[str, Any]:
+    """Select those entries of a list that meet a condition, and are two texts and a time."""
+    valid = map(_has_type, (f"$$this.{name}" for name in names), ("string", "string", "date"))
+    return {"$filter": {"input": {"$cond": [{"$isArray": field}, field, []]}, "cond": {"$and": [*valid, condition]}}}
+
+
+def _date(field: str) -> dict[str, Any]:
+    return {"$cond": [_has_type(field, "date"), field, EPOCH]}
+
+
+def _has_type(value: str, name: str) -> dict[str, Any]:
+    return {"$eq": [{"$type": value}, name]}

@@ -1,0 +1,307 @@
+"""`Limit`, `hold_limit` and operators' changes, on the test kit's clock."""
+
+import logging
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
+
+import pytest
+from celery import Task, chord, group
+
+from outbox_core import ConfigurationError, InvalidInputError, Limit, LimitNotFoundError, RetryLater
+from outbox_core.effects.flow import Flow
+from outbox_core.events.bots import Bot
+from outbox_core.tasks.sending.misspelt import warn_of_task_options
+from outbox_core.testing import OutboxTest
+
+pytestmark = [pytest.mark.promise("F06", "F07"), pytest.mark.usefixtures("own_limits")]
+
+WHO = {"by": "ann", "why": "a test"}
+START = datetime(2030, 1, 1, tzinfo=UTC)
+
+
+class Api:
+    """Defines tasks that note their starts. A call's argument is what it passes to `hold_limit`."""
+
+    def __init__(self, app, kit):
+        self.app, self.kit = app, kit
+        self.starts = []
+
+    def task(self, name, **options):
+        def run(task, *holds):
+            self.starts.append((name, task.tenant, round((self.kit.now - START).total_seconds())))
+            for hold in holds:
+                task.hold_limit(hold)
+
+        return self.app.task(name=name, bind=True, **options)(run)
+
+    def times(self, tenant=None):
+        return [at for _name, owner, at in self.starts if tenant in {None, owner}]
+
+    @property
+    def names(self):
+        return "".join(name for name, *_ in self.starts)
+
+
+@pytest.fixture
+def api(app, kit):
+    return Api(app, kit)
+
+
+def call(task, count, **options):
+    return [task.apply_async(**options) for _ in range(count)]
+
+
+def test_tasks_in_several_queues_share_a_rate_and_take_turns(api, kit):
+    limit = Limit("api", rate_limit="1/m")
+    for name in "abc":
+        call(api.task(name, limit=limit), 3, queue=f"queue-{name}")
+    ran = kit.run_to_the_end()
+    assert (sorted(api.names[:3]), api.names) == (list("abc"), 3 * api.names[:3])
+    assert api.times() == list(range(0, 540, 60))
+    assert {(one.claims, one.attempts) for one in ran} == {(1, 0)}
+
+
+def test_a_burst_is_used_at_once_and_is_saved_only_up_to_its_size(api, kit):
+    task = api.task("a", limit=Limit("api", rate_limit="60/h", burst=3))
+    call(task, 5)
+    kit.run_for("2h")
+    call(task, 4)
+    kit.run_to_the_end()
+    assert api.times() == [0, 0, 0, 60, 120, 7_200, 7_200, 7_200, 7_260]
+
+
+def test_each_tenant_has_the_whole_limit_and_its_own_hold(api, kit):
+    limit = Limit("api", rate_limit="1/m", per_tenant=True)
+    first, second = api.task("a", limit=limit), api.task("b", limit=limit)
+    first.apply_async(("600",), tenant="acme")
+    for tenant in ("acme", "other"):
+        call(second, 2, tenant=tenant)
+    kit.run_to_the_end()
+    assert (api.times("acme"), api.times("other")) == ([0, 600, 660], [0, 60])
+
+
+def test_a_task_and_a_bot_share_a_limit_and_its_hold(app):
+    limit = Limit("api", rate_limit="1/s")
+    bot = Bot(bot_id="push", function=lambda run: run.hold_limit("5m"), flow=Flow(limit=limit))
+    with OutboxTest(app=app, bots=[bot]) as kit:
+        api = Api(app, kit)
+        kit.subscribe("s", "push")
+        kit.append(type="t")
+        kit.drain_and_run_all()
+        api.task("a", limit=limit).delay()
+        kit.run_to_the_end()
+        assert [one.name for one in kit.outbox.limit("api").tasks] == ["a", "push"]
+    assert api.times() == [300]
+
+
+@pytest.mark.parametrize(
+    ("until", "seconds", "warning"),
+    [
+        ("120", 120, ""),
+        (b" 120 ", 120, ""),
+        (format_datetime(START + timedelta(seconds=90), usegmt=True), 90, ""),
+        ("Tuesday, 01-Jan-30 00:01:30 GMT", 90, ""),
+        ("Mon, 01 Jan 2001 00:00:00 GMT", 0, ""),
+        (-3, 0, ""),
+        (7.0, 7, ""),
+        ("2m", 120, ""),
+        ("soon", 60, "holding it for 1m"),
+        ("-5", 60, "holding it for 1m"),
+        ("", 60, "holding it for 1m"),
+        (None, 60, "holding it for 1m"),
+        (float("nan"), 60, "holding it for 1m"),
+        ("1893456000", 86_400, "too far away; holding it for 1d"),
+        ("9" * 5_000, 86_400, "too far away"),
+        (10**400, 86_400, "too far away"),
+        ("Fri, 31 Dec 9999 23:59:59 GMT", 86_400, "too far away"),
+        (timedelta(days=3), 259_200, ""),
+        (datetime(2030, 1, 1, 1), 3_600, ""),  # noqa: DTZ001 - it is read as UTC
+        (datetime.max.replace(tzinfo=UTC), 31 * 86_400, "too far away; holding it for 31d"),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_what_hold_limit_takes(app, api, kit, caplog, until, seconds, warning):
+    limit = Limit("api", concurrency=5)
+    app.task(name="first", bind=True, limit=limit)(lambda self: self.hold_limit(until)).delay()
+    kit.drain_and_run_all()
+    api.task("a", limit=limit).delay()
+    kit.run_to_the_end("40d")
+    assert api.times() == [seconds]
+    warnings = [one.message for one in caplog.records if one.levelno == logging.WARNING]
+    assert [warning in text for text in warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize("options", [{"rate_limit": "10/s"}, {"concurrency": 1, "transactional": True}])
+def test_a_task_holds_its_own_limit_even_if_its_run_is_rolled_back(app, kit, options):
+    times = []
+
+    def run(self):
+        times.append((kit.now - START).seconds)
+        if len(times) == 1:
+            self.hold_limit(30)
+            raise RetryLater(0)
+
+    app.task(name="a", bind=True, **options)(run).delay()
+    kit.run_to_the_end()
+    assert times == [0, 30]
+
+
+def test_a_coroutine_holds_the_limit_of_its_tenant(app, api, kit):
+    async def run(self):
+        await self.ahold_limit(30)
+
+    limit = Limit("api", concurrency=1, per_tenant=True)
+    app.task(name="first", bind=True, limit=limit)(run).apply_async(tenant="acme")
+    kit.drain_and_run_all()
+    call(api.task("a", limit=limit), 1, tenant="acme")
+    kit.run_to_the_end()
+    assert api.times() == [30]
+
+
+def test_hold_limit_without_a_limit_is_an_error(api, kit):
+    api.task("a").delay(5)
+    kit.drain_and_run_all()
+    kit.assert_dead("a", says="ConfigurationError: task a has no limit to hold")
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "says"),
+    [
+        ("api", {}, "needs rate_limit or concurrency"),
+        ("api", {"rate_limit": "5/d"}, "rate_limit: '5/d' is not a rate"),
+        ("api", {"rate_limit": ["1/s"]}, "is not a rate"),
+        ("api", {"concurrency": 0}, "concurrency: 0 must be"),
+        ("api", {"concurrency": 1, "burst": 5}, "burst: needs a rate_limit"),
+        ("api", {"rate_limit": 1, "burst": 1.5}, "burst: 1.5 must be"),
+        ("api", {"rate_limit": 1, "per_tenant": "yes"}, "per_tenant: 'yes' must be"),
+        ("my api", {"rate_limit": 1}, "name: 'my api' is not an id"),
+        (["api"], {"rate_limit": 1}, "is not an id"),
+    ],
+)
+def test_an_invalid_limit_is_refused(name, values, says):
+    with pytest.raises(ConfigurationError, match=says):
+        Limit(name, **values)
+
+
+def test_a_name_has_one_definition_and_a_task_one_limit(app, api):
+    limit = Limit("api", rate_limit="1/s")
+    Limit("api", rate_limit="60/m")
+    with pytest.raises(ConfigurationError, match=r"defined twice, as rate_limit=1/s .* and as rate_limit=2/s"):
+        Limit("api", rate_limit="2/s")
+    for name, value in {"rate_limit": "5/s", "concurrency": 2}.items():
+        with pytest.raises(ConfigurationError, match=f"task {name}: limit: cannot be combined"):
+            api.task(name, limit=limit, **{name: value}).delay()
+    app.conf.task_default_rate_limit = "100/s"
+    assert api.task("b", limit=limit).outbox_flow.limit is limit
+    assert api.task("c", limit=25).limit == 25
+
+
+def test_a_limit_that_would_be_ignored_is_reported(api, caplog):
+    limit = Limit("api", rate_limit="1/s")
+    warn_of_task_options(type(api.task("a", base=Task, limit=limit)._get_current_object()), is_durable=False)
+    api.task("b", limits=limit).name  # noqa: B018 - this binds it
+    assert "task a: limit has no effect, because the task is not durable" in caplog.text
+    assert "task b: the Limit in limits has no effect; did you mean limit?" in caplog.text
+    with pytest.raises(InvalidInputError, match="has a Limit, which map, starmap and chunks would not obey"):
+        api.task("c", limit=limit).chunks([(1,), (2,)], 1).apply_async()
+
+
+def test_waiting_calls_run_after_a_task_gains_changes_and_loses_its_limit(app, api, kit):
+    call(api.task("a"), 5)
+    handler = app.outbox.tasks.get("a")
+    for name, rate in (("old", "1/h"), ("new", "2/h")):
+        handler.flow = Flow(limit=Limit(name, rate_limit=rate))
+        kit.run_for("31m")
+    handler.flow = Flow()
+    kit.drain_and_run_all()
+    assert api.times() == [0, 1_860, 3_660, 3_720, 3_720]
+
+
+def test_members_of_a_canvas_obey_the_limit(app, api, kit):
+    task = api.task("a", limit=Limit("api", rate_limit="1/m"))
+    chord(group([task.si(), task.si()], app=app), task.si(), app=app).delay()
+    kit.run_to_the_end()
+    assert api.times() == [0, 60, 120]
+
+
+def test_an_override_wins_until_it_is_reset(app, api, kit):
+    call(api.task("a", limit=Limit("api", rate_limit="1/h")), 5)
+    assert app.outbox.set_limit("api", rate_limit="1/m", **WHO)
+    assert not app.outbox.set_limit("a", rate_limit="1/m", **WHO)
+    kit.run_for("150s")
+    assert [app.outbox.reset_limit("api", **WHO) for _ in range(2)] == [True, False]
+    kit.run_to_the_end()
+    assert api.times() == [0, 60, 120, 3_720, 7_320]
+    records = app.outbox.tenant("default").audit.rows(subject="api")
+    assert [(one.code, one.by, one.why) for one in records] == [
+        (f"limit:{one}", *WHO.values()) for one in ("reset", "set")
+    ]
+    assert records[1].detail == {"to": "rate_limit=1/m across all tenants"}
+
+
+def test_an_operator_limits_a_task_that_has_no_limit_and_lifts_one_that_has(app, api, kit):
+    call(api.task("a"), 2, tenant="acme")
+    call(api.task("b", rate_limit="1/h"), 2, tenant="other")
+    app.outbox.set_limit("a", rate_limit="1/m", **WHO)
+    app.outbox.set_limit("b", rate_limit=None, **WHO)
+    kit.run_to_the_end()
+    assert (api.times("acme"), api.times("other")) == ([0, 60], [0, 0])
+
+
+def test_an_operator_changes_holds_and_releases_one_tenant_or_all(app, api, kit):
+    task = api.task("a", limit=Limit("api", rate_limit="1/m", per_tenant=True))
+    task.apply_async(("1h",), tenant="held")
+    for tenant in ("big", "held", "other"):
+        call(task, 2, tenant=tenant)
+    app.outbox.set_limit("api", "big", burst=2, **WHO)
+    app.outbox.hold_limit("api", "10s", **WHO)
+    kit.run_for("5m")
+    assert app.outbox.limit("api").state == "1 tenant held, overridden"
+    assert app.outbox.release_limit("api", **WHO)
+    kit.run_to_the_end()
+    assert [api.times(one) for one in ("big", "held", "other")] == [[10, 10], [10, 300, 360], [10, 70]]
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "says"),
+    [
+        ("set appi --rate 1/s", 1, "did you mean api?"),
+        ("set api", 2, "give --rate-limit, --burst or --concurrency"),
+        ("set api --rate fast", 2, "rate_limit: 'fast' is not a rate"),
+        ("set api --concurrency 0", 2, "concurrency: 0 must be"),
+        ("set api --burst many", 2, "burst: 'many' must be"),
+        ("set api --rate none --burst 5", 2, "burst: needs a rate_limit"),
+        ("set api --rate 1/s --tenant acme", 2, "not per tenant"),
+        ("hold api --for 0", 2, "must be above 0"),
+        ("hold free --for 1h", 2, "use `outbox tasks pause`"),
+    ],
+)
+def test_a_mistaken_command_changes_nothing(app, api, cli, words, code, says):
+    api.task("a", limit=Limit("api", rate_limit="1/m")).delay()
+    api.task("free").delay()
+    assert says in cli("limits", *words.split(), "--why", "a test", code=code)
+    assert [one.state for one in app.outbox.limits()] == ["active"]
+
+
+def test_commands_show_a_limit_and_why_a_call_waits(app, api, kit, cli):
+    limit = Limit("api", rate_limit="1/m")
+    results = call(api.task("a", limit=limit), 4)
+    api.task("b", concurrency=2).delay()
+    kit.drain_and_run_all()
+    listed = [(one["name"], one["started"], one["waiting"]) for one in cli("limits", "--json")["limits"]]
+    assert listed == [("api", 1, 3), ("b", 1, 0)]
+    (reason,) = [one for one in app.outbox.task(results[-1].id).reasons if "limit" in one]
+    assert reason.startswith(
+        "it shares the limit api, rate_limit=1/m across all tenants, and the next start is in 60 s"
+    )
+    assert "it may start at 2030-01-01 00:02:59Z at the earliest" in reason
+    assert "it is held until 2030-01-01 01:00:00" in cli("limits", "hold", "api", "--for=1h", "--by=ann", "--why=down")
+    shown = " ".join(cli("tasks", "show", results[-1].id).split())
+    assert "held until 2030-01-01 01:00:00Z by ann: down" in shown
+    assert "it may start at 2030-01-01 01:00:00Z at the earliest" in shown
+    assert "api is now rate_limit=5/s" in cli("limits", "set", "api", "--rate=5/s", "--why=a larger plan")
+    assert "held, overridden" in cli("limits")
+    assert "a larger plan" in cli("limits", "show", "api")
+    assert cli("limits", "reset", "api", "--why=over", "--json")["limit"]["setting"]["rate_limit"] == "1/m"
+    with pytest.raises(LimitNotFoundError):
+        app.outbox.limit("outbox.map")

@@ -1,0 +1,42 @@
+"""What a worker's polls read while a limit is held."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from outbox_core.stores.mongo.polling import Polling
+from outbox_core.worker.members import Members
+from outbox_core.worker.poller import Poller
+from tests.effects.test_turns import Sharing
+from tests.stores.mongo.test_query_plans import profiled
+
+pytestmark = [pytest.mark.promise("F07"), pytest.mark.usefixtures("own_limits")]
+
+
+@pytest.mark.parametrize(("key", "found"), [("#limit:api", set()), ("acme|#limit:api", {"other"})])
+def test_a_poll_skips_a_held_backlog_and_finds_it_once_it_is_released(mongo_harness, key, found):
+    sharing = Sharing(mongo_harness, concurrency=1, per_tenant=True)
+    for name in "ab":
+        sharing.put(name, 1_000)
+    sharing.put("b", 1, "other")
+    sharing.hold(key, hours=1)
+    pool = SimpleNamespace(duties=lambda: SimpleNamespace(queues=[""]))
+    poller = Poller(mongo_harness.store, Polling(mongo_harness.database), sharing.runtime, pool, Members("worker"))
+    tenants = set()
+    poller.on_waiting = lambda waiting, _: tenants.update(one.tenant_id for one in waiting)
+
+    def poll():
+        tenants.clear()
+        poller._closed._controls_at = poller._closed._search_at = 0.0
+        poller._poll(thorough=False)
+        return tenants
+
+    poll()
+    commands = []
+    with profiled(mongo_harness.database, commands):
+        assert poll() == found
+    reads = [one for one in commands if "keysExamined" in one and one["ns"].endswith("trigger_effects")]
+    assert [one["keysExamined"] < 50 for one in reads] == [True]
+    mongo_harness.store.limiters.release([key])
+    poll()
+    assert "acme" in poll()
