@@ -64,7 +64,12 @@ if TYPE_CHECKING:
     from outbox_core.outbox import Outbox as Outbox
     from outbox_core.sources.deliveries import Ignored as Ignored
     from outbox_core.sources.ingest import Ingested as Ingested
+    from outbox_core.tasks.protocols import TaskResult as TaskResult
+    from outbox_core.tasks.protocols import TaskSignature as TaskSignature
+    from outbox_core.tasks.protocols import TypedTask as TypedTask
     from outbox_core.tasks.task import DurableTask as DurableTask
+    from outbox_core.tasks.typed import AsyncDurableTask as AsyncDurableTask
+    from outbox_core.tasks.typed import durable_task as durable_task
     from outbox_core.telemetry.context import log_context as log_context
     from outbox_core.telemetry.metrics import Overview as Overview
     from outbox_core.worker.install import install as install
@@ -105,6 +110,8 @@ _EXPORTS = {
     "sources.deliveries": "Ignored",
     "sources.ingest": "Ingested",
     "tasks.task": "DurableTask",
+    "tasks.protocols": "TaskResult TaskSignature TypedTask",
+    "tasks.typed": "AsyncDurableTask durable_task",
     "telemetry.context": "log_context",
     "telemetry.metrics": "Overview",
     "_compat.methods": "TurnReport",

@@ -163,6 +163,10 @@ class BotOverstayedError(BaseException):
         self.limit = limit
 
 
+class RunCancelledError(BaseException):
+    """Ends a run that has stopped because it was terminated or lost its claim. No handler of the task sees it."""
+
+
 class RetryLater(Exception):  # noqa: N818 - a request, not an error
     """Raise this in a bot to run again after `delay`, a timedelta or seconds, without using an attempt.
 

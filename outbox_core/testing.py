@@ -118,6 +118,7 @@ class OutboxTest:
         if (app := self._app) is not None:
             self._redirections.enter_context(app.outbox.redirected(self.outbox))
             self._redirections.enter_context(_results_in_memory(app))
+            self._redirections.callback(app.outbox_installation.tasks.lifespan.leave)
             self._add_entries(app)
         self._redirections.enter_context(self._sql.watching())
         return self

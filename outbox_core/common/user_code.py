@@ -9,7 +9,7 @@ import traceback
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from outbox_core.errors import BotOverstayedError, DefinitiveError, InvalidInputError
+from outbox_core.errors import BotOverstayedError, DefinitiveError, InvalidInputError, RunCancelledError
 
 if TYPE_CHECKING:
     import logging
@@ -85,7 +85,7 @@ def reraise_shutdown(error: BaseException) -> None:
     if isinstance(error, Exception | BotOverstayedError):
         return
     ctrl_c = isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    if ctrl_c or _stops_greenlet(error) or _raised_by_signal_handler(error):
+    if ctrl_c or isinstance(error, RunCancelledError) or _stops_greenlet(error) or _raised_by_signal_handler(error):
         raise error
 
 

@@ -7,11 +7,13 @@ import threading
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.django_threads import ClosingExecutor, own_connections
 from outbox_core.common.process import PerProcess
-from outbox_core.errors import BotOverstayedError, InvalidInputError
+from outbox_core.effects.cancellation import Cancellation, current_cancellation
+from outbox_core.errors import BotOverstayedError, InvalidInputError, RunCancelledError
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -31,19 +33,24 @@ _THREAD = "outbox-asyncio"
 def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
     """Run a coroutine in a copy of the current context, and return its result.
 
-    At a time limit, it is cancelled, and the limit's error is raised once it has ended.
+    At a time limit, it is cancelled, and the limit's error is raised once it has ended. If the run is cancelled, so is
+    the coroutine, and RunCancelledError is raised unless it still returns.
     """
     if threading.current_thread().name == _THREAD:
         coroutine.close()
         raise InvalidInputError("an async bot or task cannot run another eagerly; await its function instead")
     hard, soft = time_limits.get()
     ended: Future[object] = Future()
-    handle = asyncio.run_coroutine_threadsafe(_capture(coroutine, ended), _loop.get())
+    cancellation = current_cancellation.get() or Cancellation()
+    handle = asyncio.run_coroutine_threadsafe(_capture(coroutine, ended, cancellation), task_loop())
+
     try:
         if soft is not None and not wait([ended], soft[0].total_seconds()).done:
             raise soft[1]
         if hard is not None and not wait([ended], hard.total_seconds()).done:
             raise BotOverstayedError(hard)
+        if ended.exception() is not None and cancellation.is_set:
+            raise RunCancelledError from ended.exception()
         return ended.result()
     finally:
         handle.cancel()
@@ -54,17 +61,24 @@ def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
                 wait([ended])
 
 
-async def _capture(coroutine: Coroutine[Any, Any, object], ended: Future[object]) -> None:
+async def _capture(coroutine: Coroutine[Any, Any, object], ended: Future[object], cancellation: Cancellation) -> None:
     if not ended.set_running_or_notify_cancel():
         coroutine.close()
         return
-    current_body.set(asyncio.current_task())
+    body = cast("asyncio.Task[None]", asyncio.current_task())
+    current_body.set(body)
+    interrupt = partial(body.get_loop().call_soon_threadsafe, body.cancel)
+    cancellation.interrupts.append(interrupt)
+    if cancellation.is_set:
+        body.cancel()
     try:
         async with own_connections():
             result = await coroutine
         ended.set_result(result)
     except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
         ended.set_exception(error)
+    finally:
+        cancellation.interrupts.remove(interrupt)
 
 
 def _start_loop() -> asyncio.AbstractEventLoop:
@@ -79,6 +93,11 @@ def _start_loop() -> asyncio.AbstractEventLoop:
 
 
 _loop = PerProcess(_start_loop)
+
+
+def task_loop() -> asyncio.AbstractEventLoop:
+    """Return the process's event loop, which runs in a thread of its own."""
+    return _loop.get()
 
 
 def in_event_loop() -> bool:

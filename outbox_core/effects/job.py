@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeAlias
 
+from outbox_core.effects.cancellation import Cancellation
 from outbox_core.effects.model import Claim
 from outbox_core.effects.outcomes import RunPeriod
 from outbox_core.telemetry.context import bound
@@ -68,6 +69,7 @@ class Job:
     retries: RetryPolicy | None = None
     transaction_limit: timedelta | None = None
     result: Result = field(default_factory=Result)
+    cancellation: Cancellation = field(default_factory=Cancellation)
 
     def now(self) -> datetime:
         """Estimate the server time from the claim's timestamp and the local time elapsed since."""

@@ -35,7 +35,7 @@ from outbox_core.tasks.sql.rows import encode_calls, is_sql_session, texts_about
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 
     from outbox_core.effects.model import Enqueued, NewTask, Revoked
     from outbox_core.effects.store import EffectWriter
@@ -127,6 +127,10 @@ class TaskMethods(OutboxBase):
             return []
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         return revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)
+
+    async def arevoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
+        """Like `revoke`, without blocking the event loop."""
+        return await self._in_thread(lambda _: self.revoke(*task_ids, tenant=tenant, terminate=terminate), None)
 
 
 def enqueue_tasks(
@@ -260,6 +264,10 @@ class TaskBlock:
         if len(self._tasks) >= MAX_COMMAND_ROWS and not self._awaited:
             self._flush(within)
         return True
+
+    def holds(self, task_ids: Container[str]) -> bool:
+        """Return whether one of these calls is still buffered."""
+        return any(task.task_id in task_ids for task in self._tasks)
 
     def flush(self) -> None:
         """Store the buffered calls now, unless that would block an event loop."""

@@ -16,9 +16,9 @@ from celery import Celery, Task, _state
 from celery.app import base
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
-from celery.canvas import _chain, _chord, group
+from celery.canvas import Signature, _chain, _chord, group
 from celery.local import PromiseProxy, Proxy
-from celery.result import AsyncResult
+from celery.result import AsyncResult, ResultBase
 from celery.utils.functional import _regen
 from celery.utils.imports import symbol_by_name
 from kombu import serialization
@@ -184,6 +184,22 @@ def add_attributes(step: object) -> None:
     Context.__getattr__ = _missing_attribute
 
 
+def add_async_methods(of_results: Iterable[Callable[..., Any]], of_signatures: Iterable[Callable[..., Any]]) -> None:
+    """Give functions as methods to every result and signature. Celery creates them with its own classes."""
+    for cls, methods in ((ResultBase, of_results), (Signature, of_signatures)):
+        for method in methods:
+            setattr(cls, method.__name__, method)
+
+
+@cache
+def extend_current_task(running: Callable[[], Any]) -> None:
+    """Let `celery.current_task` fall back to the task that `running` returns. Celery keeps it for each thread."""
+    stack = _state._task_stack
+    own: Any = type(stack)
+    top = property(lambda self: own.top.fget(self) or running())
+    change_class(stack, type(own.__name__, (own,), {"top": top}))
+
+
 def _missing_attribute(_request: object, name: str) -> None:
     """A class attribute would take the header `scheduled_for` out of `request.headers`, and so out of a retry."""
     if name != "scheduled_for":
@@ -242,6 +258,11 @@ def is_awaited(result: Any) -> bool:
     return not getattr(result, "_cache", True)
 
 
+def keep_result(result: Any, meta: Any) -> None:
+    """Give an AsyncResult its value, as Celery's backends do."""
+    result._maybe_set_cache(meta)
+
+
 class FailureHooks(Backend):
     """Gives public names to the methods through which any backend passes on a failure."""
 
@@ -284,7 +305,7 @@ class KeyValueHooks(KeyValueStoreBackend):
         """Give an AsyncResult its value, as Celery's backends do."""
         self._ensure_not_eager()
         for _task_id, meta in metas():
-            result._maybe_set_cache(meta)
+            keep_result(result, meta)
 
     def _store_result(self, *args: Any, **options: Any) -> Any:
         return self.write_result(*args, **options)

@@ -5,11 +5,14 @@ Progress, groups and the results of ordinary tasks are values in a collection of
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import logging
 import time
 from collections import defaultdict
+from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery import states
@@ -29,11 +32,13 @@ from outbox_core.effects.unique import receipt_key
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import KeyValueHooks
+from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
 from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.sql.merged import read_receipts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+    from concurrent.futures import Future
 
     from outbox_core.store import ResultStore, StoredValue
     from outbox_core.tasks.current import CurrentAttempt
@@ -49,7 +54,10 @@ _MAX_INLINE_CHARS = len(_BASE64) + 4 * (MAX_TASK_RESULT_BYTES // 3 + 1)
 """Earlier releases can read a result up to this length."""
 
 _FIRST_POLL_S = 0.01
-_IDS_PER_READ = 10_000
+_POLLS_PER_AGE = 8
+"""A wait polls again after this fraction of the time that it has lasted."""
+
+_WARNING_GAP_S = 10.0
 _REVOKED = frozenset({DropReason.REVOKED, DropReason.EXPIRED, CANCELLED})
 _WITHOUT_RESULT = {DropReason.IGNORED.value: states.IGNORED, DropReason.REPLACED.value: states.STARTED}
 
@@ -85,10 +93,14 @@ class OutboxBackend(KeyValueHooks):
         return isinstance(exc, TransientError)
 
     @property
-    def _store(self) -> ResultStore:
+    def _outbox(self) -> Any:
         if not hasattr(self.app, "outbox"):
             raise ConfigurationError('the result backend "outbox" needs install(app), also to read results')
-        results: ResultStore = self.app.outbox.store.results
+        return self.app.outbox
+
+    @property
+    def _store(self) -> ResultStore:
+        results: ResultStore = self._outbox.store.results
         return results
 
     # Values
@@ -180,8 +192,9 @@ class OutboxBackend(KeyValueHooks):
         """Return whether a task has a state other than PENDING."""
         return bool(self.read_result(task_id)["status"] != states.PENDING)
 
-    def _read(self, task_ids: Sequence[str]) -> dict[str, Meta]:
-        rows = self._rows(task_ids)
+    def _read(self, task_ids: Sequence[str], fetched: Fetched | None = None) -> dict[str, Meta]:
+        store = fetched or self._store
+        rows = self._rows(task_ids, fetched)
         metas = {task_id: self._final(row) for task_id, row in rows.items() if _is_final(row)}
         attempt = current_attempt.get()
         if attempt is not None and attempt.stored_result and attempt.is_ending:
@@ -190,18 +203,18 @@ class OutboxBackend(KeyValueHooks):
                 metas[own["event_id"]] = self._decoded(attempt.stored_result)
         keys = {task_id: self.get_key_for_task(task_id) for task_id in task_ids if task_id not in metas}
         unknown = [task_id for task_id in keys if task_id not in rows]
-        values = self._store.values([*keys.values(), *map(receipt_key, unknown)]) if keys else {}
+        values = store.values([*keys.values(), *map(receipt_key, unknown)]) if keys else {}
         for task_id, key in keys.items():
             metas[task_id] = self._current(rows.get(task_id), values.get(key))
         if merged := read_receipts(values, unknown, self.tenant):
-            shared = self._read(list({task.task_id for task in merged.values()}))
+            shared = self._read(list({task.task_id for task in merged.values()}), fetched)
             metas |= {call_id: shared[task.task_id] for call_id, task in merged.items()}
         return {task_id: {**meta, "task_id": task_id} for task_id, meta in metas.items()}
 
-    def _rows(self, task_ids: Sequence[str]) -> dict[str, Row]:
+    def _rows(self, task_ids: Sequence[str], fetched: Fetched | None = None) -> dict[str, Row]:
         """Return the effect of each id that has one: that of the current tenant, or else the only one."""
         by_id: dict[str, dict[str, Row]] = defaultdict(dict)
-        for row in self._store.tasks(task_ids, self.tenant):
+        for row in (fetched or self._store).tasks(task_ids, self.tenant):
             by_id[row["event_id"]][row["tenant_id"]] = row
         rows = {}
         for task_id, by_tenant in by_id.items():
@@ -289,35 +302,76 @@ class OutboxBackend(KeyValueHooks):
         **_options: Any,
     ) -> Iterator[tuple[Any, Meta]]:
         """Yield each task's id and result when it is ready. Polls quickly at first, and outlasts a failover."""
-        waiting = {as_id(task_id): task_id for task_id in task_ids}
+        wait = _Wait(self, task_ids, interval)
         reported: dict[str, str] = {}
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-        pause = _FIRST_POLL_S
+        pause_s = 0.0
         while True:
-            for task_id, meta in self._poll(list(waiting)):
+            for task_id, meta in wait.take(wait.read(pause_s)).items():
                 if on_message and meta["status"] != states.PENDING and reported.get(task_id) != repr(meta):
                     reported[task_id] = repr(meta)
                     on_message(meta)
                 if meta["status"] in states.READY_STATES:
-                    yield waiting.pop(task_id), meta
-            if not waiting:
+                    yield wait.waiting.pop(task_id), meta
+            if not wait.waiting:
                 return
             if on_interval:
                 on_interval()
-            remaining = deadline - time.monotonic()
-            if remaining <= 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 raise ResultTimeoutError("The operation timed out.")
-            pause = min(1.5 * pause, interval or 0.5)
-            time.sleep(min(pause, remaining))
+            pause_s = min(wait.pause_s, remaining_s)
 
-    def _poll(self, task_ids: Sequence[str]) -> Iterator[tuple[str, Meta]]:
-        for start in range(0, len(task_ids), _IDS_PER_READ):
-            try:
-                metas = self._read(task_ids[start : start + _IDS_PER_READ])
-            except TransientError as error:
+    async def aget_many(self, task_ids: Iterable[Any], interval: float | None) -> AsyncIterator[tuple[Any, Meta]]:
+        """Like `get_many`, without blocking the event loop."""
+        wait = _Wait(self, task_ids, interval)
+        pause_s = 0.0
+        while wait.waiting:
+            read = wait.read(pause_s)
+            with suppress(TransientError):  # `take` logs it.
+                await asyncio.wrap_future(read)
+            for task_id, meta in wait.take(read).items():
+                if meta["status"] in states.READY_STATES:
+                    yield wait.waiting.pop(task_id), meta
+            pause_s = wait.pause_s
+
+    async def aread_results(self, task_ids: Iterable[Any]) -> dict[str, Meta]:
+        """Return the states and results of tasks, without blocking the event loop. Raises TransientError."""
+        return await asyncio.wrap_future(_Wait(self, task_ids, None).read(0.0))
+
+
+class _Wait:
+    """One caller's reads of the results that it is still `waiting` for. They share commands with other callers'."""
+
+    _warned_at = -_WARNING_GAP_S
+
+    def __init__(self, backend: OutboxBackend, task_ids: Iterable[Any], interval_s: float | None) -> None:
+        self.waiting = {as_id(task_id): task_id for task_id in task_ids}
+        keys = [*map(backend.get_key_for_task, self.waiting), *map(receipt_key, self.waiting)]
+        self._needs = Needs(self.waiting, keys)
+        self._read = backend._read  # noqa: SLF001 - it is part of the backend
+        self._poller = poller_of(backend._outbox)  # noqa: SLF001 - as above
+        self._interval_s = interval_s or 0.5
+        self._began_at = time.monotonic()
+
+    @property
+    def pause_s(self) -> float:
+        """The time until the next read."""
+        return min(max(_FIRST_POLL_S, (time.monotonic() - self._began_at) / _POLLS_PER_AGE), self._interval_s)
+
+    def read(self, delay_s: float) -> Future[dict[str, Meta]]:
+        """Ask for a read after a delay."""
+        return self._poller.submit(self._needs, partial(self._read, list(self.waiting)), delay_s)
+
+    def take(self, read: Future[dict[str, Meta]]) -> dict[str, Meta]:
+        """Wait for a read, and return nothing if MongoDB is unavailable."""
+        try:
+            return read.result()
+        except TransientError as error:
+            if time.monotonic() - _Wait._warned_at >= _WARNING_GAP_S:
+                _Wait._warned_at = time.monotonic()
                 _logger.warning("results cannot be read, still waiting: %s", error)
-                return
-            yield from metas.items()
+            return {}
 
 
 def _is_final(row: Row) -> bool:

@@ -7,7 +7,7 @@ import inspect
 from contextvars import ContextVar
 from functools import cached_property, lru_cache, partial, wraps
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from celery import Task
 from celery.app.task import Context
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     from outbox_core.tasks.api import TaskMethods
     from outbox_core.tasks.current import CurrentAttempt
+    from outbox_core.tasks.protocols import TaskSteps
 
 _T = TypeVar("_T")
 
@@ -46,6 +47,12 @@ _async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", defa
 
 class _Default(cached_property[_T]):
     """A property that is not cached, and that yields to an attribute of the same name that a base class sets."""
+
+    @overload
+    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+
+    @overload
+    def __get__(self, instance: object, owner: type | None = None) -> _T: ...
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         return self if instance is None else self.func(instance)
@@ -76,6 +83,13 @@ class DurableTask(Task):
     """Whether it is one of the outbox's messages, which has this class only through the app's."""
     outbox_remote = False
     """Whether it stands in for a task that this process has not imported."""
+
+    if TYPE_CHECKING:
+
+        @cached_property
+        def step(self) -> TaskSteps:
+            """The steps of the running task. `install` gives this attribute to every task."""
+            raise NotImplementedError
 
     def __new__(cls, *_args: Any, **_kwargs: Any) -> Self:
         """Prepare the task here, because a base class's own `__init__` need not call this class's."""
@@ -129,13 +143,28 @@ class DurableTask(Task):
         """The transaction of a running transactional task, with `database`, `session` and `append`."""
         transaction = current_transaction.get()
         if not isinstance(transaction, OutboxTransaction):
-            raise _NoTransactionError(f"task {self.name} has no transaction; declare it with transactional=True")
+            raise _UnavailableError(f"task {self.name} has no transaction; declare it with transactional=True")
         return transaction
 
     @_Default
     def tenant(self) -> str:
         """The tenant of the running task."""
         return current_tenant.get()
+
+    @_Default
+    def lifespan(self) -> Any:
+        """What the `lifespan` of `install` has yielded in this process."""
+        try:
+            return self.app.outbox_installation.tasks.lifespan.value
+        except (AttributeError, LookupError):
+            problem = "pass lifespan= to install(), and use self.lifespan in an async task that runs as a task"
+            raise _UnavailableError(f"task {self.name} has no lifespan; {problem}") from None
+
+    @_Default
+    def is_cancelled(self) -> bool:
+        """Whether the run should stop, because it was terminated, has lost its claim or has passed a time limit."""
+        attempt = current_attempt.get()
+        return attempt is not None and attempt.is_cancelled
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
         """Store a call and return its AsyncResult. Raises InvalidInputError or TransientError."""
@@ -208,7 +237,7 @@ def _default_rates(app: Any) -> list[object]:
     return [app.conf.task_default_rate_limit, *(one.get("rate_limit") for one in annotations)]
 
 
-class _NoTransactionError(ConfigurationError, AttributeError):
+class _UnavailableError(ConfigurationError, AttributeError):
     """Also an AttributeError, so that tools can inspect a task's attributes."""
 
 
@@ -238,10 +267,15 @@ def outbox_of(task: Task) -> TaskMethods:
     return outbox
 
 
+def coroutine_task() -> Any:
+    """Return the task whose coroutine is running, or None."""
+    running = _async_request.get()
+    return running and running[0]
+
+
 def calling_task(app: Any) -> Any:
     """Return the application's task that is running, or None."""
-    running = _async_request.get()
-    task = running[0] if running else app.current_worker_task
+    task = coroutine_task() or app.current_worker_task
     if task is None or (task.name.startswith("outbox.") and not is_durable(task)):
         return None
     return task
@@ -296,6 +330,8 @@ def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., 
         as_errback = bool(args) and isinstance(args[0], Context)
         if thread_request(task).called_directly and not as_errback:
             return function(*args, **kwargs)
+        if hasattr(task.app, "outbox") and not in_event_loop():  # A stored call has entered it already.
+            task.app.outbox_installation.tasks.lifespan.enter()
         with assigned(_async_request, (task, task.request)):
             result = function(*args, **kwargs)
             try:

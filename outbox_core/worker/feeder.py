@@ -230,14 +230,15 @@ class PoolFeeder:
 
     def terminate(self, job: Job) -> None:
         """End and revoke a running job, as `revoke(terminate=True)` does, if the pool can."""
-        if not self.has_limits:
-            effect = job.effect
-            _logger.warning("Task %s[%s] will finish: this pool cannot terminate it", effect.bot_id, effect.event_id)
-            return
         for request in self._requests_of(job):
-            _logger.info("Terminating %s[%s] for an operator", request.name, request.id)
             request.stop_and_revoke()
-            self._terminated.append(request)
+            if self.has_limits or getattr(request.task, "outbox_async", False):
+                _logger.info("Terminating %s[%s] for an operator", request.name, request.id)
+            else:
+                text = "Task %s[%s] will finish unless it checks is_cancelled: this pool cannot terminate it"
+                _logger.warning(text, request.name, request.id)
+            if self.has_limits:
+                self._terminated.append(request)
         self._check_unwanted = True
         self._wake()
 

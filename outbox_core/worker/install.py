@@ -7,7 +7,7 @@ import json
 import logging
 import os
 import sys
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from importlib import import_module
 from pathlib import Path
@@ -63,14 +63,20 @@ _WORKER_MODULES = (
 
 
 def install(
-    app: Celery, settings: Settings | None = None, *, durable: str | Iterable[str] = (), periodic: bool = False
+    app: Celery,
+    settings: Settings | None = None,
+    *,
+    durable: str | Iterable[str] = (),
+    periodic: bool = False,
+    lifespan: Callable[..., AbstractAsyncContextManager[object]] | None = None,
 ) -> Outbox:
     """Add the outbox to a Celery app and return it. It is also available as `app.outbox`.
 
     The app's workers and beat then run durable tasks, bots and observers. This neither connects nor loads the app's
     configuration. `settings` defaults to the OUTBOX_* variables. `durable` holds the names or patterns, such as
     "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of
-    `beat_schedule` instead of beat. Raises ConfigurationError.
+    `beat_schedule` instead of beat. Each process enters `lifespan` before its first async task, which finds what it
+    yields in `self.lifespan`. Raises ConfigurationError.
     """
     if not isinstance(app, Celery):
         raise ConfigurationError(f"install() takes a Celery app, not {app!r:.80}")
@@ -86,6 +92,8 @@ def install(
         raise ConfigurationError("install() was already called for this app with other settings")
     select_tasks(app, patterns)
     app.outbox_installation.is_periodic |= periodic
+    if lifespan is not None:
+        app.outbox_installation.tasks.lifespan.define(lifespan, app)
     return outbox
 
 
@@ -371,7 +379,8 @@ class Installation:
             HealthFile(self.app, self.settings).watch_beat(beat.scheduler)
 
     def _flush(self, _sender: object) -> None:
-        """Send what is buffered. A pool process exits without running atexit handlers."""
+        """Leave the lifespan, and send what is buffered. A pool process exits without running atexit handlers."""
+        self.tasks.lifespan.leave()
         self.outbox.flush_spans()
         self.outbox.flush_meters()
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import billiard
 from billiard.common import TERM_SIGNAL
 
+from outbox_core.effects.cancellation import current_cancellation
 from outbox_core.effects.running import assigned
 from outbox_core.errors import OutboxError
 from outbox_core.events.drain import drain_group
@@ -80,7 +81,7 @@ def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
     """Run one effect."""
     outbox = outboxes[hostname]
     exchange = Exchange(headers)
-    with _deferring_sigterm, assigned(current_exchange, exchange):
+    with _deferring_sigterm, assigned(current_exchange, exchange), assigned(current_cancellation, job.cancellation):
         reply = Reply(run_effect(outbox.tenant, outbox.runtime, job))
     traced = exchange.traced
     if traced is not None and traced.info:
@@ -150,6 +151,8 @@ class _SigtermGuard:
             terminate = self._received == {signal.SIGTERM, _CONFIRM} and not self._terminated
         if terminate and callable(self._previous):
             self._terminated = True  # A second call would end the process before the task has cleaned up.
+            if cancellation := current_cancellation.get():
+                cancellation.is_set = True  # For the task's other threads. The pool's handler interrupts this one.
             self._previous(signal.SIGTERM, frame)
 
 

@@ -25,6 +25,7 @@ from celery.worker import state
 from celery.worker.request import Request
 
 from outbox_core.common.redaction import hidden_values, redact_arguments, redact_text, redact_value
+from outbox_core.effects.cancellation import Cancellation
 from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import RAISED, Crashed, Dropped, DropReason
 from outbox_core.effects.states import DONE, DROP, SUSPEND, State
@@ -216,10 +217,18 @@ class OutboxRequest(RequestHooks):
         _logger.log(level, "%s time limit (%ss) exceeded for %s[%s]", kind, timeout, self.name, self.id)
 
     def cancel(self, pool: Any, signal: Any = None, emit_retry: bool = True) -> None:  # noqa: ARG002, FBT001, FBT002 - Celery's signature
-        """End the run without revoking it. A pool that cannot end a task lets it finish. Any thread may call this."""
+        """End the run without revoking it. Any thread may call this."""
         self.mark_cancelled()
+        self._stop(CANCEL_GRACE_S)
+
+    def _stop(self, grace_s: float) -> None:
+        """In a pool that cannot end a run, cancel its coroutine, or leave it to notice `is_cancelled`."""
+        cancellation = getattr(self.work, "cancellation", None) or Cancellation()
         if self.feeder.has_limits:
-            self.feeder.stopper.stop(self, CANCEL_GRACE_S)
+            cancellation.is_set = True
+            self.feeder.stopper.stop(self, grace_s)
+        else:
+            cancellation.cancel()
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's signature
         """Send a task event through the worker's current connection, if it has one."""
@@ -368,7 +377,10 @@ class EffectRequest(OutboxRequest):
         if self.ended:
             return
         number = platform_signals.signum(signal or TERM_SIGNAL)
-        if number in _TERM_SIGNALS and self.feeder.has_limits:
+        if not self.feeder.has_limits:  # The run may finish nevertheless, so its end announces the termination.
+            self.stop_and_revoke()
+            return
+        if number in _TERM_SIGNALS:
             self.stop_and_revoke()
         else:
             pool.terminate_job(self.worker_pid, number)
@@ -379,7 +391,7 @@ class EffectRequest(OutboxRequest):
     def stop_and_revoke(self) -> None:
         """End the run, and revoke the task once it has ended. Any thread may call this."""
         self._revoking = True
-        self.feeder.stopper.stop(self, TERMINATE_GRACE_S)
+        self._stop(TERMINATE_GRACE_S)
 
     @property
     def _parameters(self) -> Sequence[str]:

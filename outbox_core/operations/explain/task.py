@@ -109,7 +109,10 @@ def _running_reasons(context: ExplainContext, effect: Mapping[str, Any], *, has_
     elif effect.get("terminated_claim") != effect.get("claim_id"):
         yield "it was revoked, so it will not be retried; terminate it to stop this run"
     elif worker is not None and worker.pool not in _KILLING_POOLS:
-        yield f"the {worker.pool} pool cannot terminate a task, so this run will finish; it will not be retried"
+        yield (
+            f"the {worker.pool} pool cannot terminate a task, so this run finishes unless it is a coroutine or checks "
+            "is_cancelled; it will not be retried"
+        )
     else:
         yield "it is being terminated; if its worker cannot do that, this run finishes and is not retried"
 

@@ -33,6 +33,7 @@ from outbox_core.common.redaction import hidden_values
 from outbox_core.common.system import retry_transient
 from outbox_core.common.tracebacks import place_of
 from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.effects.cancellation import Cancellation, current_cancellation
 from outbox_core.effects.chords import ChordKept, check_call
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.ending import continuing, replacing_ids
@@ -46,6 +47,7 @@ from outbox_core.errors import (
     ConfigurationError,
     InvalidInputError,
     RetryLater,
+    RunCancelledError,
     UnclearCommitError,
 )
 from outbox_core.tasks import framework
@@ -108,6 +110,10 @@ class Attempt:
         self._lock = threading.Lock()
         self._log = RunLog()
         self._request: Mapping[str, Any] = {}
+        self._cancellation = current_cancellation.get() or Cancellation()
+        self._limits: tuple[timedelta | None, timedelta | None] = (None, None)
+        self._began_at = 0.0
+        self._noticed_hard_limit = False
 
     @property
     def is_ending(self) -> bool:
@@ -119,6 +125,17 @@ class Attempt:
     def is_replacing(self) -> bool:
         """Whether what is stored now takes the task's place."""
         return self._replacing
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the run should stop. Once it has seen that, what it returns does not count as a success."""
+        if self._cancellation.is_set:
+            self._cancellation.noticed = True
+            return True
+        elapsed = timedelta(seconds=self.run.runtime.clock.monotonic() - self._began_at)
+        is_past_hard, is_past_soft = (limit is not None and elapsed >= limit for limit in self._limits)
+        self._noticed_hard_limit |= is_past_hard
+        return is_past_hard or is_past_soft
 
     @cached_property
     def hidden(self) -> Sequence[str]:
@@ -375,6 +392,10 @@ class Attempt:
         if self.run.exhausted:
             raise WorkerLostError(f"its worker was lost {self.run.effect.attempts} times")
         hard, soft = time_limits(task, task.request.timelimit, self._worker.time_limits)
+        if task.outbox_async:
+            self._worker.lifespan.enter()
+        self._limits = (hard, soft)
+        self._began_at = self.run.runtime.clock.monotonic()
         if self.run.pool_limits:
             return self._call(body, None, None)
         if not task.transactional or hard is None:
@@ -423,7 +444,7 @@ class Attempt:
     def _run_body(self, body: Callable[[], Any]) -> Outcome | None:
         """Return the outcome if a step has ended the run, whatever the body then returned or raised."""
         try:
-            self._result = body()
+            self._result = self._unless_cancelled(body)
         except BaseException as error:
             reraise_shutdown(error)
             if self._steps is None:
@@ -443,6 +464,22 @@ class Attempt:
             self._steps.require_awaited(ended=True)
         self._lost = self._steps.lost
         return self._steps.stopped
+
+    def _unless_cancelled(self, body: Callable[[], Any]) -> object:
+        """Call the body. If it has stopped because of `is_cancelled`, end the run as the prefork pool would."""
+        try:
+            result = body()
+        except Exception:
+            self._raise_if_noticed()
+            raise
+        self._raise_if_noticed()
+        return result
+
+    def _raise_if_noticed(self) -> None:
+        if self._cancellation.noticed:
+            raise RunCancelledError
+        if self._noticed_hard_limit and self._limits[0] is not None:
+            raise BotOverstayedError(self._limits[0])
 
     def _success(self) -> Outcome:
         run = self.run

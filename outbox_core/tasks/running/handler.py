@@ -30,6 +30,7 @@ from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.internals import default_options
 from outbox_core.tasks.running.attempt import Attempt
 from outbox_core.tasks.running.claimed import drop_reason, has_expired
+from outbox_core.tasks.running.lifespan import Lifespan
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.sending.calls import RESULTS_OF, build_call, custom_headers
 from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
@@ -82,6 +83,7 @@ class AppTasks:
         self.app = app
         self.hostname = socket.gethostname()
         self.time_limits: tuple[float | None, float | None] = (None, None)
+        self.lifespan = Lifespan()
         self._handlers: dict[str, Handler] = {}
         self._leaving: mmap.mmap | None = None
 

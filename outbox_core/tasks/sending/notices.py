@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import logging
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.utils.saferepr import saferepr
 
+from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import redact_arguments, redact_value
+from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.flow import broker_queue
 from outbox_core.tasks.internals import sent_events
 from outbox_core.tasks.serialization import read_headers, without_object_ids
@@ -29,9 +33,19 @@ _TIMEOUTS = dict.fromkeys(("socket_timeout", "socket_connect_timeout", "read_tim
 
 
 def send_sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
-    """Publish `task-sent`, with the caller's producer and retry policy as in Celery."""
+    """Publish `task-sent`, with the caller's producer and retry policy as in Celery. An event loop does not wait."""
+    publish = partial(_publish_sent, task, call, _sent_event(task, call, args, kwargs), options)
+    if in_event_loop() and not options.get("producer"):
+        _event_sender.get().submit(publish)
+    else:
+        publish()
+
+
+_event_sender = PerProcess(lambda: ThreadPoolExecutor(1, "outbox-events"))
+
+
+def _publish_sent(task: DurableTask, call: NewTask, event: dict[str, Any], options: Mapping[str, Any]) -> None:
     app = task.app
-    event = _sent_event(task, call, args, kwargs)
     retry = app.conf.task_publish_retry if options.get("retry") is None else options["retry"]
     policy = {**app.conf.task_publish_retry_policy, **(options.get("retry_policy") or {})}
     try:

@@ -14,15 +14,18 @@ from outbox_core.common.ids import is_built_in
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS
 from outbox_core.tasks.builtins import ACCUMULATE, MAP, STARMAP, register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, store_calls
 from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, with_tenant
 from outbox_core.tasks.current import Message, current_attempt
 from outbox_core.tasks.internals import (
+    add_async_methods,
     add_attributes,
     default_options,
     divert_send_task,
+    extend_current_task,
     on_finalize,
     publisher,
     wrap_backends,
@@ -37,7 +40,7 @@ from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected, warn_once
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
-from outbox_core.tasks.task import calling_task, is_durable, outbox_of, remote_task
+from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, outbox_of, remote_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -57,6 +60,8 @@ def extend_sending(app: Any) -> None:
     wrap_backends(app, extend_backend)
     extend_canvas()
     add_attributes(StepAttribute())
+    add_async_methods(RESULT_METHODS, SIGNATURE_METHODS)
+    extend_current_task(coroutine_task)
     on_finalize(app, partial(register_builtins, app))
 
 

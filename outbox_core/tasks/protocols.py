@@ -1,0 +1,149 @@
+"""The types of tasks, results, signatures and steps, as type checkers see them. Celery has none of its own."""
+
+# ruff: noqa: D102 - the classes that they describe document their methods
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.common.limits import Duration
+    from outbox_core.events.transaction import OutboxTransaction
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_Value_co = TypeVar("_Value_co", covariant=True)
+_Called_co = TypeVar("_Called_co", covariant=True)
+
+
+class TaskResult(Protocol[_Value_co]):
+    """An `AsyncResult` with the type of its value. Its other attributes are not checked."""
+
+    @property
+    def id(self) -> str: ...
+
+    @property
+    def state(self) -> str: ...
+
+    @property
+    def duplicate(self) -> bool | None: ...
+
+    def get(self, timeout: float | None = None, **options: Any) -> _Value_co: ...
+
+    async def aget(self, timeout: float | None = None, **options: Any) -> _Value_co: ...  # noqa: ASYNC109 - as in `get`
+
+    async def astate(self) -> str: ...
+
+    async def arevoke(self, **options: Any) -> None: ...
+
+    def __getattr__(self, name: str) -> Any: ...
+
+
+class TaskSignature(Protocol[_Value_co]):
+    """A `Signature` with the type of its task's value."""
+
+    def delay(self, *args: Any, **kwargs: Any) -> TaskResult[_Value_co]: ...
+
+    def apply_async(self, *args: Any, **options: Any) -> TaskResult[_Value_co]: ...
+
+    async def adelay(self, *args: Any, **kwargs: Any) -> TaskResult[_Value_co]: ...
+
+    async def aapply_async(self, *args: Any, **options: Any) -> TaskResult[_Value_co]: ...
+
+    def set(self, **options: Any) -> TaskSignature[_Value_co]: ...
+
+    @overload
+    def __or__(self, other: TaskSignature[_T], /) -> TaskSignature[_T]: ...
+
+    @overload
+    def __or__(self, other: object, /) -> TaskSignature[Any]: ...
+
+    def __ror__(self, other: object, /) -> TaskSignature[_Value_co]: ...
+
+    def __getattr__(self, name: str) -> Any: ...
+
+
+class TypedTask(Protocol[_P, _Value_co, _Called_co]):
+    """What `durable_task` returns: a task with its parameters, its result's value, and what a direct call returns."""
+
+    @property
+    def name(self) -> str: ...
+
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _Called_co: ...
+
+    def delay(self, *args: _P.args, **kwargs: _P.kwargs) -> TaskResult[_Value_co]: ...
+
+    def delay_on_commit(self, *args: _P.args, **kwargs: _P.kwargs) -> None: ...
+
+    async def adelay(self, *args: _P.args, **kwargs: _P.kwargs) -> TaskResult[_Value_co]: ...
+
+    def si(self, *args: _P.args, **kwargs: _P.kwargs) -> TaskSignature[_Value_co]: ...
+
+    def s(self, *args: Any, **kwargs: Any) -> TaskSignature[_Value_co]: ...
+
+    def apply_async(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> TaskResult[_Value_co]: ...
+
+    async def aapply_async(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> TaskResult[_Value_co]: ...
+
+    def __getattr__(self, name: str) -> Any: ...
+
+
+class TaskSteps(Protocol):
+    """`self.step` of a synchronous task."""
+
+    @property
+    def idempotency_key(self) -> str: ...
+
+    @overload
+    def run(
+        self, name: str, function: Callable[_P, Coroutine[Any, Any, _T]], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> _T: ...
+
+    @overload
+    def run(self, name: str, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T: ...
+
+    def transaction(self, name: str, /, body: Callable[[OutboxTransaction], _T]) -> _T: ...
+
+    def sleep(self, name: str, /, duration: Duration | datetime) -> None: ...
+
+    def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any: ...
+
+    @overload
+    def call(self, name: str, /, signature: TaskSignature[_T]) -> _T: ...
+
+    @overload
+    def call(self, name: str, /, signature: object) -> Any: ...
+
+
+class AsyncTaskSteps(Protocol):
+    """`self.step` of an `async def` task."""
+
+    @property
+    def idempotency_key(self) -> str: ...
+
+    @overload
+    async def run(
+        self, name: str, function: Callable[_P, Awaitable[_T]], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> _T: ...
+
+    @overload
+    async def run(self, name: str, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T: ...
+
+    async def transaction(self, name: str, /, body: Callable[[OutboxTransaction], _T]) -> _T: ...
+
+    async def sleep(self, name: str, /, duration: Duration | datetime) -> None: ...
+
+    async def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any: ...  # noqa: ASYNC109 - it suspends the task
+
+    @overload
+    async def call(self, name: str, /, signature: TaskSignature[_T]) -> _T: ...
+
+    @overload
+    async def call(self, name: str, /, signature: object) -> Any: ...
