@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from outbox_core.boards.model import Board as Board
     from outbox_core.boards.model import Card as Card
     from outbox_core.boards.projectors import Projection as Projection
+    from outbox_core.effects.batches import Batch as Batch
+    from outbox_core.effects.batches import BatchCall as BatchCall
     from outbox_core.effects.dead_letters import DeadLetter as DeadLetter
     from outbox_core.effects.dead_letters import SettleReport as SettleReport
     from outbox_core.effects.pauses import Pause as Pause
@@ -83,6 +85,7 @@ _EXPORTS = {
     "boards.changes": "CardChanged ColumnChanged",
     "boards.model": "Board Card",
     "boards.projectors": "Projection",
+    "effects.batches": "Batch BatchCall",
     "effects.dead_letters": "DeadLetter SettleReport",
     "effects.pauses": "Pause",
     "effects.pausing": "Resumed",

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from outbox_core.common.limits import Duration, Limits
+    from outbox_core.effects.batches import Batch
     from outbox_core.effects.quotas import Limit
     from outbox_core.events.model import Event
     from outbox_core.lifecycle.observers import Reconciliation
@@ -92,6 +93,7 @@ def bot(  # noqa: PLR0913 - one keyword per option
     rate_limit: str | float | None = None,
     per_tenant: bool = False,
     limit: Limit | None = None,
+    batch: Batch | None = None,
     ordering_key: Callable[[Event], object] | None = None,
     on_dead_letter: str = "block",
 ) -> Callable[[_Function], _Function]:
@@ -115,6 +117,7 @@ def bot(  # noqa: PLR0913 - one keyword per option
             rate_limit=rate_limit,
             per_tenant=per_tenant,
             limit=limit,
+            batch=batch,
             ordering_key=ordering_key,
             on_dead_letter=on_dead_letter,
         )

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING, TypeAlias
 
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import Clock, Entropy, Interrupt
 from outbox_core.effects.controls import KnownControls
 from outbox_core.effects.flow import NO_FLOW, Flow
+from outbox_core.effects.quotas import Quota
 from outbox_core.handlers import Registry
 from outbox_core.telemetry.context import LogThrottle, Spans
 from outbox_core.telemetry.meters import Meters
@@ -19,7 +21,6 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.projectors import Projector
     from outbox_core.effects.hints import Hints
-    from outbox_core.effects.quotas import Quota
     from outbox_core.events.bots import Bot
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.events import LifecycleEvent
@@ -48,6 +49,12 @@ RunScope: TypeAlias = "Callable[[str, str], AbstractContextManager[None]]"
 def no_scope(_name: str, _run_id: str) -> AbstractContextManager[None]:
     """Return a scope that does nothing."""
     return nullcontext()
+
+
+@lru_cache(maxsize=10_000)
+def _of_each_tenant(bot_id: str) -> Quota:
+    """A batch without a limit needs a permit only so that one worker takes all of it."""
+    return Quota(bot_id, per_tenant=True)
 
 
 def _never() -> bool:
@@ -90,8 +97,11 @@ class Runtime:
 
     def quota(self, bot_id: str) -> Quota | None:
         """Return the limit of a bot or task, without overrides, or None if its calls need no permit."""
-        quota = self.flow(bot_id).quota(bot_id)
-        return quota if self.controls.stored.restricts(quota) else None
+        flow = self.flow(bot_id)
+        quota = flow.quota(bot_id)
+        if self.controls.stored.restricts(quota):
+            return quota
+        return _of_each_tenant(bot_id) if flow.batch else None
 
     def declared_quotas(self) -> dict[str, Quota]:
         """Return the limits that this process's code gives to its bots and tasks, by their ids."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from benchmarks.cases import (
     appends,
+    batches,
     chords,
     commands,
     dispatcher,
@@ -31,6 +32,7 @@ CASES = (
     *dispatcher.CASES,
     *fleet.CASES,
     *durable.CASES,
+    *batches.CASES,
     *sql.CASES,
     *chords.CASES,
     *steps.CASES,

@@ -165,6 +165,7 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         ("raised at", "" if task.error_at == UNKNOWN_PLACE else task.error_at),
         ("progress", task.progress),
         ("result", detail.result),
+        ("batch", task.batch),
         ("queue", task.queue or default_queue),
         ("tenant", "" if task.tenant_id == DEFAULT_TENANT else task.tenant_id),
         ("called", _moment(task.created_at, detail.now)),

@@ -29,6 +29,9 @@ _MAX_TENANT_SLOTS = 1_000
 _PLACE_KEPT = timedelta(seconds=2.5)
 """A queue waits at its place for this long after it could have started. Its workers' polls renew that."""
 
+_FORMING_S = 0.05
+"""How soon a worker tries again after another one has taken the batch that it wanted."""
+
 _SPARE_OFFERS = 16
 """How many more effects than it wants a request offers, because concurrent requests read the same ones."""
 
@@ -40,6 +43,8 @@ class _Limit:
     limiter: Limiter
     ended: Sequence[Permit]
     due: Sequence[Mapping[str, Any]] | None
+    is_claiming: bool
+    """Whether a permit's claim is still to be written."""
 
     @property
     def was_full(self) -> bool:
@@ -57,9 +62,10 @@ class NextTurn:
 
 
 def is_closed(runtime: Runtime, queue: str, tenant_id: str) -> bool:
-    """Return whether this process knows that a hold or a rate keeps a tenant, or for "" all, from starting soon."""
+    """Return whether this process knows that a hold, a rate or a batch keeps a tenant, or for "" all, waiting."""
     quota = runtime.quota(limited_bot(queue))
-    return quota is not None and runtime.controls.is_closed(quota, tenant_id)
+    controls = runtime.controls
+    return quota is not None and (controls.is_closed(quota, tenant_id) or controls.is_filling(queue, tenant_id))
 
 
 class Admission:
@@ -67,6 +73,8 @@ class Admission:
 
     After `claim`, `wait_s` is the time until the hold and the rate allow another start. That start `is_reserved` if
     other queues must leave it to this one. Otherwise `next_turn` may name the queue that is to have it.
+
+    A claim for a `Batch` takes one batch, under the permit of its first effect.
     """
 
     def __init__(self, store: Store, runtime: Runtime, queue: str) -> None:
@@ -77,6 +85,7 @@ class Admission:
         self._runtime = runtime
         self._queue = queue
         self._quota = runtime.quota(limited_bot(queue))
+        self._batch = runtime.flow(limited_bot(queue)).batch
 
     @classmethod
     def of(cls, store: Store, runtime: Runtime, queue: str) -> Admission | None:
@@ -90,8 +99,13 @@ class Admission:
         return self._quota is not None and not self._quota.per_tenant
 
     def time_to_start(self, tenant_id: str) -> float:
-        """Return the seconds until the hold, the rate and the turns of other queues allow a start."""
-        limiter = self._first_limit(tenant_id).limiter
+        """Return the seconds until the hold, the rate, the batch and the turns of other queues allow a start."""
+        limit = self._first_limit(tenant_id)
+        limiter = limit.limiter
+        if self._batch and (due := self.store.limiters.waiting(limiter, self._queue, self._batch.size, tenant_id, ())):
+            filling_s = self._batch.choose(due, limiter.now).wait_s
+            if filling_s > limiter.wait_s:
+                return filling_s
         reserved_s = [(place.until - limiter.now).total_seconds() for place in limiter.ahead]
         return limiter.wait_s or min(reserved_s, default=0.0)
 
@@ -117,12 +131,18 @@ class Admission:
         if not first.limiter.available(first.quota, wanted):
             self._keep_place(first, tenant_id, paused)
             return None
+        if self._batch and first.is_claiming:  # Its other effects still look free.
+            self.wait_s = _FORMING_S
+            return None
         limits, documents = self._choose(first, tenant_id, wanted, paused)
         documents = [document for document in documents if suspects or not expired_twice(document)]
         if not documents:
             self._leave_place(first)
             return None
-        return self._claim_permitted(limits, documents, wanted)
+        claim = self._claim_permitted(limits, documents, wanted)
+        if self._batch and claim is None:
+            self.wait_s = self.wait_s or _FORMING_S
+        return claim
 
     @property
     def _has_two_limits(self) -> bool:
@@ -134,16 +154,31 @@ class Admission:
         """Return the waiting effects of the next tenant that has a free slot, and the limits that apply to them."""
         count = first.limiter.available(first.quota, min(wanted, _MAX_STARTS))
         skipped = self._paused_tenants(paused)
-        while documents := self._waiting(first, tenant_id, count, skipped):
-            if not self._has_two_limits:
+        if self._batch and self.across_tenants:
+            skipped += self._runtime.controls.filling_tenants(self._queue)
+        while due := self._waiting(first, tenant_id, count, skipped):
+            documents = self._ready(due, first.limiter.now)
+            if documents and not self._has_two_limits:
                 return [first], documents
-            slots = self._tenant_limit(documents[0]["tenant_id"])
-            if slots.limiter.available(slots.quota, count):
-                return [first, slots], documents
+            if documents:
+                slots = self._tenant_limit(due[0]["tenant_id"])
+                if slots.limiter.available(slots.quota, count):
+                    return [first, slots], documents
             if not self.across_tenants:
                 break
-            skipped.append(documents[0]["tenant_id"])
+            skipped.append(due[0]["tenant_id"])
         return (), ()
+
+    def _ready(self, due: Sequence[Mapping[str, Any]], now: datetime) -> Sequence[Mapping[str, Any]]:
+        """Return the effects of one tenant that may start. A batch may have to wait for more."""
+        if self._batch is None:
+            return due
+        effects, wait_s = self._batch.choose(due, now)
+        self._runtime.controls.note_filling(self._queue, due[0]["tenant_id"], now, wait_s)
+        if wait_s:
+            self.wait_s = min(self.wait_s or wait_s, wait_s)
+            self.is_reserved = True
+        return () if wait_s else effects
 
     def _note(self, limit: _Limit, limiter: Limiter) -> None:
         """Set the public attributes from the latest state of the queue's own limiter."""
@@ -191,7 +226,7 @@ class Admission:
 
     def _waiting(self, limit: _Limit, tenant_id: str, count: int, skipped: list[str]) -> Sequence[Mapping[str, Any]]:
         tenant = None if self.across_tenants else tenant_id
-        size = 2 * count + _SPARE_OFFERS
+        size = self._batch.size + 1 if self._batch else 2 * count + _SPARE_OFFERS
         if limit.due is not None:
             return next_waiting(limit.due, limit.limiter, tenant, skipped)[:size]
         return self.store.limiters.waiting(limit.limiter, self._queue, size, tenant, skipped)
@@ -204,7 +239,9 @@ class Admission:
         tenant_id = documents[0]["tenant_id"]
         first = limits[0]
         now = first.limiter.now
-        most = 1 if any(document.get("runs_alone") for document in documents) else min(wanted, _MAX_STARTS)
+        batch = documents if self._batch else ()
+        documents = batch[:1] or documents
+        most = 1 if batch or any(document.get("runs_alone") for document in documents) else min(wanted, _MAX_STARTS)
         count = min(limit.limiter.available(limit.quota, most) for limit in limits)
         interval = timedelta(seconds=1 / first.quota.rate if first.quota.rate else 0)
         waits_until = now + interval + _PLACE_KEPT if min(wanted, len(documents)) > count else EPOCH
@@ -233,13 +270,13 @@ class Admission:
                 self.refund(tenant_id, granted, now)
                 return None
         claim = self.store.tenant(tenant_id).effects.claim_due(
-            len(documents),
+            len(batch or documents),
             worker=runtime.worker,
             lease=runtime.limits.effect_lease,
             queue=self._queue,
-            reserved=Reservation(claim_id, documents, now),
+            reserved=Reservation(claim_id, batch or documents, now, is_batch=bool(batch)),
         )
-        refunded = self.refund(tenant_id, granted - len(claim.effects), now)
+        refunded = self.refund(tenant_id, max(0, granted - len(claim.effects)), now)
         return replace(claim, more=more or refunded)
 
     def refund(self, tenant_id: str, count: int, since: datetime) -> bool:
@@ -278,7 +315,9 @@ class Admission:
         documents = {document["_id"]: document for document in survey.permitted}
         ended = [permit for permit in limiter.permits if permit.has_ended(documents.get(permit.effect_id), limiter.now)]
         hold = self._runtime.controls.stored.hold(quota, tenant_id)
-        return _Limit(key, quota, limiter.current(quota, hold, ended), ended, survey.due)
+        limiter = limiter.current(quota, hold, ended)
+        is_claiming = any(documents[one.effect_id].get("claim_id") != one.claim_id for one in limiter.permits)
+        return _Limit(key, quota, limiter, ended, survey.due, is_claiming)
 
     def _paused_tenants(self, known: Collection[str] | None) -> list[str]:
         if not self.across_tenants:

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import TYPE_CHECKING
+
+from outbox_core.errors import BotOverstayedError, RunCancelledError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from outbox_core.common.system import Clock
 
 
 class Cancellation:
     """Set when a run is terminated, or loses its claim. A pool process gets one of its own.
 
-    It is `noticed` once the run has acted on it, so that what the run returns is incomplete. It takes no lock, because
-    signal handlers set it.
+    It takes no lock, because signal handlers set it.
     """
 
     def __init__(self) -> None:
         self.is_set = False
-        self.noticed = False
         self.interrupts: list[Callable[[], object]] = []
 
     def __reduce__(self) -> tuple[type[Cancellation], tuple[()]]:
@@ -34,3 +37,44 @@ class Cancellation:
 
 
 current_cancellation: ContextVar[Cancellation | None] = ContextVar("outbox_cancellation", default=None)
+
+
+class StopCheck:
+    """Answers `is_cancelled` for one call of a task's function, whose time limits begin now."""
+
+    def __init__(self, clock: Clock, hard: timedelta | None = None, soft: timedelta | None = None) -> None:
+        self._cancellation = current_cancellation.get() or Cancellation()
+        self._clock = clock
+        self._began_at = clock.monotonic()
+        self._hard = hard
+        self._soft = soft
+        self._noticed: BaseException | None = None
+
+    def is_cancelled(self) -> bool:
+        """Return whether the function should stop."""
+        elapsed = timedelta(seconds=self._clock.monotonic() - self._began_at)
+        if self._cancellation.is_set:
+            self._noticed = RunCancelledError()
+        elif self._hard is not None and elapsed >= self._hard:
+            self._noticed = BotOverstayedError(self._hard)
+        return self._noticed is not None or (self._soft is not None and elapsed >= self._soft)
+
+    def call(self, function: Callable[[], object]) -> object:
+        """Call the function. If it has stopped early, end the run as the prefork pool would have."""
+        token = current_check.set(self)
+        try:
+            result = function()
+        except Exception:
+            self._raise_if_noticed()
+            raise
+        finally:
+            current_check.reset(token)
+        self._raise_if_noticed()
+        return result
+
+    def _raise_if_noticed(self) -> None:
+        if self._noticed is not None:
+            raise self._noticed
+
+
+current_check: ContextVar[StopCheck | None] = ContextVar("outbox_stop_check", default=None)

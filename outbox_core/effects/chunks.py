@@ -36,7 +36,7 @@ MOVED_BYTES = 2_000
 """An outline keeps the values up to this size."""
 
 _PREFIX = f'{{"{LARGE}"'
-_CHUNK_CHARS = 1_000_000
+CHUNK_CHARS = 1_000_000
 _MAX_ITEMS = 50
 """A field with more items is moved as a whole."""
 
@@ -95,7 +95,7 @@ def split(
         text = to_json(value)
         if len(text) <= MOVED_BYTES:
             return value
-        pieces = [_chunk(tenant_id, text[start : start + _CHUNK_CHARS]) for start in range(0, len(text), _CHUNK_CHARS)]
+        pieces = [_chunk(tenant_id, text[start : start + CHUNK_CHARS]) for start in range(0, len(text), CHUNK_CHARS)]
         chunks.update((piece.chunk_id, piece) for piece in pieces)
         moved.append((field, key, [piece.chunk_id for piece in pieces]))
         return f"({len(text):,} bytes)"

@@ -74,6 +74,7 @@ class KnownControls:
         self.stored = Controls()
         self._read_at = EPOCH
         self._waits: dict[str, datetime] = {}
+        self._filling: dict[str, dict[str, datetime]] = {}
 
     @property
     def is_read(self) -> bool:
@@ -99,6 +100,28 @@ class KnownControls:
             self._waits[key] = now + min(wait, _LONGEST_WAIT)
         else:
             self._waits.pop(key, None)
+
+    def note_filling(self, queue: str, tenant_id: str, now: datetime, wait_s: float) -> None:
+        """Note how long a tenant's batch waits for more calls."""
+        filling = self._filling.setdefault(queue, {})
+        filling[tenant_id] = now + min(timedelta(seconds=wait_s), _LONGEST_WAIT)
+        if not wait_s:
+            filling.pop(tenant_id, None)
+
+    def note_new_calls(self, queue: str = "", tenant_id: str = "") -> None:
+        """Note that a batch, or without arguments any, may now be full."""
+        if queue:
+            self._filling.get(queue, {}).pop(tenant_id, None)
+        else:
+            self._filling = {}
+
+    def is_filling(self, queue: str, tenant_id: str) -> bool:
+        """Return whether a tenant's batch is not about to start."""
+        return self._filling.get(queue, {}).get(tenant_id, EPOCH) > self._read_at + _NOTICE
+
+    def filling_tenants(self, queue: str) -> list[str]:
+        """Return the tenants for which `is_filling` is true."""
+        return [tenant_id for tenant_id in list(self._filling.get(queue, ())) if self.is_filling(queue, tenant_id)]
 
     def is_closed(self, quota: Quota, tenant_id: str) -> bool:
         """Return whether nothing of a tenant, or for "" of any tenant, can start soon after the copy was read."""

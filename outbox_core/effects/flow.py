@@ -1,7 +1,7 @@
 """The flow control options of bots and tasks, and the queues and stored fields that they produce.
 
-A bot or task with a limit has a stored queue of its own within its broker queue, so other claims never read its
-backlog, and its retries, replays and resumed effects all need a permit. Large calls have one too, which the workers
+A bot or task with a limit or a batch has a stored queue of its own within its broker queue, so other claims never read
+its backlog, and its retries, replays and resumed effects all need a permit. Large calls have one too, which the workers
 of earlier releases do not consume.
 """
 
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import as_id, fitting_id, join_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import require_synchronous
+from outbox_core.effects.batches import Batch
 from outbox_core.effects.quotas import Limit, Quota, require_between
 from outbox_core.errors import InvalidInputError
 
@@ -143,6 +144,7 @@ class Flow:
     ordering_key: Callable[..., object] | None = None
     on_dead_letter: str = "block"
     limit: Limit | None = None
+    batch: Batch | None = None
 
     def __post_init__(self) -> None:
         own = Quota("", rate_limit=self.rate_limit, concurrency=self.concurrency, per_tenant=self.per_tenant)
@@ -152,6 +154,10 @@ class Flow:
             raise InvalidInputError(
                 "limit: cannot be combined with rate_limit, concurrency or per_tenant; pass those to the Limit"
             )
+        if not isinstance(self.batch, Batch | None):
+            raise InvalidInputError(f'batch: {self.batch!r:.80} is not a Batch, such as Batch(size=500, wait="2s")')
+        if self.batch and self.ordering_key is not None:
+            raise InvalidInputError("ordering_key: the calls of a batch run together, so they cannot be ordered")
         if not is_queue_name(self.queue):
             raise InvalidInputError(f'queue: {self.queue!r:.80} is not a queue name; use for example "reports"')
         require_between("priority", self.priority, -MAX_PRIORITY, MAX_PRIORITY)
@@ -175,7 +181,7 @@ class Flow:
 
     def stored_queue(self, queue: str, bot_id: str) -> str:
         """Return the stored queue of an effect that runs in a broker queue."""
-        return limited_queue(queue, bot_id) if self.limited else queue
+        return limited_queue(queue, bot_id) if self.limited or self.batch else queue
 
     def key(self, scope: str, value: object) -> OrderingKey | None:
         """Convert an application's key. None and "" mean no order. Raises InvalidInputError for another type."""
@@ -184,6 +190,8 @@ class Flow:
             raise InvalidInputError(f"an ordering key must be a string, int, UUID or ObjectId, not {value!r:.80}")
         if not text:
             return None
+        if self.batch:
+            raise InvalidInputError("ordering_key: the calls of a batch run together, so they cannot be ordered")
         storable = text if len(text) <= _MAX_KEY_CHARS and text.isprintable() else fitting_id(text)
         return OrderingKey(join_key(scope, storable), self.on_dead_letter == "block")
 

@@ -12,6 +12,7 @@ from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES, limited_bot
 from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.job import Result
 from outbox_core.effects.leases import Held
 from outbox_core.effects.outcomes import Dropped, DropReason, PassedOver, settlement
 from outbox_core.effects.running import report_unknown
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.common.limits import Limits
-    from outbox_core.effects.job import Job, Result, Stores
+    from outbox_core.effects.job import Job, Stores
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
@@ -129,6 +130,16 @@ class HeldJobs:
                 if not (self._abandoned and _held(job) in self._abandoned):
                     self._waiting[job] = start_by
 
+    def join(self, jobs: Sequence[Job]) -> list[Job]:
+        """Make the waiting jobs of a batch the `others` of the first, and return that one unless none still waits."""
+        with self._lock:
+            waiting = [job for job in jobs if job in self._waiting]
+            for job in waiting[1:]:
+                del self._waiting[job]
+            if waiting:
+                waiting[0].others = waiting[1:]
+        return waiting[:1]
+
     def compare(self, claimed: Iterable[Held]) -> dict[Held, Standing]:
         """Return the standing of effects that are claimed in this worker's name.
 
@@ -138,7 +149,8 @@ class HeldJobs:
         with self._lock:
             self._prune(now)
             known = {_held(job): Standing.HELD if one else Standing.RAN for job, one in self._ended.items()}
-            known |= dict.fromkeys(map(_held, (*self._waiting, *self._running, *self._releasing)), Standing.HELD)
+            unfinished = _members((*self._waiting, *self._running, *self._releasing))
+            known |= dict.fromkeys(map(_held, unfinished), Standing.HELD)
             standings = {one: known.get(one, Standing.UNSTARTED) for one in claimed}
             self._abandoned |= {one: now for one in standings if one not in known}
         return standings
@@ -185,33 +197,38 @@ class HeldJobs:
 
     def note_unused(self, job: Job) -> None:
         """Note that a job's task or bot was not called, and will not be under this claim."""
-        if limited_bot(job.effect.queue):
+        if limited_bot(job.effect.queue) and job.effect.batch_size <= 1:  # A batch has one permit for all its calls.
             with self._lock:
                 self._unused[job] = None
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Keep a running job's outcome for `write_outcomes`, and return how it will be settled."""
         finished = self.take_result(job, result)
-        if finished is None:
-            return None
         with self._lock:
-            self._finished.append(finished)
-        return finished.settlement
+            self._finished += finished
+        return finished[0].settlement if finished else None
 
-    def take_result(self, job: Job, result: Result) -> Finished | None:
-        """Stop holding a running job, and return what must be written, if anything."""
+    def take_result(self, job: Job, result: Result) -> list[Finished]:
+        """Stop holding a running job, and return what must be written for it and the others of its batch."""
         runtime = self._runtime
-        job.result.has_steps = result.has_steps  # A pool process has set it on its own copy of the job.
         with self._lock:
             if not self._forget(job):
-                return None
-            self._ended[job] = None
+                return []
+            self._ended |= dict.fromkeys(job.members)
             if limited_bot(job.effect.queue) and _never_began(job, result, runtime.limits):
                 self.note_unused(job)
         if result.ran is not None:
             name, seconds = result.ran
             runtime.meters.count(Count.RUNS, 1, name)
             runtime.meters.count(Count.RUN_SECONDS, seconds, name)
+        results = [result, *(result.others or (Result(result.outcome) for _ in job.others))]
+        return [
+            one for member, own in zip(job.members, results, strict=True) if (one := self._finished_as(member, own))
+        ]
+
+    def _finished_as(self, job: Job, result: Result) -> Finished | None:
+        runtime = self._runtime
+        job.result.has_steps = result.has_steps  # A pool process has set it on its own copy of the job.
         if result.lost:
             self.writer.note_lost(job)
         if result.outcome is None:
@@ -224,6 +241,7 @@ class HeldJobs:
         settled = settlement(job.effect, result.outcome, now, runtime.limits, runtime.entropy.jitter(), retries)
         settled = replace(settled, failed_steps=result.failed_steps, ran=job.run_period(result))
         follow_ons = [*result.follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons)]
+        job.settlement = settled
         finished = Finished(job, settled, follow_ons, committed=result.committed, timing=_timing(job, result, settled))
         with self._lock:
             self._ended[job] = finished
@@ -271,7 +289,7 @@ class HeldJobs:
             with self._lock:  # If an effect is locked, this write fails, and the next call tries the others first.
                 for job in group:
                     self._releasing[job] = self._releasing.pop(job, None)
-            self.writer.effects_of(group).release(claim, [job.effect.effect_id for job in group])
+            self.writer.effects_of(group).release(claim, [job.effect.effect_id for job in _members(group)])
             with self._lock:
                 for job in group:
                     self._releasing.pop(job, None)
@@ -286,13 +304,17 @@ class HeldJobs:
         jobs = {_held(job): job for job in self._to_renew(sent_at)}
         if not jobs:
             return []
-        renewal = self.writer.effects_of(jobs.values()).renew_claims(jobs.keys(), limits.effect_lease)
+        held = list(map(_held, _members(jobs.values())))
+        renewal = self.writer.effects_of(jobs.values()).renew_claims(held, limits.effect_lease)
+        answered = renewal.renewed | renewal.lost
         with self._lock:
-            for job in (jobs[one] for one in renewal.renewed):
+            lost = [job for job in jobs.values() if renewal.lost.issuperset(map(_held, job.members))]
+            for job in (
+                job for job in jobs.values() if answered.issuperset(map(_held, job.members)) and job not in lost
+            ):
                 job.lease_ends = sent_at + limits.effect_lease.total_seconds()
                 if job in self._renew_at:
                     self._renew_at[job] = sent_at + limits.renew_interval.total_seconds()
-            lost = [job for one, job in jobs.items() if one in renewal.lost]
             lost = [job for job in lost if self._renew_at.pop(job, None) is not None]
         # A transactional job may have committed, and otherwise cannot commit.
         return [job for job in lost if job.transaction_limit is None]
@@ -343,6 +365,10 @@ def _never_began(job: Job, result: Result, limits: Limits) -> bool:
         return True
     dropped = isinstance(result.outcome, Dropped) and result.outcome.reason in _DROPPED_BEFORE_THE_RUN
     return dropped and result.ran is None
+
+
+def _members(jobs: Iterable[Job]) -> list[Job]:
+    return [member for job in jobs for member in job.members]
 
 
 def _held(job: Job) -> Held:

@@ -15,14 +15,14 @@ from outbox_core.effects.outcomes import RunPeriod
 from outbox_core.telemetry.context import bound
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
     from datetime import datetime
 
     from outbox_core.common.system import Clock
     from outbox_core.effects.flow import RetryPolicy
     from outbox_core.effects.model import Effect, NewTask
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.effects.outcomes import Outcome, Settlement
     from outbox_core.effects.steps import FailedSteps
     from outbox_core.store import TenantStore
 
@@ -37,6 +37,7 @@ class Result:
     Without an `outcome`, nothing is written, because the claim was `lost` or a commit was unclear. The outcome and
     `follow_ons` are already stored if the run's transaction `committed`. `ran` is the handler's name and seconds,
     and `ran_from` is when it started on the monotonic clock. `failed_steps` are removed with the outcome.
+    `others` are the results of a job's `others`, unless they all have this one's outcome.
     """
 
     outcome: Outcome | None = None
@@ -47,6 +48,7 @@ class Result:
     ran_from: float = 0.0
     failed_steps: FailedSteps | None = None
     has_steps: bool = False
+    others: Sequence[Result] = ()
 
 
 @dataclass(eq=False, kw_only=True)
@@ -55,6 +57,8 @@ class Job:
 
     With `pool_limits`, the worker's pool enforces a task's time limits, so the running process does not.
     `retries` is None for the default policy. `transaction_limit` is the time limit of a run in a transaction.
+
+    The first job of a batch has the `others`. They wait, run and end with it.
     """
 
     effect: Effect
@@ -70,6 +74,14 @@ class Job:
     transaction_limit: timedelta | None = None
     result: Result = field(default_factory=Result)
     cancellation: Cancellation = field(default_factory=Cancellation)
+    others: Sequence[Job] = ()
+    settlement: Settlement | None = None
+    """How it is to be settled, once it has finished."""
+
+    @property
+    def members(self) -> Sequence[Job]:
+        """This job and the others of its batch."""
+        return (self, *self.others)
 
     def now(self) -> datetime:
         """Estimate the server time from the claim's timestamp and the local time elapsed since."""

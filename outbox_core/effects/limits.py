@@ -237,7 +237,7 @@ def next_waiting(
 
 
 class LimiterStore(Protocol):
-    """Effects are returned with ROW_FIELDS only. Every call may raise TransientError."""
+    """Effects have only ROW_FIELDS and, if they wait, `batch_limit` and `bytes`. Calls may raise TransientError."""
 
     def read(self, key: str) -> Limiter:
         """Return a limiter with the server time. One that is not stored is empty."""

@@ -239,7 +239,7 @@ class Effect:
 
     `attempts` counts used attempts, including one added by a reclaim; `claims` counts all claims. `waiting_since` is
     when its bot first raised RetryLater. `consume_marked` is true once its labels have been consumed. Only a task
-    has a `call`, and its `event_id` is its task id.
+    has a `call`, and its `event_id` is its task id. `batch_size` is 0 unless it was claimed for a batch.
     """
 
     effect_id: str
@@ -263,6 +263,7 @@ class Effect:
     queue: str = ""
     ordering_key: str = ""
     runs_alone: bool = False
+    batch_size: int = 0
 
     @property
     def label(self) -> str:
@@ -282,6 +283,7 @@ class Reservation:
     claim_id: str
     rows: Sequence[Mapping[str, Any]]
     at: datetime
+    is_batch: bool = False
 
 
 @dataclass(frozen=True, slots=True)

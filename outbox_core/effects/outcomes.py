@@ -28,6 +28,7 @@ ENQUEUED = "enqueued"
 DISCARDED = "discarded"
 CANCELLED = "cancelled"
 REMATCHED = "rematched"
+CRASHED = "WorkerLostError"
 RAISED = "raised"
 """The outcome of a task that raised an exception which it lists in `throws`."""
 
@@ -186,6 +187,7 @@ class TransitionValues:
 
     claim_id: str = ""
     worker: str = ""
+    batch_size: int = 0
     duration: timedelta = timedelta(0)
     outcome: str = ""
     error: str = ""
@@ -270,7 +272,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
             return Settlement(edge=states.DONE, outcome=name, run=run, result=result)
         case Crashed(error):
             earlier = min(effect.due_at - now, timedelta(0))
-            return Settlement(edge=states.RETRY, error=bounded(error), error_class="WorkerLostError", delay=earlier)
+            return Settlement(edge=states.RETRY, error=bounded(error), error_class=CRASHED, delay=earlier)
         case Dropped(reason, result, replaced_by):
             return Settlement(edge=states.DROP, outcome=reason.value, result=result, replaced_by=replaced_by)
         case Refused(error):

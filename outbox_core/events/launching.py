@@ -218,6 +218,12 @@ def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
 
 def run_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Outcome | None:
     """Consume the subscription's labels, then call its bot or enqueue its task."""
+    launch = prepare_launch(stores, runtime, job)
+    return _launch_bot(stores, runtime, job, launch) if isinstance(launch, Launch) else launch
+
+
+def prepare_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Launch | Outcome | None:
+    """Do what precedes the call of a bot. Returns the outcome instead if there is to be no such call."""
     effect = job.effect
     subscription = job.subscription
     misplaced = _check_placement(runtime, effect, subscription, job.event)
@@ -238,8 +244,7 @@ def run_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Outcome | Non
     def hold(until: HoldTime) -> None:
         hold_limit(stores(effect.tenant_id), bot.flow.quota(bot.bot_id), f"bot {bot.bot_id}", until, job.now())
 
-    launch = Launch(bot=bot, effect=effect, subscription=subscription, event=job.event, started_at=job.now(), hold=hold)
-    return _launch_bot(stores, runtime, job, launch)
+    return Launch(bot=bot, effect=effect, subscription=subscription, event=job.event, started_at=job.now(), hold=hold)
 
 
 def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscription, event: Event) -> Outcome | None:
@@ -358,9 +363,9 @@ class Launch:
     started_at: datetime
     hold: Callable[[HoldTime], None]
 
-    def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result
-        """Call the bot with its own copy of the event and arguments, and return its result as JSON."""
-        run = Run(
+    def run(self, transaction: BotTransaction | None) -> Run:
+        """Return what the bot receives, with its own copy of the event."""
+        return Run(
             effect_id=self.effect.effect_id,
             tenant=self.effect.tenant_id,
             event=self.event.copy(),
@@ -368,6 +373,10 @@ class Launch:
             transaction=transaction,
             on_hold=self.hold if self.bot.flow.limited else None,
         )
+
+    def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result
+        """Call the bot with its own copy of the arguments, and return its result as JSON."""
+        run = self.run(transaction)
         with acting_for(run.tenant):
             result = self.bot.function(run, **launch_arguments(self.subscription, self.event))
             awaited = transaction is None and inspect.iscoroutine(result)

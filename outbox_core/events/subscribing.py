@@ -59,7 +59,8 @@ def check_handler(subscription: Subscription, tasks: Tasks) -> bool:
         arguments[subscription.args_var] = None
     bot = registry.get(subscription.bot_id)
     if bot is not None:
-        _require_arguments(bot, arguments)
+        if not bot.flow.batch:  # Its calls take any arguments.
+            _require_arguments(bot, arguments)
         return True
     task = tasks.get(subscription.bot_id)
     if task is not None:

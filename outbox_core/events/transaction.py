@@ -10,6 +10,8 @@ from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.common.system import retry_transient
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
+from outbox_core.effects.ending import calls_after_outcome
+from outbox_core.effects.flow import DEFAULT_RETRIES
 from outbox_core.effects.outcomes import settlement
 from outbox_core.effects.running import acting_for, assigned, current_transaction
 from outbox_core.effects.settling import settle_with
@@ -27,11 +29,12 @@ from outbox_core.events.append import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import timedelta
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Job
+    from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.events.model import NewEvent
     from outbox_core.runtime import Runtime
@@ -252,12 +255,45 @@ def commit_outcome(
     store: TenantStore, runtime: Runtime, job: Job, transaction: OutboxTransaction, outcome: Outcome
 ) -> None:
     """Commit a transaction with the job's outcome and follow-on tasks. Raises ClaimLostError."""
-    settled = settlement(job.effect, outcome, job.now(), runtime.limits, jitter=1.0)
-    settled = replace(settled, ran=job.run_period(job.result))
+    commit_outcomes(store, runtime, transaction, {job: outcome})
 
-    def write_outcome(opened: Transaction) -> None:
-        if calls := settle_with(store, runtime, opened, job, settled, job.result.follow_ons):
+
+def commit_outcomes(
+    store: TenantStore, runtime: Runtime, transaction: OutboxTransaction, outcomes: Mapping[Job, Outcome]
+) -> None:
+    """Like `commit_outcome`, for the jobs of a batch."""
+
+    def write_outcomes(opened: Transaction) -> None:
+        calls: list[NewTask] = []
+        for job, outcome in outcomes.items():
+            settled = settlement(job.effect, outcome, job.now(), runtime.limits, 1.0, job.retries or DEFAULT_RETRIES)
+            settled = replace(settled, ran=job.run_period(job.result))
+            follow_ons = job.result.follow_ons
+            if job.effect.batch_size:  # Its outcome need not be a success.
+                follow_ons = [*follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, follow_ons)]
+            calls += settle_with(store, runtime, opened, job, settled, follow_ons)
+        if calls:
             store.effects.enqueue(calls, opened)  # Second, because a replacement takes over the replaced task's id.
 
-    transaction.commit(write_outcome)
-    job.result.committed = True
+    transaction.commit(write_outcomes)
+    for job in outcomes:
+        job.result.committed = True
+
+
+@contextmanager
+def batch_transaction(
+    store: TenantStore, runtime: Runtime, jobs: Sequence[Job], limit: timedelta
+) -> Iterator[OutboxTransaction]:
+    """Like `claim_transaction`. If one job is lost, this raises ContentionError, so that the others run again soon."""
+    effect_ids = [job.effect.effect_id for job in jobs]
+    if store.effects.renew(jobs[0].claim, effect_ids, limit + TRANSACTIONAL_MARGIN) != len(jobs):
+        raise ContentionError("the claim no longer holds every call of the batch")
+    try:
+        with open_transaction(store, runtime) as transaction:
+            yield transaction
+    except (ClaimLostError, EventConflictError) as error:
+        raise ContentionError(str(error)) from error
+    finally:
+        for job in jobs:
+            if not job.result.committed:
+                job.result.follow_ons.clear()

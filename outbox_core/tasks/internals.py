@@ -8,6 +8,7 @@ from __future__ import annotations
 import gc
 import inspect
 import sys
+from contextlib import contextmanager
 from functools import cache, partial, wraps
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
@@ -27,7 +28,7 @@ from kombu.utils import json
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
     from contextlib import AbstractContextManager
 
     from celery.backends.base import Backend
@@ -214,6 +215,18 @@ def wrap_replace(wrap: Callable[[Any], Any]) -> None:
 def thread_request(task: Any) -> Any:
     """Return the request that Celery keeps for a task in this thread."""
     return task._get_request()
+
+
+@contextmanager
+def as_current_task(task: Any, request: Any) -> Iterator[None]:
+    """Make a task and a request current in this thread, as Celery's tracer does."""
+    _state._task_stack.push(task)
+    task.request_stack.push(request)
+    try:
+        yield
+    finally:
+        task.request_stack.pop()
+        _state._task_stack.pop()
 
 
 def body_name(task: Any) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.effects.flow import Flow
     from outbox_core.effects.model import NewTask
@@ -24,6 +24,9 @@ class TaskHandler(Protocol):
 
     def run(self, run: Any) -> Outcome:
         """Run a `ClaimedTask` and return its outcome."""
+
+    def run_batch(self, runs: Sequence[Any]) -> Sequence[Outcome]:
+        """Run the `ClaimedTask`s of a batch together, and return their outcomes."""
 
     @property
     def transactional(self) -> bool:

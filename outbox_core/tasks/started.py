@@ -32,21 +32,21 @@ def started_ids(claimed: Iterable[Row], workers: Sequence[Worker], now: datetime
     For a worker that does not report, all have started.
     """
     processes = {worker.worker_id: worker.concurrency - worker.ordinary for worker in workers}
-    by_worker = defaultdict(list)
+    by_worker: dict[str, dict[str, list[tuple[datetime, int, datetime, str]]]] = defaultdict(lambda: defaultdict(list))
     for row in claimed:
         lease_end = stored_time(row, "not_before")
         if lease_end is not None and lease_end <= now:
             continue
         claimed_at = stored_time(row, "claimed_at") or now
         rank = row["rank"] if isinstance(row.get("rank"), int) else 0
-        by_worker[stored_text(row, "claimed_by")].append(
-            (claimed_at, rank, stored_time(row, "due_at") or now, str(row["_id"]))
-        )
-    started = set()
-    for worker_id, claims in by_worker.items():
-        for position, (claimed_at, _rank, _due_at, effect_id) in enumerate(sorted(claims)):
-            if position < processes.get(worker_id, len(claims)) or now - claimed_at > _LONGEST_WAIT:
-                started.add(effect_id)
+        run = stored_text(row, "claim_id") if row.get("batch_size") else str(row["_id"])  # A batch takes one process.
+        order = (claimed_at, rank, stored_time(row, "due_at") or now, str(row["_id"]))
+        by_worker[stored_text(row, "claimed_by")][run].append(order)
+    started: set[str] = set()
+    for worker_id, runs in by_worker.items():
+        for position, calls in enumerate(sorted(runs.values(), key=min)):
+            if position < processes.get(worker_id, len(runs)) or now - min(calls)[0] > _LONGEST_WAIT:
+                started.update(call[-1] for call in calls)
     return frozenset(started)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from contextvars import ContextVar
 from functools import cached_property, lru_cache, partial, wraps
 from importlib import import_module
@@ -14,6 +15,8 @@ from celery.app.task import Context
 
 from outbox_core.common.ids import is_built_in, task_bot_id
 from outbox_core.common.user_code import is_async, positional_parameters
+from outbox_core.effects.batches import Batch
+from outbox_core.effects.cancellation import current_check
 from outbox_core.effects.event_loop import in_event_loop, run_coroutine
 from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.holds import HoldTime, hold_limit, no_limit
@@ -22,6 +25,7 @@ from outbox_core.effects.running import acting_for, assigned, current_tenant, cu
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.tasks import framework
+from outbox_core.tasks.batched import BatchRetry, for_batches, running_batch
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import body_name, pydantic_cell, thread_request
 from outbox_core.tasks.sending.deferring import watch_for_deferral
@@ -115,6 +119,7 @@ class DurableTask(Task):
                 ordering_key=cls.ordering_key,
                 on_dead_letter=cls.on_dead_letter,
                 limit=limit,
+                batch=_batch_of(cls),
             )
             if not str(cls.name).startswith("outbox."):  # An annotation may match every task.
                 cls.outbox_unique = UniqueOptions(*(getattr(cls, name) for name in UNIQUE_OPTIONS))
@@ -128,7 +133,8 @@ class DurableTask(Task):
     @cached_property
     def outbox_parameters(self) -> tuple[str, ...]:
         """The names of the parameters that take positional arguments."""
-        return () if self.outbox_remote or is_built_in(self.name) else positional_parameters(self.run)
+        is_unknown = self.outbox_remote or is_built_in(self.name) or self.outbox_flow.batch
+        return () if is_unknown else positional_parameters(self.run)
 
     @property
     def request(self) -> Any:
@@ -163,8 +169,8 @@ class DurableTask(Task):
     @_Default
     def is_cancelled(self) -> bool:
         """Whether the run should stop, because it was terminated, has lost its claim or has passed a time limit."""
-        attempt = current_attempt.get()
-        return attempt is not None and attempt.is_cancelled
+        check = current_check.get()
+        return check is not None and check.is_cancelled()
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
         """Store a call and return its AsyncResult. Raises InvalidInputError or TransientError."""
@@ -194,12 +200,18 @@ class DurableTask(Task):
 
     def retry(self, *args: Any, **options: Any) -> Any:
         """Retry the running task. Only the retries since its last finished step count toward `max_retries`."""
+        if running_batch.get() is self:
+            if args or options.keys() & {"args", "kwargs"}:
+                raise InvalidInputError("retry: the calls of a batch have their own arguments; use call.retry")
+            raise BatchRetry({"exc": sys.exception(), **options})
         attempt = self._own_attempt()
         retry = partial(super().retry, *args, **options)
         return retry() if attempt is None else attempt.retry(self.request, retry)
 
     def replace(self, sig: Any) -> Any:
         """Replace the running task. The replacement is stored with its outcome, and takes over its id."""
+        if self.outbox_flow.batch:
+            raise ConfigurationError(f"task {self.name}: a batch task cannot be replaced")
         attempt = self._own_attempt()
         replace = partial(super().replace, sig)
         return replace() if attempt is None else attempt.replace(replace)
@@ -227,6 +239,12 @@ class DurableTask(Task):
         if attempt is None or attempt.task is not self or self.request.id != attempt.run.effect.event_id:
             return None
         return attempt
+
+
+def _batch_of(task: Any) -> Batch | None:
+    """An attribute `batch` with another value is the application's own."""
+    batch = getattr(task, "batch", None)
+    return batch if isinstance(batch, Batch) and not is_built_in(str(task.name)) else None
 
 
 def _default_rates(app: Any) -> list[object]:
@@ -299,6 +317,11 @@ def prepare_task(task: Any) -> None:
         task.outbox_async = True
         _await_inside_pydantic(task, function)
         setattr(task, name, _blocking(task, function))
+    if _batch_of(task):
+        if pydantic_cell(function) is not None:
+            raise ConfigurationError(f"task {task.name}: a batch task cannot have pydantic=True; validate each call")
+        task.typing = False  # Celery would compare the arguments of a call with those of the function.
+        setattr(task, name, for_batches(task, getattr(task, name)))
     for method in ("delay_on_commit", "apply_async_on_commit"):
         if getattr(getattr(task, method), "__module__", "") == "celery.contrib.django.task":  # An earlier base class.
             setattr(type(task), method, getattr(DurableTask, method))

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from pydantic import BaseModel
 
+    from outbox_core.effects.batches import Batch
     from outbox_core.tasks.protocols import AsyncTaskSteps, TypedTask
 
 _P = ParamSpec("_P")
@@ -101,6 +102,10 @@ def durable_task(function: Callable[_P, Coroutine[Any, Any, _T]], /) -> TypedTas
 
 @overload
 def durable_task(function: Callable[_P, _T], /) -> TypedTask[_P, _T, _T]: ...
+
+
+@overload
+def durable_task(*, batch: Batch, **options: Any) -> Callable[[Callable[..., object]], TypedTask[..., Any, Any]]: ...
 
 
 @overload

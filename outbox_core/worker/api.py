@@ -71,6 +71,7 @@ class WorkerMethods(Wiring):
 
         def work(store: TenantStore, runtime: Runtime) -> SliceReport | None:
             runtime.controls.update(self.store.limiters.controls(), self.store.maintenance.estimated_now())
+            runtime.controls.note_new_calls()
             return run_slice(store, runtime, queue, Admission.of(self.store, runtime, queue))
 
         return self._for_tenant("run_slice", "a slice", work, tenant, token)

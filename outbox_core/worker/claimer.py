@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.admission import Admission, is_closed
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import Reservation
 from outbox_core.effects.pauses import holds_tenant
 from outbox_core.worker.capacity import Capacity
@@ -54,6 +54,9 @@ _BUSY_CHECK_S = 0.05
 _IDLE_CHECK_S = 0.25
 _SLOW_JOB_S = 0.5
 _REMEMBERED_CLAIMS = 1_000
+_NEW_CALLS_GAP_S = 0.1
+"""While calls arrive for a batch, a worker checks at most this often whether it is full."""
+
 _REFUSED_GAP_S = 0.1
 """A worker that a rate has refused waits this much longer for each other worker, so that they do not all try again."""
 
@@ -99,6 +102,9 @@ class Claimer:
         """Note that a tenant has an effect that is due in a stored queue after a delay. Other workers do not know."""
         if delay_s > 0:
             self.expect(queue, tenant_id, delay_s)
+        elif effect_id and self._runtime.flow(limited_bot(queue)).batch:
+            self._runtime.controls.note_new_calls(queue, tenant_id)
+            self.expect(queue, tenant_id, _NEW_CALLS_GAP_S, due="new calls")
         elif effect_id not in self._claimed and not is_closed(self._runtime, queue, tenant_id):
             if effect_id:
                 self.due.add_effects(queue, tenant_id, [effect_id])

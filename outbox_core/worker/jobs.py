@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, cast
 
 from outbox_core.boards.projecting import check_projection, project_move
 from outbox_core.effects import model as effects
@@ -13,6 +14,7 @@ from outbox_core.effects.job import Job, Result
 from outbox_core.effects.outcomes import Delivered, Failed, Hung, PassedOver, Refused
 from outbox_core.effects.running import contended
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
+from outbox_core.events.batches import run_launches
 from outbox_core.events.launching import (
     EventJob,
     ExecutionContext,
@@ -26,10 +28,10 @@ from outbox_core.events.launching import (
     run_launch,
 )
 from outbox_core.events.subscriptions import BOARD_MODE
-from outbox_core.tasks.running.claimed import check_task, run_task
+from outbox_core.tasks.running.claimed import check_task, run_task, run_tasks
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Stores
@@ -79,7 +81,7 @@ def accept_claim(
             runnable.append(job)
         else:
             held.skip(job, Result(outcome))
-    return runnable
+    return held.join(runnable) if runnable and runnable[0].effect.batch_size else runnable
 
 
 def new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:
@@ -177,20 +179,47 @@ def run_effect(stores: Stores, runtime: Runtime, job: Job) -> Result:
     After a crash, the effect is reclaimed and runs again with the same id. A launch's run record is written before its
     settlement, so a launch whose success was recorded is then settled without running (E37).
     """
-    effect = job.effect
-    result = job.result
     with job.log_context():
-        try:
-            result.outcome = _run(stores, runtime, job)
-        except ClaimLostError:
-            result.lost = True
-        except UnclearCommitError:
-            pass  # The next claim reads the stored state to see whether the commit succeeded.
-        except TransientError as error:
-            result.outcome = contended(runtime, effect, job.now(), error)
-        except OutboxError as error:
-            result.outcome = Failed(f"{type(error).__name__}: {error}", error_class=type(error).__name__)
-    return result
+        if _is_batch(runtime, job):
+            _run_batch(stores, runtime, job)
+        else:
+            _record(runtime, [job], lambda: [_run(stores, runtime, job)])
+    return job.result
+
+
+def _record(runtime: Runtime, jobs: Sequence[Job], run: Callable[[], Sequence[Outcome | None]]) -> None:
+    """Give jobs the outcomes that `run` returns, or the one that its error means."""
+    outcomes: Sequence[Outcome | None] = [None] * len(jobs)
+    try:
+        outcomes = run()
+    except ClaimLostError:
+        for job in jobs:
+            job.result.lost = True
+    except UnclearCommitError:
+        pass  # The next claim reads the stored state to see whether the commit succeeded.
+    except TransientError as error:
+        outcomes = [contended(runtime, job.effect, job.now(), error) for job in jobs]
+    except OutboxError as error:
+        outcomes = [Failed(f"{type(error).__name__}: {error}", error_class=type(error).__name__)] * len(jobs)
+    for job, outcome in zip(jobs, outcomes, strict=True):
+        job.result.outcome = outcome
+
+
+def _is_batch(runtime: Runtime, job: Job) -> bool:
+    """A single call of a batch task is a batch too, as when it is claimed without a permit."""
+    if isinstance(job, EventJob):
+        bot = bot_of(runtime, job)
+        return bool(job.others or (bot and bot.flow.batch and job.subscription.mode != BOARD_MODE))
+    return runtime.flow(job.effect.bot_id).batch is not None
+
+
+def _run_batch(stores: Stores, runtime: Runtime, job: Job) -> None:
+    members = job.members
+    if isinstance(job, EventJob):
+        _record(runtime, members, partial(run_launches, stores, runtime, cast("Sequence[EventJob]", members)))
+    else:
+        _record(runtime, members, partial(run_tasks, stores, runtime, members))
+    job.result.others = [other.result for other in job.others]
 
 
 def _run(stores: Stores, runtime: Runtime, job: Job) -> Outcome | None:

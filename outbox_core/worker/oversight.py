@@ -71,7 +71,8 @@ class Oversight:
             return
         slow = self._held.unfinished_since(now - _TERMINATE_CHECK_S)
         self._terminated.intersection_update(slow)
-        jobs = [job for job in slow if job.effect.call is not None and job not in self._terminated]
+        # Terminating one call of a batch must not end the others.
+        jobs = [job for job in slow if job.effect.call is not None and not job.others and job not in self._terminated]
         if not jobs:
             return
         self._checked_at = now

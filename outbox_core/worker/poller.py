@@ -112,6 +112,8 @@ class Poller:
         self._poll_at = now + self._gap_s
         self._gap_s = min(POLL_S, self._gap_s * _BACKOFF)
         thorough, self._thorough = self._thorough, False
+        if thorough:
+            self._runtime.controls.note_new_calls()
         self._poll(thorough=thorough)
         return 0.0
 

@@ -13,16 +13,17 @@ from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.chunks import is_large
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.job import Result
 from outbox_core.effects.model import PROJECTION
-from outbox_core.effects.outcomes import Dropped, DropReason
+from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
 from outbox_core.effects.running import acting_for, failure_from_exception
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.launching import EventJob, bot_of
 from outbox_core.tasks.running.attempt import Attempt, time_limits
 from outbox_core.tasks.running.claimed import ClaimedTask, handler_of
 from outbox_core.tasks.running.handler import unreadable
+from outbox_core.worker.batch_request import BatchRequest, call_id
 from outbox_core.worker.request import CallRequest, EffectRequest, request_class
 from outbox_core.worker.scope import handler_task
 
@@ -56,7 +57,7 @@ class Receiver:
     def receive_job(self, job: Job) -> EffectRequest | None:
         """Return the job's request, or finish the job if its call is unreadable, revoked or expired."""
         try:
-            request = self._for_handler(job) if isinstance(job, EventJob) else self._for_task(job)
+            request = self._request(job)
         except Exception as error:  # noqa: BLE001 - a custom request class is user code
             request = unreadable(error)
         if isinstance(request, EffectRequest):
@@ -67,6 +68,34 @@ class Receiver:
             dispatcher.held.note_unused(job)
             dispatcher.finish(job, Result(request))
         return None
+
+    def _request(self, job: Job) -> EffectRequest | Outcome:
+        if job.others:
+            return self._for_batch(job)
+        return self._for_handler(job) if isinstance(job, EventJob) else self._for_task(job)
+
+    def _for_batch(self, job: Job) -> BatchRequest:
+        """Its calls are decoded in the pool. A hard time limit counts as a crash, so that smaller batches follow."""
+        runtime = self._outbox.runtime
+        effect = job.effect
+        handler = cast("Handler | None", handler_of(runtime, job) if effect.call else None)
+        task = handler.task if handler else handler_task(self._tasks.app, limited_bot(effect.queue))
+        fields = {
+            "id": job.claim_id,
+            "task": task.name,
+            "args": [],
+            "kwargs": {"calls": list(map(call_id, job.members))},
+            "kwargsrepr": f"{{'calls': {len(job.members)}}}",
+            "ignore_result": True,
+            "delivery_info": {"exchange": "", "routing_key": broker_queue(effect.queue)},
+        }
+        request: BatchRequest = BatchRequest.build(self._feeder, job, task, fields)
+        request.on_time_limit = lambda error: Crashed(f"{type(error).__name__}: {error}")
+        if isinstance(job, EventJob):
+            self._limit_bot(request, job)
+        else:
+            self._limit_task(request, job, task)
+        return request
 
     def _for_task(self, job: Job) -> EffectRequest | Outcome:
         handler = cast("Handler", handler_of(self._outbox.runtime, job))  # The job has passed `check_task`.
@@ -81,6 +110,11 @@ class Receiver:
             return fields
         request: EffectRequest = request_class(task.Request).build(feeder, job, task, fields)
         request.on_time_limit = partial(self._fail_task, handler, run, fields)
+        self._limit_task(request, job, task)
+        return request
+
+    def _limit_task(self, request: EffectRequest, job: Job, task: Any) -> None:
+        feeder = self._feeder
         hard, soft = time_limits(task, request.time_limits, self._tasks.time_limits)
         # A coroutine is cancelled, and a transaction aborted, by its own process.
         job.pool_limits = feeder.has_limits and not task.outbox_async and not task.transactional
@@ -89,7 +123,6 @@ class Receiver:
             request.soft_limit_s = soft.total_seconds() if soft else None
         elif hard is not None:
             request.hard_limit_s = self._last_resort_s(hard, interruptible=feeder.has_processes or task.outbox_async)
-        return request
 
     def _fail_task(self, handler: Handler, run: ClaimedTask, fields: dict[str, Any], error: Exception) -> Outcome:
         run.follow_ons.clear()
@@ -119,10 +152,16 @@ class Receiver:
         }
         task = handler_task(self._tasks.app, name)
         request: EffectRequest = EffectRequest.build(self._feeder, job, task, fields)
-        limit = bot.limit(runtime.limits) if bot else runtime.limits.effect_time_limit
-        request.hard_limit_s = self._last_resort_s(limit, interruptible=self._feeder.has_processes)
+        limit = self._limit_bot(request, job)
         request.on_time_limit = lambda _: failure_from_exception(BotOverstayedError(limit))
         return request
+
+    def _limit_bot(self, request: EffectRequest, job: EventJob) -> timedelta:
+        runtime = self._outbox.runtime
+        bot = bot_of(runtime, job)
+        limit = bot.limit(runtime.limits) if bot else runtime.limits.effect_time_limit
+        request.hard_limit_s = self._last_resort_s(limit, interruptible=self._feeder.has_processes)
+        return limit
 
     def _last_resort_s(self, limit: timedelta, *, interruptible: bool) -> float:
         """Return when the pool ends a run: KILL_GRACE after its limit if the run is first interrupted from within."""

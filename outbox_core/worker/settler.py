@@ -13,6 +13,8 @@ from outbox_core.effects.states import DONE
 from outbox_core.worker.loop import Loop
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job, Result
     from outbox_core.effects.outcomes import Settlement
@@ -85,16 +87,16 @@ class Settler:
     def _finish_separately(self, job: Job, result: Result) -> Settlement | None:
         """Write a crash by itself: the process may have left a transaction open, which locks the effect."""
         finished = self._held.take_result(job, result)
-        if finished is None:
+        if not finished:
             return None
         thread = threading.Thread(target=self._write_one, args=(finished,), name="outbox: storing a crash", daemon=True)
         thread.start()
         self._separate_writes = [*(one for one in self._separate_writes if one.is_alive()), thread]
         self._crashed_at = self._runtime.clock.monotonic()
-        return finished.settlement
+        return finished[0].settlement
 
-    def _write_one(self, finished: Finished) -> None:
-        retry_transient(self._runtime.clock, math.inf, lambda: self._held.writer.write([finished]), retry_denied=True)
+    def _write_one(self, finished: Sequence[Finished]) -> None:
+        retry_transient(self._runtime.clock, math.inf, lambda: self._held.writer.write(finished), retry_denied=True)
 
     def await_crashes(self) -> None:
         """Wait briefly for a crash to be stored, so that newer work does not take the process of the crashed task."""

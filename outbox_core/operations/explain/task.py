@@ -108,6 +108,8 @@ def _running_reasons(context: ExplainContext, effect: Mapping[str, Any], *, has_
         return
     elif effect.get("terminated_claim") != effect.get("claim_id"):
         yield "it was revoked, so it will not be retried; terminate it to stop this run"
+    elif stored_count(effect, "batch_size") > 1:
+        yield "it runs in a batch with other calls, so this run finishes; it will not be retried"
     elif worker is not None and worker.pool not in _KILLING_POOLS:
         yield (
             f"the {worker.pool} pool cannot terminate a task, so this run finishes unless it is a coroutine or checks "

@@ -44,7 +44,7 @@ class StoredTask:
     set while the task waits for a time. `progress` is what a running task last passed to `update_state`, or its steps.
 
     `error_class` and `error_at` are the cause of `error`. `waits_for` describes the wait of a suspended task, and
-    `root_id` is shared by the tasks of one workflow.
+    `root_id` is shared by the tasks of one workflow. `batch_id` and `batch_size` describe the batch of its latest run.
     """
 
     task_id: str
@@ -67,6 +67,13 @@ class StoredTask:
     error_at: str = ""
     waits_for: str = ""
     root_id: str = ""
+    batch_id: str = ""
+    batch_size: int = 0
+
+    @property
+    def batch(self) -> str:
+        """The batch of its latest run in words, or ""."""
+        return f"{self.batch_id}, with {self.batch_size:,} call{'s' * (self.batch_size > 1)}" if self.batch_id else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +128,8 @@ def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") ->
         error_at=one_line(stored_text(effect, "error_at") or UNKNOWN_PLACE) if has_error else "",
         waits_for=_wait_text(effect) if state is TaskState.SUSPENDED else "",
         root_id=_root_id(effect, call),
+        batch_id=stored_text(effect, "claim_id") if effect.get("batch_size") else "",
+        batch_size=stored_count(effect, "batch_size"),
     )
 
 

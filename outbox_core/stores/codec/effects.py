@@ -62,6 +62,7 @@ class EffectDocument(StoredDocument):
     debounce_key: Text = ""
     continues: list[str] | None = None
     runs_alone: Any = False
+    batch_size: int = 0
 
 
 def decode_effect(document: dict[str, Any]) -> Effect:

@@ -9,7 +9,7 @@ from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 from outbox_core.effects.chunks import chunk_ids
 from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import RESTORED
-from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.outcomes import CRASHED, DropReason
 from outbox_core.effects.states import (
     RECLAIM,
     RENEW,
@@ -50,6 +50,11 @@ MALFORMED = {
         {"$expr": {"$gt": ["$not_before", LAST_DATE]}},
     ]
 }
+
+# After a crash, the calls of a batch run in batches of half its size. Only one that ran alone uses an attempt.
+_WAS_BATCHED = {"$isNumber": "$batch_size"}
+_WAS_SHARED = {"$and": [_WAS_BATCHED, {"$gt": ["$batch_size", 1]}]}
+_HALVED = {"$cond": [_WAS_BATCHED, {"$max": [1, {"$toLong": {"$multiply": ["$batch_size", 0.5]}}]}, "$$REMOVE"]}
 
 _IS_CLAIMED = {"$eq": ["$state", State.CLAIMED.value]}
 _DUE_UNLESS_CLAIMED = {"$cond": [_IS_CLAIMED, "$not_before", {"$min": ["$not_before", NOW]}]}
@@ -115,6 +120,7 @@ def edge_update(
             # A malformed count may hide an earlier claim, and a first claim skips the check for a finished run.
             "claims": _plus_one("claims", unreadable=1),
             "waits_for": "$$REMOVE",
+            "batch_size": values.batch_size or "$$REMOVE",
         }
     if edge.attempts is not Attempts.KEEP:
         fields["attempts"] = _plus_one("attempts") if edge.attempts is Attempts.SPEND else 0
@@ -126,6 +132,10 @@ def edge_update(
         fields["updated_at"] = {"$cond": [{"$gt": [not_before, "$not_before"]}, NOW, "$updated_at"]}
     if edge is RECLAIM:
         fields |= _reclaim(values)
+    elif edge is RETRY and values.error_class == CRASHED:
+        fields |= {"attempts": {"$cond": [_WAS_SHARED, "$attempts", _plus_one("attempts")]}, "batch_limit": _HALVED}
+    elif edge.runs_alone is Flag.CLEAR:
+        fields["batch_limit"] = "$$REMOVE"
     fields |= _given(values)
     fields |= _restart(edge, values)
     if ran:
@@ -199,9 +209,11 @@ def _given(values: TransitionValues) -> dict[str, Any]:
 def _reclaim(values: TransitionValues) -> dict[str, Any]:
     """Return the fields that end an expired claim. The effect is not blamed if its worker was asked to stop."""
     stopped = {"$in": ["$claimed_by", {"$literal": list(values.stopped_workers)}]}
+    is_blameless = {"$or": [stopped, _WAS_SHARED]}
     return {
-        "attempts": {"$cond": [stopped, "$attempts", _plus_one("attempts")]},
-        "runs_alone": {"$cond": [stopped, "$runs_alone", True]},
+        "attempts": {"$cond": [is_blameless, "$attempts", _plus_one("attempts")]},
+        "runs_alone": {"$cond": [is_blameless, "$runs_alone", True]},
+        "batch_limit": {"$cond": [stopped, "$batch_limit", _HALVED]},
         "claim_id": None,
     }
 

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 MAX_CLAIMED = 25_000
 _FIELDS = ["tenant_id", "kind", "bot_id", "queue", "claimed_by", "claimed_at", "rank", "due_at", "not_before"]
+_FIELDS += ["claim_id", "batch_size"]
 
 
 class Claimed(NamedTuple):

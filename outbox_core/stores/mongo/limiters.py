@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 from pymongo import ReturnDocument
 
 from outbox_core.common.ids import ID_PATTERN, is_id, split_key
+from outbox_core.effects.chunks import CHUNK_CHARS
 from outbox_core.effects.flow import limited_bot, unlimited_queue
 from outbox_core.effects.limits import MAX_COUNTED, ROW_FIELDS, Limiter, QueueUse, Survey
 from outbox_core.effects.states import State
@@ -30,6 +31,12 @@ if TYPE_CHECKING:
     from outbox_core.effects.limits import PermitRequest, Place
 
 _FEW_DUE = 16
+_MESSAGE = {"$cond": [{"$eq": [{"$type": "$message"}, "string"]}, "$message", ""]}
+_CHUNKS = {"$cond": [{"$isArray": "$chunks"}, {"$size": "$chunks"}, 0]}
+_WAITING_FIELDS = {
+    **dict.fromkeys((*ROW_FIELDS, "batch_limit"), 1),
+    "bytes": {"$add": [{"$strLenBytes": _MESSAGE}, {"$multiply": [_CHUNKS, CHUNK_CHARS]}]},
+}
 _IS_ID = {"$regex": f"^{ID_PATTERN}\\z"}
 
 
@@ -66,7 +73,7 @@ class MongoLimiters:
             {"$match": {"queue": queue or None, "state": State.PENDING.value, **own, **DUE}},
             {"$limit": _FEW_DUE + 1},
             {"$sort": dict(CLAIM_ORDER)},
-            {"$project": {**fields, "unique_key": 1}},
+            {"$project": {**_WAITING_FIELDS, "unique_key": 1}},
             {"$unionWith": {"coll": self._limiters.name, "pipeline": read_limiter}},
         ]
         with translated():
@@ -95,7 +102,7 @@ class MongoLimiters:
                     tenant_id = None if first is None else first["tenant_id"]
         if tenant_id is None:
             return []
-        return claimable(self._effects, {**query, "tenant_id": tenant_id}, dict.fromkeys(ROW_FIELDS, 1), limit)
+        return claimable(self._effects, {**query, "tenant_id": tenant_id}, _WAITING_FIELDS, limit)
 
     def grant(self, key: str, request: PermitRequest) -> Limiter:
         with translated():

@@ -33,7 +33,7 @@ from outbox_core.common.redaction import hidden_values
 from outbox_core.common.system import retry_transient
 from outbox_core.common.tracebacks import place_of
 from outbox_core.common.user_code import reraise_shutdown
-from outbox_core.effects.cancellation import Cancellation, current_cancellation
+from outbox_core.effects.cancellation import StopCheck
 from outbox_core.effects.chords import ChordKept, check_call
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.ending import continuing, replacing_ids
@@ -47,7 +47,6 @@ from outbox_core.errors import (
     ConfigurationError,
     InvalidInputError,
     RetryLater,
-    RunCancelledError,
     UnclearCommitError,
 )
 from outbox_core.tasks import framework
@@ -85,6 +84,8 @@ class Attempt:
 
     Retries and follow-on tasks are captured for the settlement. Written at once, they would not be fenced, and the
     tracer would turn a store error into a failure of the task.
+
+    If it `is_batched`, the task's function has been called already, and its body only gives this call's outcome.
     """
 
     def __init__(self, task: DurableTask, run: ClaimedTask, worker: AppTasks) -> None:
@@ -110,10 +111,8 @@ class Attempt:
         self._lock = threading.Lock()
         self._log = RunLog()
         self._request: Mapping[str, Any] = {}
-        self._cancellation = current_cancellation.get() or Cancellation()
-        self._limits: tuple[timedelta | None, timedelta | None] = (None, None)
-        self._began_at = 0.0
-        self._noticed_hard_limit = False
+        self._check = StopCheck(run.runtime.clock)
+        self.is_batched = False
 
     @property
     def is_ending(self) -> bool:
@@ -125,17 +124,6 @@ class Attempt:
     def is_replacing(self) -> bool:
         """Whether what is stored now takes the task's place."""
         return self._replacing
-
-    @property
-    def is_cancelled(self) -> bool:
-        """Whether the run should stop. Once it has seen that, what it returns does not count as a success."""
-        if self._cancellation.is_set:
-            self._cancellation.noticed = True
-            return True
-        elapsed = timedelta(seconds=self.run.runtime.clock.monotonic() - self._began_at)
-        is_past_hard, is_past_soft = (limit is not None and elapsed >= limit for limit in self._limits)
-        self._noticed_hard_limit |= is_past_hard
-        return is_past_hard or is_past_soft
 
     @cached_property
     def hidden(self) -> Sequence[str]:
@@ -391,11 +379,12 @@ class Attempt:
         task = self.task
         if self.run.exhausted:
             raise WorkerLostError(f"its worker was lost {self.run.effect.attempts} times")
+        if self.is_batched:
+            return self._call(body, None, None)
         hard, soft = time_limits(task, task.request.timelimit, self._worker.time_limits)
         if task.outbox_async:
             self._worker.lifespan.enter()
-        self._limits = (hard, soft)
-        self._began_at = self.run.runtime.clock.monotonic()
+        self._check = StopCheck(self.run.runtime.clock, hard, soft)
         if self.run.pool_limits:
             return self._call(body, None, None)
         if not task.transactional or hard is None:
@@ -408,7 +397,22 @@ class Attempt:
         self._settled = postponed is None
         return postponed or self._success()
 
-    def _call_in_transaction(self, body: Callable[[], Any], hard: timedelta, soft: timedelta | None) -> Outcome:
+    def succeed_in_transaction(self, request: dict[str, Any], value: object) -> Outcome:
+        """Return the outcome to commit for a call of a batch. After `note_committed`, `trace` reports the success."""
+        self._body_started = True
+        extend_backend(self.task.backend)
+        self.task.request_stack.push(Context(request, called_directly=False))
+        try:
+            with assigned(current_attempt, self):
+                return self._call_in_transaction(lambda: value, None, None)
+        finally:
+            self.task.request_stack.pop()
+
+    def note_committed(self) -> None:
+        """Note that the outcome of `succeed_in_transaction` is stored."""
+        self._settled = True
+
+    def _call_in_transaction(self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None) -> Outcome:
         """Also encode the result, because the outcome is committed before the tracer does that."""
         outcome = self._call(body, hard, soft)
         backend = self.task.backend
@@ -444,7 +448,7 @@ class Attempt:
     def _run_body(self, body: Callable[[], Any]) -> Outcome | None:
         """Return the outcome if a step has ended the run, whatever the body then returned or raised."""
         try:
-            self._result = self._unless_cancelled(body)
+            self._result = self._check.call(body)
         except BaseException as error:
             reraise_shutdown(error)
             if self._steps is None:
@@ -465,22 +469,6 @@ class Attempt:
         self._lost = self._steps.lost
         return self._steps.stopped
 
-    def _unless_cancelled(self, body: Callable[[], Any]) -> object:
-        """Call the body. If it has stopped because of `is_cancelled`, end the run as the prefork pool would."""
-        try:
-            result = body()
-        except Exception:
-            self._raise_if_noticed()
-            raise
-        self._raise_if_noticed()
-        return result
-
-    def _raise_if_noticed(self) -> None:
-        if self._cancellation.noticed:
-            raise RunCancelledError
-        if self._noticed_hard_limit and self._limits[0] is not None:
-            raise BotOverstayedError(self._limits[0])
-
     def _success(self) -> Outcome:
         run = self.run
         replaced_by = replacing_ids(run.effect.event_id, run.follow_ons) if self._replacing else ()
@@ -491,10 +479,18 @@ class Attempt:
     def _call_follow_ons(self) -> None:
         """Call the links, the chain's next step and the chord, instead of the tracer, which would after the commit."""
         request = self.task.request
-        app = self.task.app
         in_stored_chord = chord_mark(request.chord) is not None
         if not (request.callbacks or request.chain or in_stored_chord):
             return
+        if not self._settled:
+            self._send_follow_ons(request, in_stored_chord=in_stored_chord)
+        request.callbacks = None
+        request.chain = None
+        if in_stored_chord:
+            request.chord = None
+
+    def _send_follow_ons(self, request: Any, *, in_stored_chord: bool) -> None:
+        app = self.task.app
         with self.following():
             for callback in request.callbacks or ():
                 signature(callback, app=app).apply_async((self._result,))
@@ -502,10 +498,6 @@ class Attempt:
                 signature(request.chain[-1], app=app).apply_async((self._result,), chain=request.chain[:-1])
             if in_stored_chord:
                 self.task.backend.on_chord_part_return(request, states.SUCCESS, self._result)
-        request.callbacks = None
-        request.chain = None
-        if in_stored_chord:
-            request.chord = None
 
     def _outcome_of(self, error: BaseException) -> Outcome:
         if isinstance(error, Retry) and self._retry is not None:

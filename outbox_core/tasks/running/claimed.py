@@ -19,7 +19,7 @@ from outbox_core.events.transaction import claim_transaction, commit_outcome, ex
 from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
     from datetime import datetime, timedelta
 
@@ -73,6 +73,14 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
         return handler.run(ClaimedTask(stores, runtime, job))
 
 
+def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence[Outcome]:
+    """Run the jobs of a batch, which have passed `check_task`."""
+    effect = jobs[0].effect
+    handler = cast("TaskHandler", runtime.tasks.get(effect.bot_id))
+    with acting_for(effect.tenant_id):
+        return handler.run_batch([ClaimedTask(stores, runtime, job) for job in jobs])
+
+
 def handler_of(runtime: Runtime, job: Job) -> TaskHandler | None:
     """Return the handler of a task. A stand-in drops a revoked or expired call whose task this process lacks."""
     handler = runtime.tasks.get(job.effect.bot_id)
@@ -122,7 +130,7 @@ class ClaimedTask:
     def __init__(self, stores: Stores, runtime: Runtime, job: Job) -> None:
         self._stores = stores
         self.runtime = runtime
-        self._job = job
+        self.job = job
         self.effect = job.effect
         self.claim_id = job.claim_id
         self.call = cast("StoredCall", job.effect.call)
@@ -140,19 +148,19 @@ class ClaimedTask:
     @cached_property
     def claim(self) -> Claim:
         """The claim of this task alone, for fenced writes."""
-        return self._job.claim
+        return self.job.claim
 
     def extend_lease(self, lease: timedelta) -> None:
         """Make the lease last at least this long from now. Raises ClaimLostError."""
-        extend_lease(self.store, self._job, lease)
+        extend_lease(self.store, self.job, lease)
 
     def remove_steps(self, failed: FailedSteps) -> None:
         """Remove stored steps in the write that stores the outcome."""
-        self._job.result.failed_steps = failed
+        self.job.result.failed_steps = failed
 
     def note_steps(self) -> None:
         """Note that the task has steps, so that it may have been sent signals."""
-        self._job.result.has_steps = True
+        self.job.result.has_steps = True
 
     def announce(self, queue: str) -> None:
         """Tell this process that a task of the tenant may be due in a stored queue."""
@@ -160,11 +168,11 @@ class ClaimedTask:
 
     def now(self) -> datetime:
         """Estimate the server time."""
-        return self._job.now()
+        return self.job.now()
 
     def limited(self, hard: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
         """Trace and measure the task's body, and interrupt it at its time limits."""
-        return running(self.runtime, self._job, self.effect.bot_id, hard, soft)
+        return running(self.runtime, self.job, self.effect.bot_id, hard, soft)
 
     def transact(self, limit: timedelta, body: Callable[[], Outcome]) -> Outcome | None:
         """Commit the body's writes with the outcome that it returns, and return None. Its errors propagate.
@@ -173,7 +181,7 @@ class ClaimedTask:
         """
         store = self._stores(self.effect.tenant_id)
         runtime = self.runtime
-        job = self._job
+        job = self.job
         try:
             with claim_transaction(store, runtime, job, limit) as transaction:
                 commit_outcome(store, runtime, job, transaction, body())

@@ -23,12 +23,14 @@ from outbox_core.common.user_code import signature_of
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
-from outbox_core.effects.outcomes import Dropped, DropReason, Failed
+from outbox_core.effects.outcomes import Dropped, DropReason, Failed, Postponed
+from outbox_core.effects.running import contended
 from outbox_core.effects.unique import expiry
-from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.internals import default_options
-from outbox_core.tasks.running.attempt import Attempt
+from outbox_core.tasks.running.attempt import Attempt, time_limits
+from outbox_core.tasks.running.batch import BatchRun, Member
 from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.running.lifespan import Lifespan
 from outbox_core.tasks.running.logs import adjust_tracer_record
@@ -39,7 +41,7 @@ from outbox_core.tasks.serialization import MissingChunkError, decode_message, d
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
@@ -133,6 +135,8 @@ class Handler:
 
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
+        if self.flow.batch:
+            return
         try:
             signature_of(self.task.run).bind(**kwargs)
         except TypeError as error:
@@ -153,12 +157,49 @@ class Handler:
 
     def run(self, run: ClaimedTask) -> Outcome:
         """Run the task through Celery's tracer, and return its outcome."""
+        exchange = _take_exchange()
+        begun = self._begin(run, exchange)
+        if not isinstance(begun, tuple):
+            return begun
+        attempt, request = begun
+        try:
+            return attempt.trace(self._tracer, request)
+        finally:
+            if exchange is not None:
+                exchange.traced = attempt.traced
+
+    def run_batch(self, runs: Sequence[ClaimedTask]) -> Sequence[Outcome]:
+        """Call the function once for the calls that are to run, and return the outcomes of all."""
+        if len(runs) == 1 and runs[0].exhausted:
+            return [self.run(runs[0])]
+        exchange = _take_exchange()
+        exchange = exchange if len(runs) == 1 else None
+        try:
+            if self.task.outbox_async:
+                self._worker.lifespan.enter()
+        except RetryLater as error:
+            return [Postponed(error.delay, str(error))] * len(runs)
+        begun = [self._begin_member(run, exchange) for run in runs]
+        members = [one for one in begun if isinstance(one, Member)]
+        limits = time_limits(self.task, (None, None), self._worker.time_limits)
+        outcomes = iter(BatchRun(self.task, self._tracer, members, *limits).run() if members else ())
+        if exchange is not None and members:
+            exchange.traced = members[0].attempt.traced
+        return [next(outcomes) if isinstance(one, Member) else one for one in begun]
+
+    def _begin_member(self, run: ClaimedTask, exchange: Exchange | None) -> Member | Outcome:
+        try:
+            begun = self._begin(run, exchange)
+        except TransientError as error:
+            return contended(run.runtime, run.effect, run.now(), error)
+        return Member(*begun) if isinstance(begun, tuple) else begun
+
+    def _begin(self, run: ClaimedTask, exchange: Exchange | None) -> tuple[Attempt, dict[str, Any]] | Outcome:
+        """Return the attempt and the request of a call, or its outcome if it must not run."""
         request = self.prepare(run)
         if not isinstance(request, dict):
             return request
-        exchange = current_exchange.get()
         if exchange is not None:
-            current_exchange.set(None)  # The task may run others, as `OutboxTest` does.
             request.update(exchange.headers)
         request = self._with_reprs(request)
         attempt = Attempt(self.task, run, self._worker)
@@ -178,11 +219,7 @@ class Handler:
                 raise
             except Exception as error:  # noqa: BLE001 - decoders are user code
                 return unreadable(error)
-        try:
-            return attempt.trace(self._tracer, request)
-        finally:
-            if exchange is not None:
-                exchange.traced = attempt.traced
+        return attempt, request
 
     def _latest_arguments(self, run: ClaimedTask) -> dict[str, Any]:
         """Return the arguments of a newer debounced call, whose work a repeated run would otherwise overwrite."""
@@ -279,6 +316,13 @@ class Handler:
             _logger.exception("task %s[%s]: the result backend failed", task.name, request.id)
         signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=expired)
         return Dropped(reason)
+
+
+def _take_exchange() -> Exchange | None:
+    exchange = current_exchange.get()
+    if exchange is not None:
+        current_exchange.set(None)  # The task may run others, as `OutboxTest` does.
+    return exchange
 
 
 def unreadable(error: Exception) -> Failed:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Task
 
+from outbox_core.effects.batches import Batch
 from outbox_core.effects.quotas import Limit
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS
 
@@ -22,6 +23,7 @@ _RETRY_OPTIONS = ("autoretry_for", "dont_autoretry_for", "retry_backoff", "retry
 _CELERY_TASK_OPTIONS = ("max_retries", "rate_limit", "time_limit", "soft_time_limit", *_RETRY_OPTIONS)
 _CELERY_CALL_OPTIONS = ("countdown", "expires", "priority", "time_limit", "soft_time_limit")
 _CELERYS = frozenset({*dir(Task), *_RETRY_OPTIONS})
+_OPTION_OF: dict[type, str] = {Limit: "limit", Batch: "batch"}
 _NEAR = 0.82
 
 _logger = logging.getLogger("outbox.run")
@@ -36,11 +38,12 @@ def warn_of_task_options(cls: Any, *, is_durable: bool) -> None:
         if name in _TASK_OPTIONS:
             if not is_durable and getattr(cls, name):
                 _logger.warning("task %s: %s has no effect, because the task is not durable", cls.name, name)
-        elif isinstance(vars(cls).get(name), Limit) and not isinstance(getattr(cls, "limit", None), Limit):
-            _logger.warning("task %s: the Limit in %s has no effect; did you mean limit?", cls.name, name)
-        elif name == "limit":
-            if not is_durable and isinstance(cls.limit, Limit):
-                _logger.warning("task %s: limit has no effect, because the task is not durable", cls.name)
+        elif option := _OPTION_OF.get(type(vars(cls).get(name))):
+            if not is_durable:
+                _logger.warning("task %s: %s has no effect, because the task is not durable", cls.name, name)
+            elif type(getattr(cls, option, None)) not in _OPTION_OF:
+                kind = option.title()
+                _logger.warning("task %s: the %s in %s has no effect; did you mean %s?", cls.name, kind, name, option)
         elif name in _IN_CELERY:
             if is_durable:
                 _logger.warning("task %s: %s has no effect; did you mean %s?", cls.name, name, _IN_CELERY[name])

@@ -132,6 +132,10 @@ def _builtin(app: Any, name: str, kwargs: Any, options: dict[str, Any], canvas: 
     inner = app.tasks.get(kwargs["task"]["task"])
     if not is_durable(inner):
         return None
+    if inner.outbox_flow.batch:
+        raise InvalidInputError(
+            f"task {inner.name} is a batch task, which map, starmap and chunks cannot call; use a group"
+        )
     if inner.outbox_flow.limit:
         raise InvalidInputError(
             f"task {inner.name} has a Limit, which map, starmap and chunks would not obey; use a group"

@@ -20,6 +20,7 @@ from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.steps import StepKind, StoredStep
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
+from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.steps.calls import require_durable
 from outbox_core.tasks.steps.log import StepLog, Suspension, current_step
@@ -217,6 +218,10 @@ def _log_of(task: Any) -> StepLog:
     caller = calling_task(task.app) or (attempt.task if attempt else None)
     if task.transactional or getattr(caller, "transactional", False):
         raise _NoStepsError(f"task {task.name}: a transactional task has no steps; use self.step.transaction")
+    if task.outbox_flow.batch or running_batch.get() is not None:
+        raise _NoStepsError(
+            f"task {task.name}: a batch task has no steps, because each of its calls has its own outcome"
+        )
     if caller is None:
         return _log_without_task(task)
     request = caller.request

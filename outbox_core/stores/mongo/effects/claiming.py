@@ -78,7 +78,9 @@ class Claiming(EffectCollections):
         sent_at = self._clock.monotonic()
         unclear = False
         returned: list[RawBSONDocument] | int = 0
-        update = edge_update(states.CLAIM, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
+        batch_size = wanted if reserved and reserved.is_batch else 0
+        values = TransitionValues(claim_id=claim_id, worker=worker, batch_size=batch_size, duration=lease)
+        update = edge_update(states.CLAIM, values)
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
                 # A retry may have moved a candidate to another queue.

@@ -1,0 +1,137 @@
+"""`Batch`, which gives many calls of a task or bot to one run, and `BatchCall`, through which each gets its outcome."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.common.limits import as_duration
+from outbox_core.common.payload import stored_count
+from outbox_core.effects.quotas import require_between
+from outbox_core.errors import ConfigurationError, InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime, timedelta
+    from types import TracebackType
+
+    from outbox_core.common.limits import Duration
+
+_MAX_SIZE = 1_000
+_MIB = 2**20
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Batch:
+    """A run takes up to `size` calls of one tenant, whose stored arguments take up to `max_bytes`.
+
+    It starts when it is full, or when its oldest call has been due for `wait`. Raises ConfigurationError.
+    """
+
+    size: int = 100
+    wait: Duration = 1
+    max_bytes: int = 8 * _MIB
+    wait_for: timedelta = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        try:
+            require_between("size", self.size, 1, _MAX_SIZE)
+            require_between("max_bytes", self.max_bytes, 1, 64 * _MIB)
+            object.__setattr__(self, "wait_for", as_duration(self.wait, "wait"))
+        except InvalidInputError as error:
+            raise ConfigurationError(f"Batch: {error}") from None
+
+    def choose(self, due: Sequence[Mapping[str, Any]], now: datetime) -> Chosen:
+        """Choose from a tenant's due effects, which are in claim order.
+
+        After a crash, a call has a `batch_limit`. It then starts at once, and only with calls that have the same one.
+        """
+        limit = stored_count(due[0], "batch_limit")
+        size = 1 if due[0].get("runs_alone") else min(limit or self.size, self.size)
+        alike = [one for one in due[1:] if stored_count(one, "batch_limit") == limit and not one.get("runs_alone")]
+        chosen = [due[0]]
+        used = stored_count(due[0], "bytes")
+        for one in alike[: size - 1]:
+            used += stored_count(one, "bytes")
+            if used > self.max_bytes:
+                break
+            chosen.append(one)
+        if limit or len(chosen) == size or len(chosen) < len(due):
+            return Chosen(chosen, 0.0)
+        starts_at = min(one["not_before"] for one in chosen) + self.wait_for
+        return Chosen(chosen, max(0.0, (starts_at - now).total_seconds()))
+
+
+class Chosen(NamedTuple):
+    """The effects of the next batch, which waits this long for more."""
+
+    effects: Sequence[Mapping[str, Any]]
+    wait_s: float
+
+
+class Succeeds(NamedTuple):
+    """The mark of a call that has a result."""
+
+    value: object = None
+
+
+class Fails(NamedTuple):
+    """The mark of a call that raises. Several calls may share the error, whose traceback must not grow with each."""
+
+    error: BaseException
+    traceback: TracebackType | None
+
+    def fresh(self) -> BaseException:
+        """Return the error with its original traceback."""
+        return self.error.with_traceback(self.traceback)
+
+
+class Retries(NamedTuple):
+    """The mark of a call that is retried with these options."""
+
+    options: Mapping[str, Any]
+
+
+Mark = Succeeds | Fails | Retries
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class BatchCall:
+    """One call in a batch. It succeeds with None when the function returns, unless it was marked.
+
+    A task's call has its `request`, and a bot's call its `run`.
+    """
+
+    id: str = ""
+    args: Sequence[Any] = ()
+    kwargs: Mapping[str, Any] = field(default_factory=dict)
+    retries: int = 0
+    request: Any = field(default=None, repr=False)
+    run: Any = field(default=None, repr=False)
+    mark: Mark | None = field(default=None, repr=False)
+
+    def succeed(self, value: object = None) -> None:
+        """Give the call a result, even if the function then raises."""
+        self._mark(Succeeds(value))
+
+    def fail(self, error: Exception) -> None:
+        """End the call as if it had raised this error."""
+        if not isinstance(error, Exception):
+            raise InvalidInputError(f"fail: takes an exception, such as ValueError(...), not {error!r:.80}")
+        self._mark(Fails(error, error.__traceback__))
+
+    def retry(self, **options: Any) -> None:  # noqa: ANN401 - as Task.retry
+        """Run the call again in a later batch. For a task, the options are those of `Task.retry`."""
+        self._mark(Retries(options))
+
+    def _mark(self, mark: Mark) -> None:
+        if self.mark is not None:
+            raise InvalidInputError(f"call {self.id} is marked twice; use one of succeed, fail and retry for each call")
+        self.mark = mark
+
+
+def mark_rest(calls: Sequence[BatchCall], mark: Mark, *, is_rolled_back: bool = False) -> None:
+    """Mark the calls that the function has left alone. After a rollback, none has succeeded."""
+    for call in calls:
+        if call.mark is None or (is_rolled_back and isinstance(call.mark, Succeeds)):
+            call.mark = mark

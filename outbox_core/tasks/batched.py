@@ -1,0 +1,78 @@
+"""The function of a batch task, beneath Celery's wrappers. They see one call at a time, and so retry each by itself."""
+
+from __future__ import annotations
+
+import inspect
+from contextvars import ContextVar
+from functools import wraps
+from typing import TYPE_CHECKING, Any
+
+from celery.exceptions import Retry
+
+from outbox_core.effects.batches import BatchCall, Fails, Retries, Succeeds
+from outbox_core.effects.running import assigned
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.effects.batches import Mark
+
+instead_of_function: ContextVar[tuple[Any, Callable[[Callable[..., Any]], object]] | None] = ContextVar(
+    "outbox_instead_of_function", default=None
+)
+"""The task that is about to be called, and what is then to be done with its function."""
+
+running_batch: ContextVar[Any] = ContextVar("outbox_running_batch", default=None)
+"""The task whose function is running for a batch."""
+
+
+class BatchRetry(Retry):
+    """Raised by `self.retry` in the function. Each unmarked call is retried with its options."""
+
+    def __init__(self, options: dict[str, Any]) -> None:
+        super().__init__("the batch is retried")
+        self.options = options
+
+
+def for_batches(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a task's function. Called directly, it takes a list of calls. An eager call is a batch of one."""
+
+    @wraps(function)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        instead = instead_of_function.get()
+        if instead is not None and instead[0] is task:
+            instead_of_function.set(None)
+            return instead[1](function)
+        request = task.request
+        if request.called_directly:
+            return function(*args, **kwargs)
+        call = BatchCall(id=request.id, args=args, kwargs=kwargs, retries=request.retries, request=request)
+        mark = call_function(task, function, [call])
+        return conclude(task, call.mark or mark)
+
+    return run
+
+
+def call_function(task: Any, function: Callable[..., Any], calls: Sequence[BatchCall]) -> Mark:
+    """Call the function, and return the mark for the calls that it has not marked."""
+    try:
+        with assigned(running_batch, task):
+            returned = function(list(calls))
+    except BatchRetry as retry:
+        return Retries(retry.options)
+    except Exception as error:  # noqa: BLE001 - each call raises it again
+        return Fails(error, error.__traceback__)
+    if inspect.isgenerator(returned) or inspect.iscoroutine(returned):
+        returned.close()
+        return Fails(InvalidInputError("the task returned a generator or a coroutine, so its code has not run"), None)
+    return Succeeds()
+
+
+def conclude(task: Any, mark: Mark) -> object:
+    """End the task's current request as a mark says."""
+    if isinstance(mark, Succeeds):
+        return mark.value
+    if isinstance(mark, Fails):
+        raise mark.fresh()
+    return task.retry(**{**mark.options, "throw": True})
