@@ -155,6 +155,7 @@ def test_a_tenant_with_a_hundred_thousand_due_rows_delays_ninety_nine_others_by_
     play(stack, database, rows=100_000, tenants=99)
 
 
+@pytest.mark.alone
 @pytest.mark.promise("E42", "C06")
 def test_a_tenants_cap_holds_under_the_ticks_of_two_beats_and_after_a_kill(
     stack: Stack, database: Database[dict[str, Any]], monkeypatch: pytest.MonkeyPatch

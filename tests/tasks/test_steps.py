@@ -278,7 +278,7 @@ def test_a_childs_failure_is_raised_in_the_parent_and_a_replay_runs_the_child_ag
 
 
 @pytest.mark.promise("T13")
-@pytest.mark.parametrize("how", ["revoke", "cancel"])
+@pytest.mark.parametrize("how", ["revoke", "revoke, killed after its first write", "cancel"])
 def test_ending_a_waiting_task_revokes_its_unfinished_descendants(flows, how):
     def middle(self):
         later = flows.value.s("later").set(countdown=3600)
@@ -290,6 +290,8 @@ def test_ending_a_waiting_task_revokes_its_unfinished_descendants(flows, how):
     assert flows.unfinished() == {"pending": 3}
     if how == "revoke":
         flows.app.outbox.revoke(result.id)
+    elif how == "revoke, killed after its first write":
+        flows.app.outbox.tenant("default").effects.revoke([result.id])
     else:
         flows.app.outbox.cancel(flows.effect_id(result.id), **OPERATOR)
     flows.work()
@@ -297,10 +299,15 @@ def test_ending_a_waiting_task_revokes_its_unfinished_descendants(flows, how):
 
 
 @pytest.mark.promise("T13")
-def test_a_task_that_is_revoked_while_it_runs_does_not_begin_to_wait(flows):
+@pytest.mark.parametrize("before_the_step", [True, False])
+def test_a_task_that_is_revoked_while_it_runs_does_not_begin_to_wait(flows, before_the_step):
     def flow(self):
-        flows.app.outbox.revoke(self.request.id)
-        self.step.sleep("long", "3d")
+        if before_the_step:
+            flows.app.outbox.revoke(self.request.id)
+        try:
+            self.step.sleep("long", "3d")
+        finally:
+            flows.app.outbox.revoke(self.request.id)
 
     result = flows.flow(flow).delay()
     flows.work()

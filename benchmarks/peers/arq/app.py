@@ -17,6 +17,8 @@ async def coroutine(_context: dict, number: int) -> None:
 
 
 class WorkerSettings:
+    """arq's defaults, with 1,000 jobs at a time and without results."""
+
     functions = (coroutine,)
     redis_settings = RedisSettings.from_dsn(os.environ["BENCH_BROKER_URL"])
     max_jobs = 1_000
