@@ -29,9 +29,6 @@ _MAX_TENANT_SLOTS = 1_000
 _PLACE_KEPT = timedelta(seconds=2.5)
 """A queue waits at its place for this long after it could have started. Its workers' polls renew that."""
 
-_FORMING_S = 0.05
-"""How soon a worker tries again after another one has taken the batch that it wanted."""
-
 _SPARE_OFFERS = 16
 """How many more effects than it wants a request offers, because concurrent requests read the same ones."""
 
@@ -74,7 +71,8 @@ class Admission:
     After `claim`, `wait_s` is the time until the hold and the rate allow another start. That start `is_reserved` if
     other queues must leave it to this one. Otherwise `next_turn` may name the queue that is to have it.
 
-    A claim for a `Batch` takes one batch, under the permit of its first effect.
+    A claim for a `Batch` takes one batch, under the permit of the effect that MongoDB claims last. Until then the batch
+    still looks free, so other workers leave the tenant to their next poll.
     """
 
     def __init__(self, store: Store, runtime: Runtime, queue: str) -> None:
@@ -123,6 +121,8 @@ class Admission:
         `Claim.more` is true if the limits allow another start. Passing the `paused` tenants saves their reads. With
         `if_refused`, nothing is claimed unless the concurrency may have refused another claim.
         """
+        if if_refused and self._batch and not self._has_two_limits and not self._is_limited(tenant_id):
+            return None
         first = self._first_limit(tenant_id)
         is_awaited = first.was_full or first.limiter.first_other(self._queue) or self._has_two_limits
         if if_refused and not is_awaited:
@@ -131,22 +131,21 @@ class Admission:
         if not first.limiter.available(first.quota, wanted):
             self._keep_place(first, tenant_id, paused)
             return None
-        if self._batch and first.is_claiming:  # Its other effects still look free.
-            self.wait_s = _FORMING_S
+        if self._batch and first.is_claiming:
             return None
         limits, documents = self._choose(first, tenant_id, wanted, paused)
         documents = [document for document in documents if suspects or not expired_twice(document)]
         if not documents:
             self._leave_place(first)
             return None
-        claim = self._claim_permitted(limits, documents, wanted)
-        if self._batch and claim is None:
-            self.wait_s = self.wait_s or _FORMING_S
-        return claim
+        return self._claim_permitted(limits, documents, wanted)
 
     @property
     def _has_two_limits(self) -> bool:
         return bool(self._quota and self._runtime.limits.tenant_slots)
+
+    def _is_limited(self, tenant_id: str) -> bool:
+        return self._quota is not None and self._runtime.controls.stored.applied(self._quota, tenant_id).limits
 
     def _choose(
         self, first: _Limit, tenant_id: str, wanted: int, paused: Collection[str] | None
@@ -240,7 +239,8 @@ class Admission:
         first = limits[0]
         now = first.limiter.now
         batch = documents if self._batch else ()
-        documents = batch[:1] or documents
+        if batch:
+            documents = [max(batch, key=lambda document: str(document["_id"]))]
         most = 1 if batch or any(document.get("runs_alone") for document in documents) else min(wanted, _MAX_STARTS)
         count = min(limit.limiter.available(limit.quota, most) for limit in limits)
         interval = timedelta(seconds=1 / first.quota.rate if first.quota.rate else 0)
@@ -257,6 +257,7 @@ class Admission:
                 offers=[Permit(document["_id"], claim_id, now + RESERVED_FOR) for document in documents],
                 ended=limit.ended,
                 waits_until=waits_until if is_own else EPOCH,
+                most_permits=len(limit.limiter.permits) + 1 if is_own and batch else 0,
             )
             after = self.store.limiters.grant(limit.key, request)
             if is_own:

@@ -79,6 +79,8 @@ class PermitRequest:
     offers: Sequence[Permit]
     ended: Sequence[Permit] = ()
     waits_until: datetime = EPOCH
+    most_permits: int = 0
+    """If it is set, it narrows the concurrency, so that a request fails if another has been granted meanwhile."""
 
     def fields(self) -> dict[str, Any]:
         """Return the fields of the limiter that describe its last request."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.admission import is_closed
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.stores.mongo.polling import LimitReads
 
 if TYPE_CHECKING:
@@ -46,7 +46,8 @@ class ClosedQueues:
         """Take a poll's controls. Returns whether an operator may have opened a limit, so that a poll should follow."""
         runtime = self._runtime
         if reads.searched:
-            self.queues.difference_update(reads.searched)  # `open_ones` adds those that are still closed.
+            backlogs = filter(self._is_batched, {one.queue for one in polled.searched})
+            self.queues -= set(reads.searched).difference(backlogs)  # `open_ones` adds those that are still closed.
             used_s = runtime.clock.monotonic() - sent_at
             self._search_at = sent_at + min(_SEARCH_COST * used_s, runtime.limits.sweep_tick.total_seconds())
         if polled.controls is None:
@@ -56,6 +57,14 @@ class ClosedQueues:
         if is_opened:
             self._search_at = 0.0
         return is_opened
+
+    def note_backlog(self, queue: str) -> None:
+        """Search a batch's backlog within the next polls. Separate commands would outnumber those of its claims."""
+        if self._is_batched(queue):
+            self.queues.add(queue)
+
+    def _is_batched(self, queue: str) -> bool:
+        return self._runtime.flow(limited_bot(queue)).batch is not None
 
     def open_ones(self, waiting: Sequence[Waiting]) -> list[Waiting]:
         """Return the effects that may start soon, and note the queues of the others."""

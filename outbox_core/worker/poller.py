@@ -139,6 +139,7 @@ class Poller:
         if polled.cut_at is not None and started >= self._search_at:
             rest = self._polling.poll_rest(polled, queues, HORIZON, self._closed.queues)
             self.on_waiting(self._claimable(rest), thorough)
+            self._closed.note_backlog(polled.cut_at)
             used_s = self._runtime.clock.monotonic() - started
             # A search that waited for an election or a new connection says nothing about the next one.
             self._search_at = started + min(_BACKLOG_COST * used_s, self._runtime.limits.sweep_tick.total_seconds())

@@ -41,12 +41,14 @@ def test_a_backlog_costs_four_workers_few_commands(shop, record_property):
     shop.use_default_limits()
     results = send(shop, "index", range(20_000), queue="later")
     start(shop, 4)
-    before = commands(shop.database).total()
+    before = commands(shop.database)
+    began = time.monotonic()
     shop.app.control.add_consumer("later")
     wait_until(lambda: sum(map(len, shop.notes())) >= len(results) or time.sleep(0.5), 300)
     time.sleep(2)
-    cost = (commands(shop.database).total() - before) / len(results)
-    record_property("figures", (cost, len(shop.notes())))
+    used = commands(shop.database) - before
+    cost = used.total() / len(results)
+    record_property("figures", (cost, used, len(shop.notes()), time.monotonic() - began))
     wait_until(lambda: states(shop) == {"done": len(results)})
     assert sorted(value for batch in shop.notes() for value in batch) == list(range(len(results)))
     assert cost <= 0.05

@@ -19,7 +19,7 @@ def started(shop, result):
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
 def test_terminate_cancels_a_coroutine_and_a_shutdown_leaves_the_lifespan(deploy, pool):
     shop = prepared(deploy(backend="outbox"))
-    worker = shop.worker(f"-P{pool}")
+    worker = shop.worker("-P", pool)
     result = started(shop, shop.coroutine.delay(600))
     asyncio.run(result.arevoke(terminate=True))
     wait_until(lambda: shop.row(result).get("outcome") == "revoked")

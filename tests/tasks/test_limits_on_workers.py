@@ -148,7 +148,7 @@ def test_an_operators_changes_apply_within_two_seconds(deploy):
     codes = [one.code for one in outbox.tenant("default").audit.rows(subject="paced")]
     assert codes == ["limit:reset", "limit:set", "limit:set", "limit:released", "limit:held"]
     (reply,) = shop.app.control.rate_limit("free", "fast", reply=True, limit=1, timeout=9)
-    assert "'fast' is not a rate" in str(reply)
+    assert "is not a rate above 0" in str(reply)
 
 
 def costs(shop):
@@ -200,4 +200,4 @@ def test_held_calls_at_most_double_the_commands_of_other_work_and_of_idle_worker
     if prefix == "api":
         shop.api_a.apply_async(tenant="new", countdown=2)
         outbox.release_limit("customers", "t7", **WHO)
-        wait_until(lambda: len(ledger(shop, "end", tenant="t7")) == 13 and ledger(shop, "end", tenant="new"), 10)
+        wait_until(lambda: len(ledger(shop, "end", tenant="t7")) == 12 and ledger(shop, "end", tenant="new"), 10)

@@ -47,6 +47,8 @@ def granting(request: PermitRequest) -> Stages:
         bounds.append({"$floor": {"$subtract": [capacity, "$owed"]}})
     if quota.concurrency:
         bounds.append({"$subtract": [quota.concurrency, {"$size": "$permits"}]})
+    if request.most_permits:
+        bounds.append({"$subtract": [request.most_permits, {"$size": "$permits"}]})
     before = {
         "owed": {"$max": [0, {"$subtract": [owed, covered]}]},
         "permits": _entries("$permits", Permit._fields, {"$not": [ended]}),

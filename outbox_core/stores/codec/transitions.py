@@ -102,11 +102,14 @@ def edge_filter(
 
 
 def edge_update(
-    edge: Edge, values: TransitionValues, ran: Mapping[str, RunPeriod] | None = None
+    edge: Edge,
+    values: TransitionValues,
+    ran: Mapping[str, RunPeriod] | None = None,
+    results: Mapping[str, str] | None = None,
 ) -> list[dict[str, Any]]:
     """Return an edge's update pipeline. Strings use $literal, so a leading $ is not read as a field path.
 
-    `ran` has the period of each effect's run, by id.
+    `ran` has the period of each effect's run, and `results` those results that are not in `values`, by id.
     """
     # Always a pipeline: plain operators save only about 5 µs per effect and would need a second form of each edge.
     fields: dict[str, Any] = {"state": edge.target.value, "updated_at": NOW}
@@ -139,7 +142,9 @@ def edge_update(
     fields |= _given(values)
     fields |= _restart(edge, values)
     if ran:
-        fields["ran"] = _own_period(ran)
+        fields["ran"] = _own_entry({effect_id: list(period) for effect_id, period in ran.items()})
+    if results:
+        fields["result"] = {"$ifNull": [_own_entry(results), "$result"]}
     if edge.remembered:
         fields["history"] = _history(edge, values, fields.get("ran"))
     return [{"$set": fields}]
@@ -160,10 +165,10 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     return fields
 
 
-def _own_period(ran: Mapping[str, RunPeriod]) -> dict[str, Any]:
+def _own_entry(entries: Mapping[str, object]) -> dict[str, Any]:
     """Return an expression for an effect's own entry, or null if it has none."""
-    periods = {"$literal": [*map(list, ran.values()), None]}
-    return {"$arrayElemAt": [periods, {"$indexOfArray": [{"$literal": list(ran)}, "$_id"]}]}
+    values = {"$literal": [*entries.values(), None]}
+    return {"$arrayElemAt": [values, {"$indexOfArray": [{"$literal": list(entries)}, "$_id"]}]}
 
 
 def _retry_fields(retry: NewTask) -> dict[str, Any]:

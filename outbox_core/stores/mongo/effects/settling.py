@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pymongo import UpdateMany, UpdateOne
@@ -10,6 +11,7 @@ from pymongo.errors import BulkWriteError
 
 from outbox_core.common.ids import effect_label
 from outbox_core.effects import states
+from outbox_core.effects.chunks import chunk_ids
 from outbox_core.effects.outcomes import Settlement
 from outbox_core.effects.states import State
 from outbox_core.effects.store import Settled
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
 
     _Run = tuple[str, Effect, Claim, RunRecord]
 
+_SHARED_RESULT_CHARS = 2_000
+
 
 class OutcomeWrites(EffectCollections):
     """Settles effects, in batches or inside a transaction."""
@@ -41,7 +45,10 @@ class OutcomeWrites(EffectCollections):
         expected: dict[str, tuple[str, State]] = {}
         for claim, settlements in claims:
             for effect_id, settlement in settlements.items():
-                groups[claim.claim_id, settlement.edge, settlement.transition_values()][effect_id] = settlement
+                values = settlement.transition_values()
+                if len(settlements) > 1 and _has_short_result(settlement):
+                    values = replace(values, result="")
+                groups[claim.claim_id, settlement.edge, values][effect_id] = settlement
                 expected[effect_id] = (claim.claim_id, settlement.edge.target)
         if not expected:
             return Settled(frozenset(), frozenset())
@@ -49,7 +56,7 @@ class OutcomeWrites(EffectCollections):
         writes = [
             UpdateMany(
                 edge_filter(edge, self._tenants, group, claim_id),
-                edge_update(edge, values, _periods(group)),
+                edge_update(edge, values, _periods(group), {} if values.result else _results(group)),
                 hint={"_id": 1},
             )
             for (claim_id, edge, values), group in groups.items()
@@ -123,6 +130,15 @@ class OutcomeWrites(EffectCollections):
         if found is None:
             raise ClaimLostError(f"the claim no longer holds {effect_label(effect_id)}")
         return bool(found.get("revoked"))
+
+
+def _has_short_result(settlement: Settlement) -> bool:
+    """Outcomes that differ only in such results share a statement, which costs the server far less than one each."""
+    return 0 < len(settlement.result) <= _SHARED_RESULT_CHARS and not chunk_ids(settlement.result)
+
+
+def _results(settlements: Mapping[str, Settlement]) -> dict[str, str]:
+    return {effect_id: settlement.result for effect_id, settlement in settlements.items() if settlement.result}
 
 
 def _periods(settlements: Mapping[str, Settlement]) -> dict[str, RunPeriod]:
