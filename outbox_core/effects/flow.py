@@ -162,7 +162,7 @@ class Flow:
             raise InvalidInputError(f'queue: {self.queue!r:.80} is not a queue name; use for example "reports"')
         require_between("priority", self.priority, -MAX_PRIORITY, MAX_PRIORITY)
         if self.per_tenant and not own.limits:
-            raise InvalidInputError("per_tenant: needs concurrency or rate_limit")
+            raise InvalidInputError("per_tenant: must be used with concurrency or rate_limit")
         if self.on_dead_letter not in ("block", "continue"):
             raise InvalidInputError(f'on_dead_letter: {self.on_dead_letter!r:.80} must be "block" or "continue"')
         if (function := self.ordering_key) is not None:

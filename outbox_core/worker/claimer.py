@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.admission import Admission, is_closed
-from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.model import Reservation
 from outbox_core.effects.pauses import holds_tenant
+from outbox_core.worker.admitted import AdmittedClaims
 from outbox_core.worker.capacity import Capacity
 from outbox_core.worker.due import DueWork, Timers
 from outbox_core.worker.jobs import accept_claim
 from outbox_core.worker.loop import POLL_S, Loop
-from outbox_core.worker.members import queue_topic
 from outbox_core.worker.overflow import Overflow
 from outbox_core.worker.pacing import Spacing
 from outbox_core.worker.poller import HORIZON
@@ -33,7 +33,6 @@ from outbox_core.worker.poller import HORIZON
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator, Mapping, Sequence
 
-    from outbox_core.effects.admission import NextTurn
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.model import Claim
     from outbox_core.effects.pauses import Scope
@@ -56,9 +55,6 @@ _SLOW_JOB_S = 0.5
 _REMEMBERED_CLAIMS = 1_000
 _NEW_CALLS_GAP_S = 0.1
 """While calls arrive for a batch, a worker checks at most this often whether it is full."""
-
-_REFUSED_GAP_S = 0.1
-"""A worker that a rate has refused waits this much longer for each other worker, so that they do not all try again."""
 
 
 class Claimer:
@@ -92,6 +88,7 @@ class Claimer:
         self.spacing = Spacing(runtime)
         self._timers = Timers(runtime.clock)
         self._overflow = Overflow(runtime.clock, finder.announcing, members, self.due)
+        self._admitted = AdmittedClaims(self, pool, members, poller, self._overflow)
         self._claiming = threading.Lock()
         self._claimed: OrderedDict[str, None] = OrderedDict()
         self._found_by_poll = False
@@ -182,7 +179,7 @@ class Claimer:
         if admission is None:
             self._claim_for_group(turn, wanted)
         elif (free := self.capacity.free()) > 0:
-            self._claim_admitted(admission, turn, free)
+            self._admitted.claim(admission, turn, free, suspects=not self._held.has_suspect())
         else:  # A permit is taken only for a free process.
             self.due.add(turn.queue, turn.tenant_ids, this_round=True)
             self._overflow.announce(self.capacity.job_s)
@@ -236,42 +233,6 @@ class Claimer:
             self._poller.note_found()
         self._found_by_poll = False
         return claim
-
-    def _claim_admitted(self, admission: Admission, turn: Turn, free: int) -> None:
-        """Claim in order. Beside other listeners, take only as many effects as were announced to this one."""
-        queue = turn.queue
-        tenant_id = turn.tenant_ids[0]
-        pauses = self._poller.pauses([tenant_id])
-        if not admission.across_tenants and holds_tenant(pauses[tenant_id]):
-            return
-        others = len(self._members.others(queue_topic(broker_queue(queue))))
-        own = len(turn.effect_ids) if others and turn.effect_ids else sys.maxsize
-        claim = admission.claim(
-            tenant_id,
-            min(free, own),
-            suspects=not self._held.has_suspect(),
-            paused=() if self._poller.knows_no_paused_tenant() else None,
-            if_refused=turn.effect_ids == [],
-        )
-        if claim is not None and claim.more and len(claim.effects) < own:
-            self.due.add(queue, [tenant_id])
-        elif admission.wait_s:
-            gaps = 0 if claim else min(others, 1) if admission.is_reserved else others
-            self.expect(queue, tenant_id, admission.wait_s + gaps * _REFUSED_GAP_S, due="permit")
-        if claim is not None:
-            self.accept(claim, pauses)
-        if admission.next_turn is not None:
-            self._pass_turn(admission.next_turn, tenant_id, across_tenants=admission.across_tenants)
-
-    def _pass_turn(self, turn: NextTurn, tenant_id: str, *, across_tenants: bool) -> None:
-        """Claim for another queue of the limit or, if this worker does not consume it, tell those that do."""
-        if broker_queue(turn.queue) not in self._pool.duties().queues:
-            if not turn.is_timed:
-                self._overflow.tell_listeners(turn.queue, () if across_tenants else [tenant_id])
-        elif turn.wait_s:
-            self.expect(turn.queue, tenant_id, turn.wait_s, due="turn")
-        else:
-            self.announce(turn.queue, tenant_id)
 
     def accept(
         self,

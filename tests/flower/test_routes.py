@@ -28,7 +28,7 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("O13")
 EVENT_PAGES = ["/events", "/effects", "/dead", "/subscriptions", "/consumers"]
-LISTS = ["", "/tasks", "/errors", "/workflows", "/workers", "/schedules", "/pauses", *EVENT_PAGES]
+LISTS = ["", "/tasks", "/errors", "/workflows", "/workers", "/schedules", "/limits", "/pauses", *EVENT_PAGES]
 PAGES = [*LISTS, "/progress", "/action?do=replay-all", "/action?do=retry-tasks"]
 ROUTES = [*PAGES, "/task?id=a", "/effect?id=a|b|c", "/delivery?id=a|b|c", "/static/outbox.css", "/static/outbox.js"]
 PAUSE = {"do": "pause", "kind": "tenant", "tenant": "acme", "why": "a <b> & c"}

@@ -132,3 +132,6 @@ class KnownBots:
 
     def get(self, bot_id: str) -> Bot | None:
         return self._bots.get(bot_id)
+
+    def ids(self):
+        return tuple(self._bots)

@@ -38,6 +38,8 @@ NOT_STRUCK = {
     "effects.key_holder": FOR_PEOPLE,
     "effects.limiter": FOR_PEOPLE,
     "limiters.permitted": FOR_PEOPLE,
+    "limiters.use": FOR_PEOPLE,
+    "limiters.starts": FOR_PEOPLE,
     "effects.next_in_queue": FOR_PEOPLE,
     "effects.get": FOR_PEOPLE,
     "effects.list": FOR_PEOPLE,

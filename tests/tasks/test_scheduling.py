@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from outbox_core.effects.controls import Controls
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
 from outbox_core.effects.held import HeldJobs
@@ -102,6 +103,7 @@ def test_a_call_is_one_command_and_many_tenants_share_five(counting_harness):
         enqueue_tasks(harness.store, runtime, [call(tenant)])
     assert harness.sent() == 32 + 1  # And one reading of the server's clock.
     worker = Worker(harness, 32)
+    worker.runtime.controls.update(Controls(), harness.store.maintenance.estimated_now())  # As its first poll does.
     worker.claimer.due.add("", tenants)
     worker.work()
     assert harness.sent() == 33 + 5

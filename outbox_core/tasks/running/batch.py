@@ -12,12 +12,13 @@ from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.batches import BatchCall, Fails, Succeeds, mark_rest
 from outbox_core.effects.cancellation import StopCheck
-from outbox_core.effects.outcomes import Crashed
-from outbox_core.effects.running import assigned
-from outbox_core.errors import BotOverstayedError, EventConflictError, TransientError
+from outbox_core.effects.outcomes import Crashed, Postponed
+from outbox_core.effects.running import assigned, contended
+from outbox_core.errors import BotOverstayedError, EventConflictError, RetryLater, TransientError
 from outbox_core.events.transaction import batch_transaction, commit_outcomes
 from outbox_core.tasks.batched import call_function, conclude, instead_of_function
 from outbox_core.tasks.internals import as_current_task
+from outbox_core.tasks.running.attempt import time_limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -25,6 +26,35 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.batches import Mark
     from outbox_core.effects.outcomes import Outcome
+    from outbox_core.tasks.running.claimed import ClaimedTask
+
+    Begin = Callable[[ClaimedTask], tuple[Any, dict[str, Any]] | Outcome]
+
+
+def run_batch(
+    task: Any, worker: Any, tracer: Any, runs: Sequence[ClaimedTask], begin: Begin, exchange: Any
+) -> list[Outcome]:
+    """Return the outcome of each run. `begin` returns its attempt and request, or its outcome if it must not run."""
+    try:
+        if task.outbox_async:
+            worker.lifespan.enter()
+    except RetryLater as error:
+        return [Postponed(error.delay, str(error))] * len(runs)
+    begun = [_begin(run, begin) for run in runs]
+    members = [one for one in begun if isinstance(one, Member)]
+    limits = time_limits(task, (None, None), worker.time_limits)
+    outcomes = iter(BatchRun(task, tracer, members, *limits).run() if members else ())
+    if exchange is not None and members:
+        exchange.traced = members[0].attempt.traced
+    return [next(outcomes) if isinstance(one, Member) else one for one in begun]
+
+
+def _begin(run: ClaimedTask, begin: Begin) -> Member | Outcome:
+    try:
+        begun = begin(run)
+    except TransientError as error:
+        return contended(run.runtime, run.effect, run.now(), error)
+    return Member(*begun) if isinstance(begun, tuple) else begun
 
 
 class Member:

@@ -9,7 +9,7 @@ import socket
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from celery import signals
@@ -23,14 +23,13 @@ from outbox_core.common.user_code import signature_of
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
-from outbox_core.effects.outcomes import Dropped, DropReason, Failed, Postponed
-from outbox_core.effects.running import contended
+from outbox_core.effects.outcomes import Dropped, DropReason, Failed
 from outbox_core.effects.unique import expiry
-from outbox_core.errors import InvalidInputError, RetryLater, TransientError
+from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.internals import default_options
-from outbox_core.tasks.running.attempt import Attempt, time_limits
-from outbox_core.tasks.running.batch import BatchRun, Member
+from outbox_core.tasks.running.attempt import Attempt
+from outbox_core.tasks.running.batch import run_batch
 from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.running.lifespan import Lifespan
 from outbox_core.tasks.running.logs import adjust_tracer_record
@@ -174,25 +173,7 @@ class Handler:
             return [self.run(runs[0])]
         exchange = _take_exchange()
         exchange = exchange if len(runs) == 1 else None
-        try:
-            if self.task.outbox_async:
-                self._worker.lifespan.enter()
-        except RetryLater as error:
-            return [Postponed(error.delay, str(error))] * len(runs)
-        begun = [self._begin_member(run, exchange) for run in runs]
-        members = [one for one in begun if isinstance(one, Member)]
-        limits = time_limits(self.task, (None, None), self._worker.time_limits)
-        outcomes = iter(BatchRun(self.task, self._tracer, members, *limits).run() if members else ())
-        if exchange is not None and members:
-            exchange.traced = members[0].attempt.traced
-        return [next(outcomes) if isinstance(one, Member) else one for one in begun]
-
-    def _begin_member(self, run: ClaimedTask, exchange: Exchange | None) -> Member | Outcome:
-        try:
-            begun = self._begin(run, exchange)
-        except TransientError as error:
-            return contended(run.runtime, run.effect, run.now(), error)
-        return Member(*begun) if isinstance(begun, tuple) else begun
+        return run_batch(self.task, self._worker, self._tracer, runs, partial(self._begin, exchange=exchange), exchange)
 
     def _begin(self, run: ClaimedTask, exchange: Exchange | None) -> tuple[Attempt, dict[str, Any]] | Outcome:
         """Return the attempt and the request of a call, or its outcome if it must not run."""

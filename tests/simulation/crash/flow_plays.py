@@ -1,15 +1,16 @@
 """Crash scenarios for ordering keys, limits and schedules."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from celery import Celery
 
-from outbox_core import DurableTask, Outbox
+from outbox_core import DurableTask, Limit, Outbox
 from outbox_core.effects.flow import Flow
 from outbox_core.events.schedules import Schedule
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.tasks.running.handler import AppTasks
 from outbox_core.tasks.sending.calls import build_call
+from outbox_core.wiring import ProcessResources
 from tests.effects.world import first_letter, run_queues
 from tests.simulation.crash.plays import THING, Play, logged, nothing, rules, says
 from tests.simulation.play import run_turn
@@ -75,7 +76,53 @@ def _all_expired(scene):
         yield f"the calls ended as {outcomes}"
 
 
+_SHARED = Limit("crash", rate_limit="1/h")
+_SHARING = [_app.task(name=name, shared=False, limit=_SHARED)(nothing) for name in ("first", "second")]
+_OPERATOR = {"by": "ann", "why": "a test"}
+
+
+def _store_sharing(scene):
+    calls = [build_call(task, scene.tenant, (0,), None, {"task_id": task.name}) for task in _SHARING]
+    scene.store.effects.enqueue(calls)
+
+
+def _operate(scene, actor):
+    """The second task is refused and waits for its turn. Then the limit is held, changed and reset."""
+    run_queues(actor.faulty, actor.runtime, scene.tenant)
+    actor.store.effects.hold_limiter(_SHARED.quota.key, timedelta(hours=1), "a task")
+    outbox = Outbox.local(bots={})
+    outbox._resources.swap(ProcessResources(actor.faulty, actor.runtime, None, None))
+    outbox.set_limit("crash", burst=5, **_OPERATOR)
+    outbox.reset_limit("crash", **_OPERATOR)
+
+
+def _shared_and_audited(scene):
+    if (outcomes := [row.get("outcome") for row in scene.raw("trigger_effects")]) != ["delivered"] * 2:
+        yield f"the calls ended as {outcomes}"
+    for row in scene.harness.raw("limiters"):
+        if row.get("override") and not scene.harness.raw("run_audit", code="limit:set"):
+            yield "an override was not audited"
+
+
+def _recover_limit(scene, actor):
+    for _ in _SHARING:
+        for limiter in scene.harness.raw("limiters"):
+            if "override" not in limiter:
+                scene.harness.remove_raw("limiters", limiter["_id"])
+        run_queues(actor.faulty, actor.runtime, scene.tenant)
+
+
 OF_FLOW = (
+    Play(
+        name="a shared limit",
+        promises=("F06", "F07"),
+        prepare=_store_sharing,
+        act=_operate,
+        rules=lambda _: (),
+        tasks=lambda _: AppTasks(_app),
+        check=_shared_and_audited,
+        recover=_recover_limit,
+    ),
     Play(
         name="expired calls under a rate",
         promises=("F02",),

@@ -34,6 +34,7 @@ READS = frozenset(
         "effects.key_holder",
         "effects.next_in_queue",
         "effects.limiter",
+        *("limiters.use", "limiters.starts", "limiters.controls", "limiters.operated"),
         "effects.chord_state",
         "effects.chord",
         "maintenance.revoked",

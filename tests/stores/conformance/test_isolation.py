@@ -301,6 +301,7 @@ ATTACKS: dict[str, Attack] = {
     "effects.unblock": (lambda acme, _: acme.effects.unblock().queues, frozenset()),
     "effects.key_holder": (lambda acme, _: acme.effects.key_holder("held"), None),
     "effects.limiter": (lambda acme, _: acme.effects.limiter("bot"), None),
+    "effects.hold_limiter": (lambda acme, _: acme.effects.hold_limiter("acme|bot", timedelta(hours=1), "a task"), None),
     "effects.next_due": (lambda acme, _: acme.effects.next_due(), None),
     "effects.get": (lambda acme, _: _raises(EffectNotFoundError, lambda: acme.effects.get(_HELD)), True),
     "effects.list": (lambda acme, _: [*acme.effects.list(), *acme.effects.list(after="other|")], []),
