@@ -306,12 +306,12 @@ class HeldJobs:
             return []
         held = list(map(_held, _members(jobs.values())))
         renewal = self.writer.effects_of(jobs.values()).renew_claims(held, limits.effect_lease)
+        # A batch goes on while its claim holds any of its calls.
+        lost = [job for job in jobs.values() if renewal.lost.issuperset(map(_held, job.members))]
         answered = renewal.renewed | renewal.lost
+        renewed = [job for job in jobs.values() if answered.issuperset(map(_held, job.members)) and job not in lost]
         with self._lock:
-            lost = [job for job in jobs.values() if renewal.lost.issuperset(map(_held, job.members))]
-            for job in (
-                job for job in jobs.values() if answered.issuperset(map(_held, job.members)) and job not in lost
-            ):
+            for job in renewed:
                 job.lease_ends = sent_at + limits.effect_lease.total_seconds()
                 if job in self._renew_at:
                     self._renew_at[job] = sent_at + limits.renew_interval.total_seconds()
