@@ -98,7 +98,7 @@ def _minutes(outbox: Outbox, since: str) -> int:
 def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
     """List tasks with their arguments, the latest change first.
 
-    A search stops after about half a second, says how far it looked, and prints the command that continues it.
+    A search stops within half a second, says how far it looked, and prints the command that continues it.
 
     \b
     JSON: {"tasks": [{"task_id", "tenant_id", "effect_id", "name", "queue",

@@ -40,11 +40,11 @@ if TYPE_CHECKING:
 
     Row = Mapping[str, Any]
 
-SEARCH_S = 0.4
+SEARCH_S = 0.25
 """A page ends early once it has taken this long."""
 
 FIRST_STRETCH = 1_000
-MAX_STRETCH = 25_000
+MAX_STRETCH = 10_000
 """Tasks that one command examines."""
 
 _SEARCHED_ROWS = 500
@@ -88,7 +88,7 @@ class TaskQuery:
     def page(self, *, after: str = "", limit: int = 50) -> TaskPage:
         """Return up to `limit` tasks, the latest change first. `after` is the previous page's `next_after`.
 
-        A selective filter ends a page after about half a second, so follow the cursor even if the page is short.
+        A selective filter ends a page within half a second, so follow the cursor even if the page is short.
         """
         require_limit(limit)
         scan = replace(self._scan_now(), after=_parse_cursor(after))
@@ -198,6 +198,8 @@ class TaskQuery:
     def _count(self, scan: TaskScan) -> int:
         if self._ids or self._search:
             return sum(map(len, self._pages(scan, _SEARCHED_ROWS)))
+        if scan.is_by_error and scan.error:
+            return self._store.search.count_tasks(scan)
         count = 0
         while scan.states:
             last = self._store.search.stretch(scan, MAX_STRETCH).last
