@@ -27,7 +27,7 @@ _one_limit = stacked(click.argument("name"), _tenant_option, json_option)
 def limits(ctx: click.Context, *, tenant: str | None, as_json: bool) -> None:
     """Operate limits. Without a command, list them.
 
-    NAME is that of a Limit, or of a task or bot. Workers apply a change within two seconds.
+    NAME is the name of a Limit, or of a task or bot. Workers apply a change within two seconds.
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_limits, tenant=tenant, as_json=as_json)
@@ -53,7 +53,9 @@ def list_limits(*, tenant: str | None, as_json: bool) -> None:
         rows = ((one.name, one.setting.text, one.state, one.running, one.started, one.waiting) for one in found)
         print_table(("limit", "allows", "state", "running", started, "waiting"), rows, folds=("allows", "state"))
     else:
-        echo(f"no limit {'is per tenant' if tenant else 'is known'}; limits are listed once a worker has them")
+        echo(
+            f"no limit {'is per tenant' if tenant else 'is known'}; a limit is listed once a worker that defines it has started"
+        )
 
 
 @limits.command()
@@ -118,7 +120,7 @@ def set_limit(*, name: str, tenant: str | None, by: str, why: str, as_json: bool
 @click.option("--for", "duration", required=True, metavar="DURATION", help="Such as 30m.")
 @required_audit_options
 def hold(*, name: str, tenant: str | None, duration: str, by: str, why: str, as_json: bool) -> None:
-    """Let nothing start under a limit for a time. Running calls finish. The JSON is that of `set`."""
+    """Start no calls under a limit for a time. Running calls finish. The JSON is the same as for `set`."""
     with opened() as outbox:
         outbox.hold_limit(name, duration, tenant, by=by, why=why)
         _print_change(outbox.limit(name, tenant), changed=True, as_json=as_json)
@@ -128,7 +130,7 @@ def hold(*, name: str, tenant: str | None, duration: str, by: str, why: str, as_
 @_one_limit
 @required_audit_options
 def release(*, name: str, tenant: str | None, by: str, why: str, as_json: bool) -> None:
-    """End the holds of a limit, including those of tasks. The JSON is that of `set`."""
+    """End the holds that `hold` or a task's hold_limit() put on a limit. The JSON is the same as for `set`."""
     with opened() as outbox:
         changed = outbox.release_limit(name, tenant, by=by, why=why)
         _print_change(outbox.limit(name, tenant), changed=changed, as_json=as_json)
@@ -138,7 +140,7 @@ def release(*, name: str, tenant: str | None, by: str, why: str, as_json: bool) 
 @_one_limit
 @required_audit_options
 def reset(*, name: str, tenant: str | None, by: str, why: str, as_json: bool) -> None:
-    """Return to the values in the code, and end the holds. The JSON is that of `set`."""
+    """Return to the values in the code, and end the holds. The JSON is the same as for `set`."""
     with opened() as outbox:
         before = outbox.limit(name, tenant)
         changed = outbox.reset_limit(name, tenant, by=by, why=why)

@@ -104,7 +104,8 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
     JSON: {"tasks": [{"task_id", "tenant_id", "effect_id", "name", "queue",
       "state", "arguments", "retries", "error", "worker", "progress",
       "created_at", "due_at", "started_at", "finished_at", "run_time",
-      "error_class", "error_at", "waits_for", "root_id"}],
+      "error_class", "error_at", "waits_for", "root_id", "batch_id",
+      "batch_size"}],
       "next_after": CURSOR or null, "looked": N, "stopped_early": BOOL}
     "run_time" is in seconds, and "queue" is "" for the default queue.
     """  # noqa: D301 - click's no-wrap marker

@@ -33,6 +33,7 @@ MAX_PRIORITY = 255
 _MAX_ATTEMPTS = 1_000
 _MAX_KEY_CHARS = 200
 _MAX_OWN_BACKOFF = timedelta(days=1)
+_BATCH_HAS_NO_ORDER = "ordering_key: the calls of a batch run together, so they cannot be ordered"
 
 
 def is_queue_name(name: object) -> bool:
@@ -157,7 +158,7 @@ class Flow:
         if not isinstance(self.batch, Batch | None):
             raise InvalidInputError(f'batch: {self.batch!r:.80} is not a Batch, such as Batch(size=500, wait="2s")')
         if self.batch and self.ordering_key is not None:
-            raise InvalidInputError("ordering_key: the calls of a batch run together, so they cannot be ordered")
+            raise InvalidInputError(_BATCH_HAS_NO_ORDER)
         if not is_queue_name(self.queue):
             raise InvalidInputError(f'queue: {self.queue!r:.80} is not a queue name; use for example "reports"')
         require_between("priority", self.priority, -MAX_PRIORITY, MAX_PRIORITY)
@@ -191,7 +192,7 @@ class Flow:
         if not text:
             return None
         if self.batch:
-            raise InvalidInputError("ordering_key: the calls of a batch run together, so they cannot be ordered")
+            raise InvalidInputError(_BATCH_HAS_NO_ORDER)
         storable = text if len(text) <= _MAX_KEY_CHARS and text.isprintable() else fitting_id(text)
         return OrderingKey(join_key(scope, storable), self.on_dead_letter == "block")
 

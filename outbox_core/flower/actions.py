@@ -80,7 +80,7 @@ _SCHEDULE_CHANGES = {
 _LIMIT_CHANGES = {
     "set": _TaskChange("Change", "Changed.", "The new values win over the code until you reset the limit."),
     "hold": _TaskChange("Hold", "Held.", "Nothing starts under it for that time. Running calls finish."),
-    "release": _TaskChange("Release", "Released.", "Its holds end, including those that tasks have made."),
+    "release": _TaskChange("Release", "Released.", "Its holds end, including those from hold_limit()."),
     "reset": _TaskChange("Reset", "Reset.", "The values in the code apply again, and its holds end."),
 }
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery import states
@@ -103,7 +102,7 @@ SIGNATURE_METHODS = (aapply_async, adelay)
 
 async def _in_thread(app: Any, call: Any, session: object) -> Any:
     if not hasattr(app, "outbox"):
-        return await asyncio.to_thread(partial(call, session))
+        return await asyncio.to_thread(call, session)
     return await app.outbox._in_thread(call, session)  # noqa: SLF001 - it is not for applications
 
 

@@ -146,7 +146,8 @@ class ResultPoller:
             except BaseException as error:  # noqa: BLE001 - decoders are user code
                 one.future.set_exception(error)
             else:
-                vars(one.needs).update(vars(fetched.used))
+                one.needs.task_ids = fetched.used.task_ids
+                one.needs.keys = fetched.used.keys
                 one.future.set_result(value)
 
 

@@ -105,9 +105,7 @@ class DurableTask(Task):
     def bind(cls, app: Any) -> Any:
         """Validate the flow options, once Celery has applied the app's defaults and annotations."""
         bound = super().bind(app)
-        limit = getattr(cls, "limit", None)
-        if not isinstance(limit, Limit) or is_built_in(str(cls.name)):  # A base class may have one.
-            limit = None
+        limit = _option_of(cls, "limit", Limit)
         has_rate = not is_no_rate(cls.rate_limit) and not app.conf.worker_disable_rate_limits
         if limit and cls.rate_limit in _default_rates(app):
             has_rate = False
@@ -119,7 +117,7 @@ class DurableTask(Task):
                 ordering_key=cls.ordering_key,
                 on_dead_letter=cls.on_dead_letter,
                 limit=limit,
-                batch=_batch_of(cls),
+                batch=_option_of(cls, "batch", Batch),
             )
             if not str(cls.name).startswith("outbox."):  # An annotation may match every task.
                 cls.outbox_unique = UniqueOptions(*(getattr(cls, name) for name in UNIQUE_OPTIONS))
@@ -241,10 +239,10 @@ class DurableTask(Task):
         return attempt
 
 
-def _batch_of(task: Any) -> Batch | None:
-    """An attribute `batch` with another value is the application's own."""
-    batch = getattr(task, "batch", None)
-    return batch if isinstance(batch, Batch) and not is_built_in(str(task.name)) else None
+def _option_of(task: Any, name: str, kind: type[_T]) -> _T | None:
+    """An attribute of another type is the application's own. A built-in task ignores that of its base class."""
+    value = getattr(task, name, None)
+    return value if isinstance(value, kind) and not is_built_in(str(task.name)) else None
 
 
 def _default_rates(app: Any) -> list[object]:
@@ -317,7 +315,7 @@ def prepare_task(task: Any) -> None:
         task.outbox_async = True
         _await_inside_pydantic(task, function)
         setattr(task, name, _blocking(task, function))
-    if _batch_of(task):
+    if _option_of(task, "batch", Batch):
         if pydantic_cell(function) is not None:
             raise ConfigurationError(f"task {task.name}: a batch task cannot have pydantic=True; validate each call")
         task.typing = False  # Celery would compare the arguments of a call with those of the function.

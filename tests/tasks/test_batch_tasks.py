@@ -130,7 +130,7 @@ def test_after_crashes_only_the_call_at_fault_uses_attempts(app, define, timed, 
             raise KeyboardInterrupt
 
     send(define(body, size=16), range(16))
-    while True:
+    for _ in range(50):
         try:
             timed.drain_and_run_all()
             break
@@ -139,6 +139,8 @@ def test_after_crashes_only_the_call_at_fault_uses_attempts(app, define, timed, 
                 assert row["state"] != "failed"
             timed.advance(app.outbox.settings.limits.effect_lease)
             app.outbox.tenant("default").effects.reclaim()
+    else:
+        pytest.fail("the crashes did not end")
     assert [len(batch) for batch in batches if 5 in batch][:6] == [16, 8, 4, 2, 1, 1]
     assert [one.event_id for one in timed.dead_letters] == ["5"]
     assert {(one.delivered, one.attempts) for one in timed.effects(bot_id="index") if not one.dead} == {(True, 0)}

@@ -41,12 +41,14 @@ class LimitMethods(Wiring):
     def limits(self, tenant: Id | None = None) -> Sequence[LimitStatus]:
         """Return each limit, with its use and its waiting calls."""
         known = KnownLimits(self.store, self.runtime)
-        return known.describe(known.all(_tenant_id(tenant)), _tenant_id(tenant))
+        tenant_id = _tenant_id(tenant)
+        return known.describe(known.all(tenant_id), tenant_id)
 
     def limit(self, name: str, tenant: Id | None = None) -> LimitStatus:
         """Return one limit."""
         known = KnownLimits(self.store, self.runtime)
-        return known.describe([known.find(name, _tenant_id(tenant))], _tenant_id(tenant))[0]
+        tenant_id = _tenant_id(tenant)
+        return known.describe([known.find(name, tenant_id)], tenant_id)[0]
 
     def set_limit(self, name: str, tenant: Id | None = None, *, by: str, why: str, **values: object) -> bool:
         """Override `rate_limit`, `burst` or `concurrency` until `reset_limit`. None removes one.

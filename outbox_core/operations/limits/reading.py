@@ -107,7 +107,7 @@ class KnownLimits:
         quota = named[0] if named else self._by_task.get(bot_id)
         if quota is None and (bot_id not in self._tasks or is_built_in(bot_id)):
             near = similar_names(bot_id, {*self._tasks, *self._by_task, *(one.name for one in self._by_key.values())})
-            advice = f"did you mean {' or '.join(near)}?" if near else "`outbox limits` lists those that workers have"
+            advice = f"did you mean {' or '.join(near)}?" if near else "`outbox limits` lists the known limits"
             raise LimitNotFoundError(f"no limit or durable task named {name!r:.200} is known; {advice}")
         quota = quota or Quota(bot_id)
         if tenant_id and not quota.per_tenant:

@@ -21,8 +21,10 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import Worker
 
 MAX_CLAIMED = 25_000
-_FIELDS = ["tenant_id", "kind", "bot_id", "queue", "claimed_by", "claimed_at", "rank", "due_at", "not_before"]
-_FIELDS += ["claim_id", "batch_size"]
+_FIELDS = [
+    *("tenant_id", "kind", "bot_id", "queue", "rank", "due_at", "not_before"),
+    *("claim_id", "claimed_by", "claimed_at", "batch_size"),
+]
 
 
 class Claimed(NamedTuple):
