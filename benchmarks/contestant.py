@@ -93,7 +93,7 @@ class Ledger:
         self.counts.clear()
         self.starts.clear()
         for path in self.folder.glob("*"):
-            for line in path.read_text("ascii").splitlines():
+            for line in path.read_text("ascii").split("\n")[:-1]:  # The last line may be incomplete.
                 number, _, start = line.partition(" ")
                 self.counts[int(number)] += 1
                 if start:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
+from benchmarks.contestant import Ledger
 from benchmarks.contestants import known
 from benchmarks.figures import Spread, number
 from benchmarks.ledger import FOLDER
@@ -58,15 +59,12 @@ class _System:
     def rate(self, kind: str, jobs: int) -> float:
         began: float = self.send(kind, jobs)
         self._sent += jobs
-        while len(times := self._times()) < self._sent:
+        ledger = Ledger(Path(self._environment[FOLDER]))
+        while len(times := ledger.read().starts) < self._sent:
             if time.time() - began > _TIMEOUT_S:
                 raise TimeoutError(f"only {len(times)} of {self._sent} jobs have run")
             time.sleep(0.5)
         return jobs / (max(times.values()) - began)
-
-    def _times(self) -> dict[str, float]:
-        texts = (page.read_text("ascii") for page in Path(self._environment[FOLDER]).iterdir())
-        return {job: float(at) for text in texts for job, at in map(str.split, text.split("\n")[:-1])}
 
     def megabytes(self) -> float:
         main = psutil.Process(self._pid)
