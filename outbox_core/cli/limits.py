@@ -53,9 +53,8 @@ def list_limits(*, tenant: str | None, as_json: bool) -> None:
         rows = ((one.name, one.setting.text, one.state, one.running, one.started, one.waiting) for one in found)
         print_table(("limit", "allows", "state", "running", started, "waiting"), rows, folds=("allows", "state"))
     else:
-        echo(
-            f"no limit {'is per tenant' if tenant else 'is known'}; a limit is listed once a worker that defines it has started"
-        )
+        state = "is per tenant" if tenant else "is known"
+        echo(f"no limit {state}; a limit is listed once a worker that defines it has started")
 
 
 @limits.command()

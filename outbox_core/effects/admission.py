@@ -9,7 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key
 from outbox_core.effects.flow import limited_bot
-from outbox_core.effects.limits import RESERVED_FOR, TENANT_LIMIT, Limiter, Permit, PermitRequest, Place, next_waiting
+from outbox_core.effects.limits import (
+    PLACE_KEPT,
+    RESERVED_FOR,
+    TENANT_LIMIT,
+    Limiter,
+    Permit,
+    PermitRequest,
+    Place,
+    next_waiting,
+)
 from outbox_core.effects.model import Reservation, expired_twice
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.pauses import PauseKind
@@ -25,9 +34,6 @@ if TYPE_CHECKING:
 
 _MAX_STARTS = 32
 _MAX_TENANT_SLOTS = 1_000
-
-_PLACE_KEPT = timedelta(seconds=2.5)
-"""A queue waits at its place for this long after it could have started. Its workers' polls renew that."""
 
 _SPARE_OFFERS = 16
 """How many more effects than it wants a request offers, because concurrent requests read the same ones."""
@@ -202,9 +208,9 @@ class Admission:
         is_alone = limiter.queue in {"", self._queue} and not limiter.first_other(self._queue)
         if self._quota is None or is_alone:
             return
-        until = limiter.now + timedelta(seconds=limiter.wait_s) + _PLACE_KEPT
+        until = limiter.now + timedelta(seconds=limiter.wait_s) + PLACE_KEPT
         own = limiter.place_of(self._queue)
-        is_recent = own is not None and own.until > until - _PLACE_KEPT / 2
+        is_recent = own is not None and limiter.is_waiting(own) and own.until > until - PLACE_KEPT / 2
         if not is_recent and self._waiting(limit, tenant_id, 0, self._paused_tenants(paused)):
             self._set_place(limit, until)
 
@@ -244,7 +250,7 @@ class Admission:
         most = 1 if batch or any(document.get("runs_alone") for document in documents) else min(wanted, _MAX_STARTS)
         count = min(limit.limiter.available(limit.quota, most) for limit in limits)
         interval = timedelta(seconds=1 / first.quota.rate if first.quota.rate else 0)
-        waits_until = now + interval + _PLACE_KEPT if min(wanted, len(documents)) > count else EPOCH
+        waits_until = now + interval + PLACE_KEPT if min(wanted, len(documents)) > count else EPOCH
         more = True
         granted = 0
         for limit in limits:

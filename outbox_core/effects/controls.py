@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -52,7 +52,7 @@ class Controls:
         """Return the limit that is in force. A tenant's override wins over the one for all tenants."""
         for key in dict.fromkeys((quota.key, quota.limiter_key(tenant_id))):
             if override := self.overrides.get(key):
-                quota = replace(quota, **override.values)
+                quota = quota.changed(override.values)
         return quota
 
     def hold(self, quota: Quota, tenant_id: str) -> Hold:

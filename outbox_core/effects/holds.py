@@ -66,7 +66,7 @@ def _parse(until: object, now: datetime) -> timedelta | None:
     if isinstance(until, datetime):
         return (until if until.tzinfo else until.replace(tzinfo=UTC)) - now
     if isinstance(until, int | float) and not isinstance(until, bool):
-        return _seconds(until)
+        return _seconds(until, now)
     if isinstance(until, bytes):
         until = until.decode("latin-1")
     return _parse_text(until.strip(), now) if isinstance(until, str) else None
@@ -74,15 +74,17 @@ def _parse(until: object, now: datetime) -> timedelta | None:
 
 def _parse_text(text: str, now: datetime) -> timedelta | None:
     if text.isascii() and text.isdigit():
-        return _seconds(float(text))
+        return _seconds(float(text), now)
     with suppress(ValueError):
         return parse_duration(text)
     date = http_date(text)
     return None if date is None else date - now
 
 
-def _seconds(number: float) -> timedelta | None:
-    """A negative number is the time until a reset that has passed."""
+def _seconds(number: float, now: datetime) -> timedelta | None:
+    """A negative number is the time until a reset that has passed. Many APIs give a reset as a Unix time."""
     if number != number:  # noqa: PLR0124 - NaN; `math.isnan` fails for a huge int
         return None
+    if (now - MAX_HOLD).timestamp() <= number <= (now + MAX_HOLD).timestamp():
+        number -= now.timestamp()
     return timedelta(seconds=max(0, min(number, 2 * MAX_HOLD.total_seconds())))

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 LIMITER_TTL = timedelta(days=400)
 RESERVED_FOR = CLAIM_ARRIVAL + CLAIM_WRITE_TIME
+PLACE_KEPT = timedelta(seconds=2.5)
+"""A queue waits at its place for this long after it could have started. Its workers' polls renew that."""
 
 ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone", "attempts")
 
@@ -148,7 +150,7 @@ class Limiter:
     def seen_from(self, queue: str) -> Limiter:
         """Return it with the waiting queues that precede a stored queue, and with the last tenant of that queue."""
         before = takewhile(lambda place: place.queue != queue, self.places)
-        ahead = tuple(place for place in before if place.until > self.now)
+        ahead = tuple(place for place in before if self.is_waiting(place))
         own = self.place_of(queue)
         return replace(self, ahead=ahead, last_tenant=own.tenant if own else self.last_tenant)
 
@@ -158,7 +160,13 @@ class Limiter:
 
     def first_other(self, queue: str) -> Place | None:
         """Return the first place at which another stored queue waits."""
-        return next((place for place in self.places if place.until > self.now and place.queue != queue), None)
+        return next((place for place in self.places if place.queue != queue and self.is_waiting(place)), None)
+
+    def is_waiting(self, place: Place) -> bool:
+        """Return whether a place is in force. One that outlasts any possible wait precedes an operator's change."""
+        turns_s = (len(self.places) + 1) / self.rate if self.rate > 0 else 0
+        longest_s = max(turns_s, (self.held_until - self.now).total_seconds()) + 2 * PLACE_KEPT.total_seconds()
+        return 0 < (place.until - self.now).total_seconds() <= longest_s
 
     def available(self, quota: Quota, wanted: int) -> int:
         """Return how many effects one claim may take."""

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, require_id
 from outbox_core.errors import ConfigurationError, InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 BURST_S = 0.25
 """How much unused rate is always saved, so that a worker that wakes late loses none."""
@@ -39,6 +43,7 @@ class Quota:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "rate", _parse_rate(self.rate_limit))
+        object.__setattr__(self, "rate_limit", _storable(self.rate_limit))
         if self.burst is not None:
             require_between("burst", self.burst, 1, _MAX_BURST)
         if self.concurrency is not None:
@@ -64,6 +69,13 @@ class Quota:
     def limiter_key(self, tenant_id: str) -> str:
         """Return the key of a tenant's limiter. For "", return the key that applies to all tenants."""
         return join_key(tenant_id, self.key) if self.per_tenant and tenant_id else self.key
+
+    def changed(self, values: Mapping[str, Any]) -> Quota:
+        """Return it with other values. Unless they include a burst, a lower rate lowers the burst in proportion."""
+        quota = replace(self, **values)
+        if self.burst and "burst" not in values and 0 < quota.rate < self.rate:
+            return replace(quota, burst=max(1, round(self.burst * quota.rate / self.rate)))
+        return quota
 
     def text(self) -> str:
         """Describe it for an operator."""
@@ -119,6 +131,11 @@ class Limit:
         return quota
 
 
+def is_limit_name(name: object) -> bool:
+    """Return whether this process has defined a `Limit` with a name."""
+    return isinstance(name, str) and name in _defined
+
+
 def require_rate_for_burst(quota: Quota) -> None:
     """Raise InvalidInputError if a burst would have no effect."""
     if quota.burst and not quota.rate:
@@ -133,6 +150,11 @@ def capacity_of(rate: float, burst: float | None) -> float:
 def is_no_rate(value: object) -> bool:
     """Return whether a value is one of Celery's ways to turn a rate limit off."""
     return bool(_NO_RATE.fullmatch(str(value or 0)))
+
+
+def _storable(rate: object) -> object:
+    """MongoDB cannot store a Decimal."""
+    return rate if isinstance(rate, str | int | float | None) else str(rate)
 
 
 def _parse_rate(value: object) -> float:

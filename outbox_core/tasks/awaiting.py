@@ -17,7 +17,7 @@ from outbox_core.tasks.internals import is_awaited, keep_result, unproxied
 from outbox_core.tasks.results import OutboxBackend
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
 
 async def aget(
@@ -83,12 +83,24 @@ async def arevoke(result: Any, **options: Any) -> None:
 
 async def aapply_async(signature: Any, *args: Any, session: object = None, **options: Any) -> Any:
     """Like `apply_async`, without blocking the event loop. `session` may be asynchronous."""
+    return await apply_in_thread(signature, args, options, session)
+
+
+async def apply_in_thread(target: Any, args: Sequence[Any], options: Mapping[str, Any], session: object) -> Any:
+    """Call `apply_async` of a task or a signature in a thread."""
 
     def send(usable: object) -> Any:
         given = {} if usable is None else {"session": usable}
-        return signature.apply_async(*args, **options, **given)
+        return target.apply_async(*args, **options, **given)
 
-    return await _in_thread(unproxied(signature.app), send, transaction_of(session))
+    return await _in_thread(unproxied(target.app), send, transaction_of(session))
+
+
+def replies_by_message(backend: object) -> bool:
+    """Return whether a result backend needs the broker for each call. Other backends need no notice of one."""
+    from celery.backends.rpc import RPCBackend  # noqa: PLC0415 - Celery also loads backends on first use
+
+    return isinstance(backend, RPCBackend)
 
 
 async def adelay(signature: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -34,6 +34,7 @@ from celery.exceptions import ChordError, Reject, TaskRevokedError
 from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
 
+from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, end_task_id, task_ids
 from outbox_core.effects.chunks import Chunk, is_large, unpacked
@@ -72,12 +73,13 @@ from outbox_core.tasks.steps.calls import RESUME, end_call
 from outbox_core.tasks.steps.errors import decode_error
 from outbox_core.tasks.steps.signalling import deliver_signal
 from outbox_core.tasks.steps.values import decode_value
-from outbox_core.tasks.task import DurableTask
+from outbox_core.tasks.task import DurableTask, outbox_of
 
 if TYPE_CHECKING:
     from outbox_core.effects.chords import Chord, Part, Shape
     from outbox_core.store import TenantStore
     from outbox_core.tasks.current import CurrentAttempt
+    from outbox_core.tasks.running.claimed import ClaimedTask
 
 MAP = "outbox.map"
 STARMAP = "outbox.starmap"
@@ -395,14 +397,25 @@ def _map(self: _OwnTask, task: Any, it: Any) -> list[Any]:
 
 def _starmap(self: _OwnTask, task: Any, it: Any) -> list[Any]:
     inner = signature(task, app=self.app).type
-    if any(scope.holds_task(inner.name, "") for scope in self.attempt.run.store.subscriptions.pauses()):
-        paused = TransientError(f"task {inner.name} is paused")
-        raise self.retry(exc=paused, countdown=_LONGEST_CHECK_S, max_retries=self.request.retries + 1)
+    if reason := _reason_to_wait(self.attempt.run, inner):
+        error = TransientError(f"task {inner.name} is {reason}")
+        raise self.retry(exc=error, countdown=_LONGEST_CHECK_S, max_retries=self.request.retries + 1)
     results = []
     for item in it:
         result = inner(*item)
         results.append(run_coroutine(result) if inspect.iscoroutine(result) else result)
     return results
+
+
+def _reason_to_wait(run: ClaimedTask, task: Any) -> str:
+    """A map calls the task's function directly, so no claim has checked the task's pauses and holds."""
+    if any(scope.holds_task(task.name, "") for scope in run.store.subscriptions.pauses()):
+        return "paused"
+    if not task.outbox_flow.limited:
+        return ""
+    quota = task.outbox_flow.quota(task_bot_id(task.name))
+    hold = outbox_of(task).store.limiters.controls().hold(quota, run.effect.tenant_id)
+    return "held" if hold.until > run.now() else ""
 
 
 def _accumulate(_self: _OwnTask, *args: Any, index: int | None = None, **_kwargs: Any) -> Any:

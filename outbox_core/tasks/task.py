@@ -25,12 +25,14 @@ from outbox_core.effects.running import acting_for, assigned, current_tenant, cu
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.tasks import framework
+from outbox_core.tasks.awaiting import apply_in_thread, replies_by_message
 from outbox_core.tasks.batched import BatchRetry, for_batches, running_batch
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import body_name, pydantic_cell, thread_request
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.misspelt import warn_of_task_options
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
+from outbox_core.tasks.threads import call_as_run, value_in_run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -153,7 +155,7 @@ class DurableTask(Task):
     @_Default
     def tenant(self) -> str:
         """The tenant of the running task."""
-        return current_tenant.get()
+        return value_in_run(self, current_tenant, "tenant")
 
     @_Default
     def lifespan(self) -> Any:
@@ -167,7 +169,7 @@ class DurableTask(Task):
     @_Default
     def is_cancelled(self) -> bool:
         """Whether the run should stop, because it was terminated, has lost its claim or has passed a time limit."""
-        check = current_check.get()
+        check = value_in_run(self, current_check, "is_cancelled")
         return check is not None and check.is_cancelled()
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
@@ -181,6 +183,8 @@ class DurableTask(Task):
 
     async def aapply_async(self, *args: Any, session: object = None, **options: Any) -> Any:
         """Like `apply_async`, without blocking the event loop. `session` may be asynchronous."""
+        if replies_by_message(self.backend):
+            return await apply_in_thread(self, args, options, session)
         async with outbox_of(self).batch(session).without_awaits():
             return self.apply_async(*args, **options)
 
@@ -219,14 +223,16 @@ class DurableTask(Task):
 
         Under a limit per tenant, only this tenant is held. Raises ConfigurationError if the task has no limit.
         """
-        if not self.outbox_flow.limited and is_no_rate(self.rate_limit):
+        quota = self.outbox_flow.quota(task_bot_id(self.name))
+        has_limit = quota.limits or not is_no_rate(self.rate_limit)
+        is_eager = self.request.is_eager
+        if not has_limit and (is_eager or not outbox_of(self).store.limiters.controls().restricts(quota)):
             raise no_limit(f"task {self.name}")
-        if self.request.is_eager:
+        if is_eager:
             return
         store = outbox_of(self).store
-        quota = self.outbox_flow.quota(task_bot_id(self.name))
-        now = store.maintenance.estimated_now()
-        hold_limit(store.tenant(current_tenant.get()), quota, f"task {self.name}", until, now)
+        tenant_id = value_in_run(self, current_tenant, "hold_limit") if quota.per_tenant else current_tenant.get()
+        hold_limit(store.tenant(tenant_id), quota, f"task {self.name}", until, store.maintenance.estimated_now())
 
     async def ahold_limit(self, until: HoldTime) -> None:
         """Like `hold_limit`, without blocking the event loop."""
@@ -368,7 +374,8 @@ def _wrap_call(cls: Any) -> None:
     own = vars(cls).get("__call__")
 
     def call(self: DurableTask, /, *args: Any, **kwargs: Any) -> Any:
-        body = partial(own, self, *args, **kwargs) if own else partial(super(cls, self).__call__, *args, **kwargs)
+        function = partial(own, self) if own else super(cls, self).__call__
+        body = partial(call_as_run, self, partial(function, *args, **kwargs))
         claimed = around_body.get()
         if claimed is not None and claimed[0] is self:
             _task, run_body = claimed

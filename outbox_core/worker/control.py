@@ -16,6 +16,7 @@ from celery.worker import state as worker_state
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.quotas import is_no_rate
 from outbox_core.errors import OutboxError
+from outbox_core.operations.limits.reading import OF_TASK
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.sending.notices import STORED
 from outbox_core.tasks.task import is_durable
@@ -75,8 +76,7 @@ def _rate_limit(original: Callable[..., Any], state: Any, **options: Any) -> Any
 
 
 def _store_rate_limit(outbox: Outbox, task: Any, rate: object) -> dict[str, str]:
-    limit = task.outbox_flow.limit
-    name = limit.name if limit else task.name
+    name = OF_TASK + task.name
     try:
         outbox.set_limit(name, by="remote control", why=f"rate_limit of {task.name:.200}", rate_limit=rate)
     except OutboxError as error:

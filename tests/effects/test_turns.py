@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core.effects.admission import Admission
+from outbox_core.effects.controls import Controls, Override
 from outbox_core.effects.flow import Flow
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.outcomes import Delivered, settlement
@@ -105,6 +106,25 @@ def test_rate_is_reserved_only_until_it_would_be_lost(harness):
     assert sharing.claim("a") is None
     sharing.harness.change("limiters", "#limit:api", owed=0)
     assert len(sharing.claim("a", 5).effects) == 1
+
+
+def test_a_place_from_before_a_release_reserves_nothing(narrow):
+    narrow.finish(narrow.claim("a"))
+    narrow.hold(hours=1)
+    assert narrow.claim("b") is None
+    narrow.harness.store.limiters.release(["#limit:api"])
+    assert narrow.claim("a").effects
+
+
+def test_a_place_from_before_a_higher_rate_reserves_nothing(harness):
+    sharing = Sharing(harness, rate_limit="1/h", concurrency=1)
+    for name in "ab":
+        sharing.put(name)
+    sharing.finish(sharing.claim("a"))
+    assert sharing.claim("b") is None
+    override = Override({"rate_limit": "10/s"}, "ann", "a test", harness.now())
+    sharing.runtime.controls.update(Controls({"#limit:api": override}), harness.now())
+    assert sharing.claim("a").effects
 
 
 def test_each_queue_serves_all_of_its_tenants(harness):

@@ -1,7 +1,9 @@
 """`Limit`, `hold_limit` and operators' changes, on the test kit's clock."""
 
 import logging
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from email.utils import format_datetime
 
 import pytest
@@ -110,7 +112,9 @@ def test_a_task_and_a_bot_share_a_limit_and_its_hold(app):
         ("", 60, "holding it for 1m"),
         (None, 60, "holding it for 1m"),
         (float("nan"), 60, "holding it for 1m"),
-        ("1893456000", 86_400, "too far away; holding it for 1d"),
+        (str(int(START.timestamp()) + 300), 300, ""),
+        (START.timestamp() - 5, 0, ""),
+        (START.timestamp() * 1_000, 86_400, "too far away; holding it for 1d"),
         ("9" * 5_000, 86_400, "too far away"),
         (10**400, 86_400, "too far away"),
         ("Fri, 31 Dec 9999 23:59:59 GMT", 86_400, "too far away"),
@@ -156,6 +160,48 @@ def test_a_coroutine_holds_the_limit_of_its_tenant(app, api, kit):
     call(api.task("a", limit=limit), 1, tenant="acme")
     kit.run_to_the_end()
     assert api.times() == [30]
+
+
+def test_a_thread_of_a_task_holds_the_limit_of_its_tenant(app, api, kit):
+    def run(self):
+        with ThreadPoolExecutor() as threads:
+            threads.submit(self.hold_limit, 30).result()
+
+    limit = Limit("api", concurrency=1, per_tenant=True)
+    app.task(name="first", bind=True, limit=limit)(run).apply_async(tenant="acme")
+    kit.drain_and_run_all()
+    task = api.task("a", limit=limit)
+    for tenant in ("acme", "default"):
+        task.apply_async(tenant=tenant)
+    kit.run_to_the_end()
+    assert (api.times("acme"), api.times("default")) == ([30], [0])
+
+
+def test_a_task_holds_a_limit_that_an_operator_has_given_it(app, api, kit):
+    task = api.task("a")
+    task.delay(30)
+    app.outbox.set_limit("a", concurrency=1, **WHO)
+    kit.drain_and_run_all()
+    task.delay()
+    kit.run_to_the_end()
+    assert api.times() == [0, 30]
+
+
+def test_a_map_waits_for_the_hold_of_its_task(api, kit):
+    task = api.task("a", rate_limit="10/s")
+    task.delay(25)
+    kit.drain_and_run_all()
+    task.starmap([(), ()]).delay()
+    kit.run_to_the_end()
+    assert api.times() == [0, 30, 30]
+
+
+def test_a_map_of_a_task_with_a_limit_is_refused_before_its_chain_starts(api, kit):
+    chain = api.task("first").si() | api.task("a", limit=Limit("api", concurrency=1)).map([1])
+    with pytest.raises(InvalidInputError, match="has a Limit, which map"):
+        chain.delay()
+    kit.run_to_the_end()
+    assert not api.starts
 
 
 def test_hold_limit_without_a_limit_is_an_error(api, kit):
@@ -206,6 +252,20 @@ def test_a_limit_that_would_be_ignored_is_reported(api, caplog):
         api.task("c", limit=limit).chunks([(1,), (2,)], 1).apply_async()
 
 
+@pytest.mark.parametrize(
+    ("options", "says"),
+    [
+        (lambda _: {"limit": "api"}, "limit has no effect; pass the Limit itself"),
+        (lambda limit: {"limit": [limit]}, "limit has no effect; a task has one limit"),
+        (lambda _: {"rate_limit": "1/s", "burst": 5}, "burst has no effect; pass it to a Limit"),
+        (lambda _: {"limit": "none", "burst": 5}, ""),
+    ],
+)
+def test_a_limit_in_the_wrong_form_is_reported(api, caplog, options, says):
+    api.task("a", **options(Limit("api", rate_limit="1/s"))).name  # noqa: B018 - this binds it
+    assert [says in text for text in caplog.messages] == [True] * bool(says)
+
+
 def test_waiting_calls_run_after_a_task_gains_changes_and_loses_its_limit(app, api, kit):
     call(api.task("a"), 5)
     handler = app.outbox.tasks.get("a")
@@ -237,6 +297,37 @@ def test_an_override_wins_until_it_is_reset(app, api, kit):
         (f"limit:{one}", *WHO.values()) for one in ("reset", "set")
     ]
     assert records[1].detail == {"to": "rate_limit=1/m across all tenants"}
+
+
+@pytest.mark.parametrize(("values", "started"), [({}, 2), ({"burst": 5}, 5)])
+def test_a_lower_rate_lowers_the_burst_unless_one_is_given(app, api, kit, values, started):
+    call(api.task("a", limit=Limit("api", rate_limit="10/m", burst=20)), 20)
+    app.outbox.set_limit("api", rate_limit="1/m", **values, **WHO)
+    kit.run_for("10s")
+    assert len(api.starts) == started
+
+
+def test_a_rate_may_be_a_decimal(app, api):
+    api.task("a", limit=Limit("api", rate_limit=Decimal("0.5"))).delay()
+    app.outbox.set_limit("api", rate_limit=Decimal("1.5"), **WHO)
+    assert app.outbox.limit("api").setting.rate_limit == "1.5"
+
+
+def test_a_task_that_has_gained_a_limit_is_not_found_by_its_old_override(app, api):
+    api.task("a").delay()
+    app.outbox.set_limit("a", rate_limit="1/m", **WHO)
+    app.outbox.tasks.get("a").flow = Flow(limit=Limit("api", concurrency=1))
+    app.outbox.hold_limit("a", "1h", **WHO)
+    assert app.outbox.reset_limit("a", **WHO)
+    assert [(one.name, one.state) for one in app.outbox.limits()] == [("api", "held")]
+
+
+def test_a_task_and_a_limit_with_one_name_are_changed_separately(app, api):
+    api.task("a", limit=Limit("b", rate_limit="1/s")).delay()
+    api.task("b").delay()
+    app.outbox.set_limit("task:b", rate_limit="5/s", **WHO)
+    app.outbox.set_limit("b", rate_limit="2/s", **WHO)
+    assert {one.name: one.setting.rate_limit for one in app.outbox.limits()} == {"task:b": "5/s", "b": "2/s"}
 
 
 def test_an_operator_limits_a_task_that_has_no_limit_and_lifts_one_that_has(app, api, kit):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -32,10 +31,10 @@ NO_VALUE = "none"
 
 
 class LimitMethods(Wiring):
-    """`name` is that of a `Limit`, or of a task or bot. `tenant` selects one tenant of a limit that is per tenant.
+    """`name` is that of a `Limit`, or of a task or bot. If a Limit has a task's name, `task:NAME` selects the task's.
 
-    Workers apply a change within two seconds. It is audited with `by` and `why`. An unknown name raises
-    LimitNotFoundError.
+    `tenant` selects one tenant of a limit that is per tenant. Workers apply a change within two seconds. It is audited
+    with `by` and `why`. An unknown name raises LimitNotFoundError.
     """
 
     def limits(self, tenant: Id | None = None) -> Sequence[LimitStatus]:
@@ -61,13 +60,13 @@ class LimitMethods(Wiring):
         tenant_id = _tenant_id(tenant)
         known = KnownLimits(self.store, self.runtime)
         quota = known.find(name, tenant_id)
-        wanted = replace(known.controls.applied(quota, tenant_id), **values)  # type: ignore[arg-type]
+        wanted = known.controls.applied(quota, tenant_id).changed(values)
         if values.get("burst"):
             require_rate_for_burst(wanted)
         now = self.store.maintenance.now()
 
         def change(override: Override | None, hold: Hold | None) -> Operated:
-            merged = {**(override.values if override else {}), **values}
+            merged = {**(override.values if override else {}), **{name: getattr(wanted, name) for name in values}}
             if override and merged == override.values:
                 return override, hold
             return Override(merged, request.by, request.why, now), hold
@@ -104,7 +103,7 @@ class LimitMethods(Wiring):
         """Holds end after the audit, because a transaction must not lock the limiters. A repeated call ends them."""
         tenant_id = _tenant_id(tenant)
         known = KnownLimits(self.store, self.runtime)
-        quota = known.find(name, tenant_id)
+        quota = (known.unused_override(name, tenant_id) if reset else None) or known.find(name, tenant_id)
         holds = known.controls.holds
         tenant_ids = [tenant_id] if tenant_id else ["", *tenants_of(quota, holds)]
         held = [key for key in map(quota.limiter_key, tenant_ids) if key in holds]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in, split_key, task_bot_id
 from outbox_core.effects.flow import limited_bot
-from outbox_core.effects.quotas import Quota
+from outbox_core.effects.quotas import SHARED, Quota
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.tasks.display import similar_names
 
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
 
 _MAX_TENANTS = 100
+OF_TASK = "task:"
+"""Before a name, this selects the limit of that task or bot, even if a `Limit` has the same name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,9 +104,9 @@ class KnownLimits:
 
     def find(self, name: object, tenant_id: str) -> Quota:
         """Return the limit with a name, or that of the task or bot with it. A durable task may have no values."""
-        bot_id = task_bot_id(str(name))
-        named = sorted((one for one in self._by_key.values() if one.name == bot_id), key=lambda one: not one.is_shared)
-        quota = named[0] if named else self._by_task.get(bot_id)
+        bot_id = task_bot_id(str(name).removeprefix(OF_TASK))
+        shared = self._by_key.get(SHARED + str(name))
+        quota = shared or self._by_task.get(bot_id) or self._by_key.get(bot_id)
         if quota is None and (bot_id not in self._tasks or is_built_in(bot_id)):
             near = similar_names(bot_id, {*self._tasks, *self._by_task, *(one.name for one in self._by_key.values())})
             advice = f"did you mean {' or '.join(near)}?" if near else "`outbox limits` lists the known limits"
@@ -113,6 +115,15 @@ class KnownLimits:
         if tenant_id and not quota.per_tenant:
             raise InvalidInputError(f"tenant: the limit {quota.name} is not per tenant")
         return quota
+
+    def unused_override(self, name: object, tenant_id: str) -> Quota | None:
+        """Return a task's former own limit, if it has an override although the task now has a `Limit`."""
+        bot_id = task_bot_id(str(name).removeprefix(OF_TASK))
+        former = self._by_key.get(bot_id)
+        current = self._by_task.get(bot_id)
+        if former is None or current is None or not current.is_shared or SHARED + str(name) in self._by_key:
+            return None
+        return former if former.limiter_key(tenant_id) in self.controls.overrides else None
 
     def all(self, tenant_id: str) -> list[Quota]:
         """Return the limits by name. For a tenant, return only those that are per tenant."""
@@ -143,7 +154,7 @@ class KnownLimits:
             counted = [tenant_id] if tenant_id else ["", *tenants_of(quota, starts)]
             statuses.append(
                 LimitStatus(
-                    name=quota.name,
+                    name=OF_TASK + quota.key if SHARED + quota.key in self._by_key else quota.name,
                     shared=quota.is_shared,
                     per_tenant=quota.per_tenant,
                     in_code=quota.text(),

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from celery.utils.functional import maybe_list
 
 from outbox_core.effects.chords import Member
+from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.internals import is_unread_generator
 from outbox_core.tasks.task import is_durable
 
@@ -64,6 +65,18 @@ def task_of(app: Any, signature: Mapping[str, Any]) -> Any:
     if signature["task"] in _MAPS:
         signature = signature["kwargs"]["task"]
     return app.tasks.get(signature["task"])
+
+
+def require_mappable(task: Any) -> None:
+    """Raise InvalidInputError if map, starmap and chunks cannot call a task."""
+    if task.outbox_flow.batch:
+        raise InvalidInputError(
+            f"task {task.name} is a batch task, which map, starmap and chunks cannot call; use a group"
+        )
+    if task.outbox_flow.limit:
+        raise InvalidInputError(
+            f"task {task.name} has a Limit, which map, starmap and chunks would not obey; use a group"
+        )
 
 
 def first_durable(app: Any, signatures: Any) -> Any:

@@ -16,7 +16,7 @@ from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.placing import place_of_call
-from outbox_core.tasks.canvas.signatures import chord_members, held_keys, walk
+from outbox_core.tasks.canvas.signatures import chord_members, held_keys, require_mappable, task_of, walk
 from outbox_core.tasks.current import current_canvas
 from outbox_core.tasks.display import EMBEDDED, ENCODED, PARAMETERS
 from outbox_core.tasks.sending.misspelt import warn_of_call_options
@@ -248,6 +248,8 @@ def check_follow_ons(app: Any, tenant_id: str, given: Any) -> None:
                 f"follow-on task {signature['task']} inherits tenant {tenant_id}; remove its tenant"
             )
         task = app.tasks.get(signature["task"])
+        if (mapped := task_of(app, signature)) is not task and is_durable(mapped):
+            require_mappable(mapped)
         if is_durable(task):
             require_shallow(signature["args"], signature["kwargs"], options.get("headers"))
             checked = expected_route(task, signature, {**options, "chain": None})

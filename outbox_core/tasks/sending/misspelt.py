@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from celery import Task
 
 from outbox_core.effects.batches import Batch
-from outbox_core.effects.quotas import Limit
+from outbox_core.effects.quotas import Limit, is_limit_name
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS
 
 if TYPE_CHECKING:
@@ -44,11 +44,23 @@ def warn_of_task_options(cls: Any, *, is_durable: bool) -> None:
             elif type(getattr(cls, option, None)) not in _OPTION_OF:
                 kind = option.title()
                 _logger.warning("task %s: the %s in %s has no effect; did you mean %s?", cls.name, kind, name, option)
+        elif is_durable and (advice := _limit_advice(cls, name)):
+            _logger.warning("task %s: %s has no effect; %s", cls.name, name, advice)
         elif name in _IN_CELERY:
             if is_durable:
                 _logger.warning("task %s: %s has no effect; did you mean %s?", cls.name, name, _IN_CELERY[name])
         elif near := _nearest(name, (*_TASK_OPTIONS, *(_CELERY_TASK_OPTIONS if is_durable else ()))):
             _logger.warning("task %s: %s is not an option; did you mean %s?", cls.name, name, near)
+
+
+def _limit_advice(cls: Any, name: str) -> str:
+    value = getattr(cls, name) if name in {"limit", "burst"} else None
+    if name == "burst":
+        return "pass it to a Limit" if cls.rate_limit or isinstance(getattr(cls, "limit", None), Limit) else ""
+    if is_limit_name(value):
+        return "pass the Limit itself, not its name"
+    has_limits = isinstance(value, list | tuple | set) and any(isinstance(one, Limit) for one in value)
+    return "a task has one limit, so pass one Limit" if has_limits else ""
 
 
 def _own_attributes(cls: Any) -> Iterator[str]:

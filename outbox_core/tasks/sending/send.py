@@ -14,11 +14,11 @@ from outbox_core.common.ids import is_built_in
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS
+from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
 from outbox_core.tasks.builtins import ACCUMULATE, MAP, STARMAP, register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, store_calls
-from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, with_tenant
+from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, require_mappable, with_tenant
 from outbox_core.tasks.current import Message, current_attempt
 from outbox_core.tasks.internals import (
     add_async_methods,
@@ -132,14 +132,7 @@ def _builtin(app: Any, name: str, kwargs: Any, options: dict[str, Any], canvas: 
     inner = app.tasks.get(kwargs["task"]["task"])
     if not is_durable(inner):
         return None
-    if inner.outbox_flow.batch:
-        raise InvalidInputError(
-            f"task {inner.name} is a batch task, which map, starmap and chunks cannot call; use a group"
-        )
-    if inner.outbox_flow.limit:
-        raise InvalidInputError(
-            f"task {inner.name} has a Limit, which map, starmap and chunks would not obey; use a group"
-        )
+    require_mappable(inner)
     options["serializer"] = inner.serializer
     return app.tasks[_MAPS[name]]
 
@@ -224,10 +217,8 @@ def _inherit(app: Any, options: dict[str, Any]) -> None:
 
 
 def _address_reply(app: Any, backend: Any, options: dict[str, Any]) -> bool:
-    """Set `reply_to` and return True if the result comes as a message. Other backends need no notice of a call."""
-    from celery.backends.rpc import RPCBackend  # noqa: PLC0415 - Celery also loads backends on first use
-
-    if not isinstance(backend, RPCBackend) or options.get("ignore_result"):
+    """Set `reply_to` and return True if the result comes as a message."""
+    if not replies_by_message(backend) or options.get("ignore_result"):
         return False
     options["reply_to"] = options.get("reply_to") or app.thread_oid
     return True

@@ -1,0 +1,43 @@
+"""Let a thread that a task has started read that run's context, which Python does not pass to a new thread."""
+
+from __future__ import annotations
+
+from contextvars import Context, ContextVar, copy_context
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from celery import current_task
+
+from outbox_core.effects.cancellation import current_check
+from outbox_core.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_T = TypeVar("_T")
+
+_runs: dict[int, tuple[Any, Context]] = {}
+
+
+def call_as_run(task: Any, body: Callable[[], _T]) -> _T:
+    """Call a task's function, and keep its context for `value_in_run`."""
+    if current_check.get() is None:
+        return body()
+    run = (task, copy_context())
+    _runs[id(run)] = run
+    try:
+        return body()
+    finally:
+        del _runs[id(run)]
+
+
+def value_in_run(task: Any, variable: ContextVar[_T], name: str) -> _T:
+    """Return a variable's value for the caller's run. Raises ConfigurationError if that run cannot be determined."""
+    if current_check.get() is not None or current_task:
+        return variable.get()
+    values = {context[variable] for owner, context in list(_runs.values()) if owner is task}
+    if len(values) > 1:
+        raise ConfigurationError(
+            f"task {task.name}: `self.{name}` cannot tell which run has started this thread; "
+            "start the thread's function with `contextvars.copy_context().run`"
+        )
+    return values.pop() if values else variable.get()

@@ -1,0 +1,58 @@
+"""A thread that a task starts reads that run's tenant and cancellation, and sending never blocks an event loop."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+
+import pytest
+from celery.backends.rpc import RPCBackend
+
+from outbox_core import ConfigurationError
+from outbox_core.common.system import SystemClock
+from outbox_core.effects.cancellation import StopCheck
+from outbox_core.effects.running import acting_for
+
+
+def in_thread(function, *args):
+    with ThreadPoolExecutor(1) as threads:
+        return threads.submit(function, *args).result()
+
+
+def test_a_thread_sees_the_tenant_and_the_time_limit_of_its_run(app, kit):
+    @app.task(name="export", bind=True, soft_time_limit=5)
+    def export(self):
+        before = in_thread(lambda: (self.tenant, self.is_cancelled))
+        kit.advance(6)
+        return [*before, in_thread(lambda: self.is_cancelled)]
+
+    result = export.apply_async(tenant="acme")
+    kit.drain_and_run_all()
+    assert result.get() == ["acme", False, True]
+    assert in_thread(lambda: export.tenant) == "default"
+
+
+def test_a_thread_is_refused_while_runs_of_two_tenants_overlap(app):
+    @app.task(name="export", bind=True)
+    def export(self, body):
+        return body(self)
+
+    def run(tenant, body):
+        with acting_for(tenant):
+            return StopCheck(SystemClock()).call(lambda: export(body))
+
+    def second(task):
+        with pytest.raises(ConfigurationError, match="cannot tell which run has started this thread"):
+            in_thread(lambda: task.tenant)
+        return in_thread(copy_context().run, lambda: task.tenant)
+
+    assert run("acme", lambda _: in_thread(run, "other", second)) == "other"
+
+
+def test_an_awaited_call_declares_its_reply_queue_in_another_thread(app, kit, monkeypatch):
+    threads = []
+    monkeypatch.setattr(RPCBackend, "on_task_call", lambda *_: threads.append(threading.current_thread()))
+    task = app.task(name="export", backend=RPCBackend(app))(lambda: None)
+    asyncio.run(task.adelay())
+    assert [thread is threading.current_thread() for thread in threads] == [False]
+    assert len(kit.drain_and_run_all()) == 1
