@@ -81,11 +81,19 @@ async def _capture(coroutine: Coroutine[Any, Any, object], ended: Future[object]
         cancellation.interrupts.remove(interrupt)
 
 
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """asyncio stops its loop when any of its tasks raises one of these. That must not stop the other runs."""
+    while True:
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+            return
+
+
 def _start_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
     loop.set_default_executor(ClosingExecutor(thread_name_prefix="asyncio"))
     try:
-        threading.Thread(target=loop.run_forever, name=_THREAD, daemon=True).start()
+        threading.Thread(target=_run_loop, args=(loop,), name=_THREAD, daemon=True).start()
     except RuntimeError:
         loop.close()
         raise

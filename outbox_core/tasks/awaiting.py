@@ -35,10 +35,13 @@ async def aget(
     earlier = [one for one in _earlier(result) if _is_pending(one)] if propagate and own else []
     if own:
         _require_stored(own)
+        deadline = asyncio.timeout(timeout)
         try:
-            async with asyncio.timeout(timeout):
+            async with deadline:
                 await _wait(own, earlier, interval, propagate=propagate)
         except TimeoutError:
+            if not deadline.expired():
+                raise
             raise ResultTimeoutError("The operation timed out.") from None
     return _value(result, propagate=propagate)
 

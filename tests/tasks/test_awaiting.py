@@ -15,6 +15,7 @@ from pymongo import AsyncMongoClient
 
 from outbox_core import ConfigurationError, InvalidInputError, TransientError, durable_task, install, log_context
 from outbox_core.common.limits import Limits
+from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.stores.mongo.test_query_plans import profiled
@@ -69,6 +70,16 @@ def test_failures_revocations_and_timeouts_are_raised(stored, divide, work):
         assert (first, type(second)) == (1, ZeroDivisionError)
 
     asyncio.run(main())
+
+
+def test_a_tasks_own_timeout_is_not_a_timeout_of_the_wait(stored, work):
+    def run():
+        raise TimeoutError("the bank was slow")
+
+    result = stored.task(name="slow")(run).delay()
+    work()
+    with pytest.raises(TimeoutError, match="the bank was slow"):
+        asyncio.run(result.aget(timeout=30))
 
 
 def test_a_canvas_joins_an_asynchronous_transaction(stored, divide, mongo_server, mongo_harness):
@@ -181,6 +192,19 @@ def test_a_coroutine_has_the_current_task_and_the_context_of_its_logs(app, kit):
     kit.drain_and_run_all()
     assert seen == [("job", result.id, f"default|#task|{result.id}", False), "job"]
     assert not current_task
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
+def test_an_exit_in_a_child_of_a_coroutine_does_not_stop_the_event_loop(error):
+    async def child():
+        raise error
+
+    async def parent():
+        await asyncio.create_task(child())
+
+    with pytest.raises(error):
+        run_coroutine(parent())
+    assert run_coroutine(asyncio.sleep(0, "next")) == "next"
 
 
 def test_a_task_that_stops_at_its_hard_time_limit_has_failed(app, kit):
