@@ -200,4 +200,5 @@ def test_held_calls_at_most_double_the_commands_of_other_work_and_of_idle_worker
     if prefix == "api":
         shop.api_a.apply_async(tenant="new", countdown=2)
         outbox.release_limit("customers", "t7", **WHO)
-        wait_until(lambda: len(ledger(shop, "end", tenant="t7")) == 12 and ledger(shop, "end", tenant="new"), 10)
+        expected = {"t7": 12, "new": 1}
+        wait_until(lambda: Counter(o["tenant"] for o in ledger(shop, "end") if o["name"] != "free") == expected, 10)
