@@ -102,6 +102,10 @@ class Admission:
         """Whether `claim` chooses the tenant."""
         return self._quota is not None and not self._quota.per_tenant
 
+    def read_controls(self) -> None:
+        """Read the holds and overrides again. A worker's poll does that for its claims."""
+        self._runtime.controls.update(self.store.limiters.controls(), self.store.maintenance.estimated_now())
+
     def time_to_start(self, tenant_id: str) -> float:
         """Return the seconds until the hold, the rate, the batch and the turns of other queues allow a start."""
         limit = self._first_limit(tenant_id)

@@ -82,7 +82,7 @@ async def _capture(coroutine: Coroutine[Any, Any, object], ended: Future[object]
 
 
 def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """asyncio stops its loop when any of its tasks raises one of these. That must not stop the other runs."""
+    """Asyncio stops its loop when any of its tasks raises one of these. That must not stop the other runs."""
     while True:
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from contextvars import ContextVar
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.exceptions import Retry
 
@@ -23,16 +24,35 @@ instead_of_function: ContextVar[tuple[Any, Callable[[Callable[..., Any]], object
 )
 """The task that is about to be called, and what is then to be done with its function."""
 
-running_batch: ContextVar[Any] = ContextVar("outbox_running_batch", default=None)
-"""The task whose function is running for a batch."""
+
+class RunningBatch(NamedTuple):
+    """The task whose function is running for a batch, and the retries that it has asked for."""
+
+    task: Any
+    retries: list[Retries]
+
+    def retry(self, options: dict[str, Any]) -> Retry:
+        """Retry each unmarked call. As in Celery, that holds even if the function catches the exception."""
+        self.retries.append(Retries({"exc": sys.exception(), **options}))
+        retry = Retry("the batch is retried")
+        if options.get("throw", True):
+            raise retry
+        return retry
 
 
-class BatchRetry(Retry):
-    """Raised by `self.retry` in the function. Each unmarked call is retried with its options."""
+running_batch: ContextVar[RunningBatch | None] = ContextVar("outbox_running_batch", default=None)
 
-    def __init__(self, options: dict[str, Any]) -> None:
-        super().__init__("the batch is retried")
-        self.options = options
+
+def unless_batched(task: Any, before_start: Callable[..., None]) -> Callable[..., None]:
+    """Wrap a task's `before_start`. A batch calls it before the function, so the tracer must not call it again."""
+
+    @wraps(before_start)
+    def handler(*args: Any, **kwargs: Any) -> None:
+        instead = instead_of_function.get()
+        if instead is None or instead[0] is not task:
+            before_start(*args, **kwargs)
+
+    return handler
 
 
 def for_batches(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -56,13 +76,14 @@ def for_batches(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
 
 def call_function(task: Any, function: Callable[..., Any], calls: Sequence[BatchCall]) -> Mark:
     """Call the function, and return the mark for the calls that it has not marked."""
+    batch = RunningBatch(task, [])
     try:
-        with assigned(running_batch, task):
+        with assigned(running_batch, batch):
             returned = function(list(calls))
-    except BatchRetry as retry:
-        return Retries(retry.options)
     except Exception as error:  # noqa: BLE001 - each call raises it again
-        return Fails(error, error.__traceback__)
+        return batch.retries[-1] if batch.retries else Fails(error, error.__traceback__)
+    if batch.retries:
+        return batch.retries[-1]
     if inspect.isgenerator(returned) or inspect.iscoroutine(returned):
         returned.close()
         return Fails(InvalidInputError("the task returned a generator or a coroutine, so its code has not run"), None)

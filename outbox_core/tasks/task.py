@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from functools import cached_property, lru_cache, partial, wraps
 from importlib import import_module
@@ -22,11 +22,11 @@ from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.holds import HoldTime, hold_limit, no_limit
 from outbox_core.effects.quotas import Limit, is_no_rate
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
-from outbox_core.errors import ConfigurationError, InvalidInputError
+from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.tasks import framework
 from outbox_core.tasks.awaiting import apply_in_thread, replies_by_message
-from outbox_core.tasks.batched import BatchRetry, for_batches, running_batch
+from outbox_core.tasks.batched import for_batches, running_batch, unless_batched
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import body_name, pydantic_cell, thread_request
 from outbox_core.tasks.sending.deferring import watch_for_deferral
@@ -202,10 +202,11 @@ class DurableTask(Task):
 
     def retry(self, *args: Any, **options: Any) -> Any:
         """Retry the running task. Only the retries since its last finished step count toward `max_retries`."""
-        if running_batch.get() is self:
+        batch = running_batch.get()
+        if batch is not None and batch.task is self:
             if args or options.keys() & {"args", "kwargs"}:
                 raise InvalidInputError("retry: the calls of a batch have their own arguments; use call.retry")
-            raise BatchRetry({"exc": sys.exception(), **options})
+            return batch.retry(options)
         attempt = self._own_attempt()
         retry = partial(super().retry, *args, **options)
         return retry() if attempt is None else attempt.retry(self.request, retry)
@@ -326,6 +327,7 @@ def prepare_task(task: Any) -> None:
             raise ConfigurationError(f"task {task.name}: a batch task cannot have pydantic=True; validate each call")
         task.typing = False  # Celery would compare the arguments of a call with those of the function.
         setattr(task, name, for_batches(task, getattr(task, name)))
+        task.before_start = unless_batched(task, task.before_start)
     for method in ("delay_on_commit", "apply_async_on_commit"):
         if getattr(getattr(task, method), "__module__", "") == "celery.contrib.django.task":  # An earlier base class.
             setattr(type(task), method, getattr(DurableTask, method))
@@ -358,7 +360,8 @@ def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., 
         if thread_request(task).called_directly and not as_errback:
             return function(*args, **kwargs)
         if hasattr(task.app, "outbox") and not in_event_loop():  # A stored call has entered it already.
-            task.app.outbox_installation.tasks.lifespan.enter()
+            with suppress(RetryLater) if as_errback else nullcontext():  # An inline error link cannot wait.
+                task.app.outbox_installation.tasks.lifespan.enter()
         with assigned(_async_request, (task, task.request)):
             result = function(*args, **kwargs)
             try:

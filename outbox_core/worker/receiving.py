@@ -116,8 +116,9 @@ class Receiver:
     def _limit_task(self, request: EffectRequest, job: Job, task: Any) -> None:
         feeder = self._feeder
         hard, soft = time_limits(task, request.time_limits, self._tasks.time_limits)
-        # A coroutine is cancelled, and a transaction aborted, by its own process.
-        job.pool_limits = feeder.has_limits and not task.outbox_async and not task.transactional
+        # The running process cancels a coroutine, aborts a transaction, and knows when a batch's function has ended.
+        is_own = task.outbox_async or task.transactional or (task.outbox_flow.batch and feeder.has_processes)
+        job.pool_limits = feeder.has_limits and not is_own
         if job.pool_limits:
             request.hard_limit_s = hard.total_seconds() if hard else None
             request.soft_limit_s = soft.total_seconds() if soft else None

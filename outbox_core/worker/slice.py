@@ -75,6 +75,8 @@ def run_slice(
             if report.more:
                 pauses = store.subscriptions.pauses()
                 report.more = not holds_tenant(pauses)
+            if report.more and admission is not None:  # An operator may have held the limit during that run.
+                admission.read_controls()
     if report.more:
         hint_queue(runtime.hints, store.tenant_id, queue)
     report.settled = held.writer.settled

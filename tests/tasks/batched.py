@@ -22,6 +22,8 @@ def register(app):
     shared = {"bind": True, "shared": False}
     app.task(run, name="index", batch=Batch(size=500, wait=3), **shared)
     app.task(run, name="hasty", batch=Batch(size=4, wait=0), time_limit=2, **shared)
+    slow_handler = {"on_success": lambda *_: time.sleep(0.2), "soft_time_limit": 1, "time_limit": 2}
+    app.task(run, name="reporting", batch=Batch(size=20, wait=0), **slow_handler, **shared)
 
 
 def prepared(shop):

@@ -257,6 +257,19 @@ def test_a_lifespan_is_entered_before_the_first_async_task_and_left_at_the_end(a
         job.lifespan  # noqa: B018 - this raises
 
 
+def test_an_inline_error_link_runs_although_the_lifespan_raises(app, divide):
+    seen = []
+
+    async def alert(_request, error, _traceback):
+        seen.append(type(error))
+
+    use_lifespan(app, Pool(failures=9))
+    with OutboxTest(app=app, bots={}) as kit:
+        divide.apply_async((1, 0), link_error=app.task(name="alert")(alert).s())
+        kit.drain_and_run_all()
+    assert seen == [ZeroDivisionError]
+
+
 def test_tasks_wait_for_a_lifespan_that_raises_which_is_reported_once(app, caplog, monkeypatch):
     monkeypatch.setattr("outbox_core.tasks.running.lifespan._RETRY_S", 0.0001)
     pool = Pool(failures=3)

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 from celery import chord, group
-from celery.exceptions import MaxRetriesExceededError
+from celery.exceptions import MaxRetriesExceededError, Retry
 
 from outbox_core import Batch, BatchCall, ConfigurationError, InvalidInputError, Limit
 from outbox_core.effects.flow import Flow
@@ -95,6 +95,64 @@ def test_when_the_function_raises_the_unmarked_calls_fail_or_retry(define, timed
     rest = "FAILURE" if how == "neither" else "SUCCESS"
     assert [one.state for one in results] == ["SUCCESS", rest, rest]
     assert batches[1:] == ([] if how == "neither" else [["b", "c"]])
+
+
+@pytest.mark.parametrize("how", ["caught", "throw=False", "wrapped"])
+def test_a_retry_holds_however_the_function_then_ends(define, timed, batches, how):
+    def body(task, _calls):
+        if task.request.retries == 2:
+            return
+        try:
+            task.retry(throw=how != "throw=False")
+        except Retry as error:
+            if how == "wrapped":
+                raise ExceptionGroup("in a task group", [error]) from None
+
+    results = send(define(body, max_retries=None), "ab")
+    timed.run_to_the_end()
+    assert (batches, [one.state for one in results]) == ([["a", "b"]] * 3, ["SUCCESS"] * 2)
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+def test_before_start_can_keep_a_call_out_of_its_batch(define, timed, batches, transactional):
+    started = []
+
+    def before_start(task, task_id, args, _kwargs):
+        started.append(task_id)
+        if args[0] == "a":
+            raise PermissionError
+        if args[0] == "b" and task.request.retries < 2:
+            raise task.retry()
+
+    results = send(define(before_start=before_start, transactional=transactional), "abc")
+    timed.run_to_the_end()
+    assert (started, batches) == (list("abcbb"), [["c"], ["b"]])
+    assert [one.state for one in results] == ["FAILURE", "SUCCESS", "SUCCESS"]
+
+
+def test_an_error_hides_the_secrets_of_every_call_in_its_batch(define, timed, caplog):
+    def body(_task, calls):
+        raise ValueError("refused: " + ", ".join(call.kwargs["password"] for call in calls))
+
+    index = define(body)
+    for name in ("alice", "bob"):
+        index.delay(name, password=f"swordfish-{name}")
+    timed.run_to_the_end()
+    assert [one.error for one in timed.dead_letters] == ["ValueError: refused: ***, ***"] * 2
+    assert "swordfish" not in caplog.text
+
+
+def test_a_call_that_exits_fails_alone_and_calls_its_error_link(app, define, timed):
+    def body(_task, calls):
+        if any(call.args[0] == "b" for call in calls):
+            raise SystemExit(3)
+
+    alerts = []
+    alert = app.task(name="alert")(lambda task_id: alerts.append(task_id))  # noqa: PLW0108 - Celery reads its signature
+    results = send(define(body), "abc", link_error=alert.s())
+    timed.run_to_the_end()
+    assert ([one.state for one in results], alerts) == (["SUCCESS", "FAILURE", "SUCCESS"], ["b"])
+    timed.assert_dead("index", says="SystemExit(3)")
 
 
 def test_calls_are_members_of_chains_and_chords(app, define, timed, batches):

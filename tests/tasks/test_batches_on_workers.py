@@ -96,6 +96,13 @@ def test_a_call_that_exceeds_the_time_limit_fails_alone(shop):
     assert [one.get(30) for one in quick] == [1, 2, 3]
 
 
+def test_the_time_limits_end_with_the_function(shop):
+    results = send(shop, "reporting", range(20))
+    start(shop, 1)
+    assert [one.get(60) for one in results] == list(range(20))
+    assert sum(map(len, shop.notes())) == len(results)
+
+
 def test_operators_see_each_call_and_terminating_one_leaves_the_others(shop):
     start(shop, 1, "-E")
     events = []

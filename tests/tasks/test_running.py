@@ -220,6 +220,15 @@ def test_special_exceptions(app, kit, error, state, attempts):
     assert [(ran.state, ran.attempts) for ran in kit.drain_and_run_all()] == [(state, attempts)]
 
 
+def test_a_task_that_always_exits_fails_its_chain(app, kit, echo):
+    app.backend_cls = "outbox"
+    leaving = app.task(name="leaving")(lambda: sys.exit(3))
+    result = (leaving.s() | echo.s()).delay()
+    kit.run_to_the_end()
+    assert (result.state, type(result.result).__name__) == ("FAILURE", "WorkerLostError")
+    kit.assert_dead("leaving", says="SystemExit(3)")
+
+
 @pytest.mark.parametrize(("divisor", "follow_on"), [(1, "link"), (0, "link_error")])
 def test_a_failing_result_backend_does_not_change_which_tasks_run(app, kit, monkeypatch, divisor, follow_on):
     monkeypatch.setattr(app.backend, "_store_result", lambda *_, **__: 1 / 0)

@@ -54,6 +54,10 @@ def test_a_sample_of_programs_keeps_the_rules(judged):
     assert judged(map(int, chosen.split(",")) if chosen else range(QUICK)) == {}
 
 
+def test_a_hold_during_a_run_applies_to_the_next_call(judged):
+    assert judged([663, 2367]) == {}
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("part", range(PARTS))

@@ -259,6 +259,8 @@ class Attempt:
         except BaseException as error:
             reraise_shutdown(error)
             _logger.exception("task %s[%s] raised outside Celery's error handling", self.task.name, request["id"])
+            if self._outcome is None and self.run.is_last_attempt:  # Its error links and its chain must learn of it.
+                return self.fail(request, WorkerLostError(f"it ended its run with {error!r}"))
             self._outcome = self._outcome or self._failure(error)
         return self._conclude(self._outcome)
 

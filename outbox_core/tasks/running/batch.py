@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from celery import signals, states
 from celery.app.task import Context
+from celery.app.trace import task_has_custom
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 
+from outbox_core.common.redaction import hidden_values
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.batches import BatchCall, Fails, Succeeds, mark_rest
 from outbox_core.effects.cancellation import StopCheck
@@ -97,6 +99,9 @@ class BatchRun:
         """Return each member's outcome. Raises TransientError if its transaction did not commit, or may not have."""
         is_transactional = self._task.transactional
         try:
+            self._calls = list(filter(self._may_start, self._calls))
+            if not self._calls:
+                return list(map(self._trace, self._members))
             if is_transactional and self._hard is not None:
                 return self._run_in_transaction(self._hard)
             mark = self._call_function()
@@ -106,13 +111,24 @@ class BatchRun:
             reraise_shutdown(error)
             if is_transactional and isinstance(error, TransientError):
                 raise
-            is_slow = isinstance(error, BotOverstayedError)
-            if len(self._members) > 1 and (is_slow or is_transactional):  # Smaller batches find the call at fault.
+            is_crash = is_transactional or not isinstance(error, Exception)  # As after a time limit or `sys.exit`.
+            if len(self._members) > 1 and is_crash:  # Smaller batches find the call at fault.
                 return [Crashed(f"{type(error).__name__}: {error}")] * len(self._members)
             failure = TimeLimitExceeded(error.limit.total_seconds()) if isinstance(error, BotOverstayedError) else error
             mark = Fails(failure, error.__traceback__)
         mark_rest(self._calls, mark, is_rolled_back=is_transactional)
         return list(map(self._trace, self._members))
+
+    def _may_start(self, call: BatchCall) -> bool:
+        """Call `before_start`. If it raises, the call is marked, and is left out of the batch."""
+        task = self._task
+        if not task_has_custom(task, "before_start"):
+            return True
+        with as_current_task(task, Context(vars(call.request), called_directly=False)):
+            mark = call_function(task, lambda _: task.before_start(call.id, call.args, call.kwargs), ())
+        if not isinstance(mark, Succeeds):
+            call.mark = mark
+        return call.mark is None
 
     def _call_function(self) -> Mark:
         """Call it through the task's `__call__`, as a request of its own, with the signals that surround a run."""
@@ -142,7 +158,16 @@ class BatchRun:
     def _request(self) -> Any:
         first = self._members[0].request
         shared = {name: first[name] for name in ("hostname", "delivery_info", "task")}
+        shared["retries"] = min(call.retries for call in self._calls)
         return Context(shared, id=self._first.claim_id, args=(self._calls,), kwargs={}, called_directly=False)
+
+    @cached_property
+    def _hidden(self) -> Sequence[str]:
+        """The secrets of all calls, because the error of one can repeat those of the others."""
+        calls = (member.call for member in self._members)
+        names = self._task.outbox_parameters
+        values = {value for call in calls for value in hidden_values(call.args, call.kwargs, names)}
+        return sorted(values, key=len, reverse=True)
 
     def _run_in_transaction(self, limit: timedelta) -> list[Outcome]:
         """A success is traced after the commit, so that nothing reports it earlier."""
@@ -172,6 +197,8 @@ class BatchRun:
 
     def _trace(self, member: Member) -> Outcome:
         mark = member.call.mark or Succeeds()
+        if not isinstance(mark, Succeeds):
+            member.attempt.hidden = self._hidden
         with (
             member.job.log_context(),
             assigned(instead_of_function, (self._task, lambda _: conclude(self._task, mark))),

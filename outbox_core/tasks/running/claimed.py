@@ -136,6 +136,7 @@ class ClaimedTask:
         self.call = cast("StoredCall", job.effect.call)
         self.follow_ons: list[NewTask] = job.result.follow_ons
         self.exhausted = job.effect.attempts >= runtime.limits.max_effect_attempts
+        self.is_last_attempt = job.effect.attempts + 1 >= runtime.limits.max_effect_attempts
         self.pool_limits = job.pool_limits
         self.limits = runtime.limits
         self.entropy = runtime.entropy
