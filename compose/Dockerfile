@@ -14,7 +14,7 @@ RUN pip install --no-cache-dir --no-deps .
 FROM python:3.13-slim
 RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin outbox
 COPY --from=build /opt/outbox /opt/outbox
-# Copy your bots here instead of the examples, and list their modules in OUTBOX_BOTS.
+# Copy your code here instead of the examples, and name your app in CELERY_APP.
 WORKDIR /app
 COPY examples examples
 ENV PATH=/opt/outbox/bin:$PATH \

@@ -1,13 +1,13 @@
-# A single-member MongoDB replica set, a broker, a worker pool, two beats and Flower on one host.
+# A single-member MongoDB replica set, a broker, a worker pool, beat and Flower on one host.
 #
-#   cp compose/env.example compose/.env        set FLOWER_BASIC_AUTH in it
+#   cp compose/env.example compose/.env        set FLOWER_BASIC_AUTH and CELERY_APP in it
 #   docker compose -f compose/compose.yaml up --build --detach
 #   docker compose -f compose/compose.yaml up --detach --scale worker=3
 #   docker compose -f compose/compose.yaml --profile watch up --detach      Prometheus and Grafana as well
 #
 # Only Flower, Prometheus and Grafana are published, on localhost. The last two show metrics and tenant names to any
 # local user. MongoDB and the broker have no authentication inside the Compose network; to require it, create users
-# and set OUTBOX_MONGO_URL and OUTBOX_BROKER_URL.
+# and set the URLs in .env.
 
 x-app: &app
   image: ${APP_IMAGE:-effect-outbox}
@@ -28,7 +28,7 @@ x-app: &app
     OUTBOX_MONGO_URL: ${OUTBOX_MONGO_URL:-mongodb://mongo:27017/?replicaSet=outbox}
     OUTBOX_MONGO_DB: ${OUTBOX_MONGO_DB:-outbox}
     OUTBOX_BROKER_URL: ${OUTBOX_BROKER_URL:-redis://broker:6379/0}
-    OUTBOX_BOTS: ${OUTBOX_BOTS:-examples.bots}
+    OUTBOX_BOTS: ${OUTBOX_BOTS-examples.bots}
     OUTBOX_HEALTH_FILE: ${OUTBOX_HEALTH_FILE:-/tmp/outbox-health}
 
 services:
@@ -69,7 +69,7 @@ services:
   broker:
     image: valkey/valkey:9-alpine
     restart: unless-stopped
-    # A full broker rejects new messages instead of evicting keys; ticks recover the work.
+    # A full broker rejects new messages instead of evicting keys; workers find durable tasks without them.
     command: ["valkey-server", "--save", "", "--appendonly", "no", "--maxmemory", "256mb", "--maxmemory-policy", "noeviction"]
     healthcheck:
       test: ["CMD", "valkey-cli", "ping"]
@@ -91,8 +91,8 @@ services:
 
   worker:
     <<: *app
-    command: ["celery", "-A", "tasks", "worker", "--loglevel=INFO", "--concurrency=4"]
-    # A warm shutdown lets running bots finish.
+    command: ["celery", "-A", "${CELERY_APP:-tasks}", "worker", "--loglevel=INFO", "--concurrency=4"]
+    # Make this longer than your slowest task, so that a warm shutdown lets it finish.
     stop_grace_period: 75s
     healthcheck: &probe
       test: ["CMD", "outbox", "probe", "ready"]
@@ -107,19 +107,21 @@ services:
 
   beat-1:
     <<: *app
-    command: ["celery", "-A", "tasks", "beat", "--loglevel=INFO"]
+    command: ["celery", "-A", "${CELERY_APP:-tasks}", "beat", "--loglevel=INFO", "--schedule=/tmp/beat"]
     healthcheck: *probe
     depends_on: *ready
 
+  # Only for the ready-made app. As in Celery, a second beat would send an app's own periodic tasks twice.
   beat-2:
     <<: *app
-    command: ["celery", "-A", "tasks", "beat", "--loglevel=INFO"]
+    profiles: [second-beat]
+    command: ["celery", "-A", "${CELERY_APP:-tasks}", "beat", "--loglevel=INFO", "--schedule=/tmp/beat"]
     healthcheck: *probe
     depends_on: *ready
 
   flower:
     <<: *app
-    command: ["celery", "-A", "tasks", "flower", "--address=0.0.0.0", "--port=5555"]
+    command: ["celery", "-A", "${CELERY_APP:-tasks}", "flower", "--address=0.0.0.0", "--port=5555"]
     healthcheck:
       <<: *probe
       test: ["CMD", "python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:5555/healthcheck')"]

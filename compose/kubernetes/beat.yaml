@@ -1,10 +1,11 @@
-# A second beat duplicates no work.
+# As in Celery, a second beat would send an app's own periodic tasks twice. The ready-made app can have several.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: outbox-beat
 spec:
-  replicas: 2
+  replicas: 1
+  strategy: {type: Recreate}
   selector:
     matchLabels: {app: outbox-beat}
   template:
@@ -18,7 +19,7 @@ spec:
       containers:
         - name: beat
           image: effect-outbox
-          command: ["celery", "-A", "tasks", "beat", "--loglevel=INFO"]
+          command: ["celery", "-A", "$(CELERY_APP)", "beat", "--loglevel=INFO", "--schedule=/tmp/beat"]
           envFrom:
             - configMapRef: {name: outbox}
             - secretRef: {name: outbox-worker}

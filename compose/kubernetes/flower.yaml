@@ -1,4 +1,4 @@
-# Replays and pauses need the worker role.
+# Retries and pauses need the worker role.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -18,7 +18,7 @@ spec:
       containers:
         - name: flower
           image: effect-outbox
-          command: ["celery", "-A", "tasks", "flower", "--address=0.0.0.0", "--port=5555"]
+          command: ["celery", "-A", "$(CELERY_APP)", "flower", "--address=0.0.0.0", "--port=5555"]
           envFrom:
             - configMapRef: {name: outbox}
             - secretRef: {name: outbox-worker}

@@ -1,4 +1,4 @@
-# Adds a worker for every 200 due effects. The broker's queue length does not show the backlog.
+# Adds a worker for every 200 due tasks. The broker's queue length does not show the backlog.
 # Delayed, limited, blocked and paused work is not counted, because more workers would not speed it up.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject

@@ -23,7 +23,7 @@ groups:
           summary: MongoDB is not responding; appends fail and nothing runs.
           runbook: docs/runbook.md#outboxstoredown
 
-      - alert: OutboxBeatDead
+      - alert: OutboxTicksOverdue
         # DRAIN_TICK and SWEEP_TICK are a few seconds. A tick that has never run has no series.
         expr: >-
           max by (namespace, tick) (outbox_tick_overdue_seconds{tick=~"drain|sweep"}) > 60
@@ -32,7 +32,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Ticks are not running; retries and recovery are delayed.
-          runbook: docs/runbook.md#outboxbeatdead
+          runbook: docs/runbook.md#outboxticksoverdue
 
       - alert: OutboxBacklogOld
         # Effects normally start within seconds. Those of a killed worker wait for EFFECT_LEASE (1 min).

@@ -63,31 +63,31 @@ tests:
       - {series: 'outbox_tick_overdue_seconds{tick="drain"}', values: '70+60x60'}
     alert_rule_test:
       - eval_time: 5m
-        alertname: OutboxBeatDead
+        alertname: OutboxTicksOverdue
         exp_alerts:
           - exp_labels: {tick: 'drain', severity: 'critical'}
-            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxbeatdead}
+            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxticksoverdue}
   - interval: 1m
     input_series:
       - {series: 'outbox_up', values: '1x60'}
       - {series: 'outbox_tick_overdue_seconds{tick="drain"}', values: '0 4 60 9x60'}
       - {series: 'outbox_tick_overdue_seconds{tick="prune"}', values: '900x60'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: OutboxBeatDead, exp_alerts: []}
+      - {eval_time: 5m, alertname: OutboxTicksOverdue, exp_alerts: []}
   - interval: 1m
     input_series:
       - {series: 'outbox_up', values: '1x60'}
     alert_rule_test:
       - eval_time: 5m
-        alertname: OutboxBeatDead
+        alertname: OutboxTicksOverdue
         exp_alerts:
           - exp_labels: {severity: 'critical'}
-            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxbeatdead}
+            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxticksoverdue}
   - interval: 1m
     input_series:
       - {series: 'outbox_up', values: '0x60'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: OutboxBeatDead, exp_alerts: []}
+      - {eval_time: 5m, alertname: OutboxTicksOverdue, exp_alerts: []}
   - interval: 1m
     input_series:
       - {series: 'outbox_oldest_due_seconds{tenant="acme"}', values: '310+60x60'}
@@ -317,10 +317,10 @@ tests:
       - {series: 'outbox_dead_letters{namespace="staging",kind="launch"}', values: '600-10x60'}
     alert_rule_test:
       - eval_time: 20m
-        alertname: OutboxBeatDead
+        alertname: OutboxTicksOverdue
         exp_alerts:
           - exp_labels: {namespace: 'live', severity: 'critical'}
-            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxbeatdead}
+            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxticksoverdue}
       - eval_time: 20m
         alertname: OutboxDeadLetters
         exp_alerts:

@@ -1,4 +1,7 @@
-"""The shop's Celery app. Run it from this folder with `outbox dev`."""
+"""The shop's Celery app. Run it from this folder with `outbox dev`.
+
+The tasks have explicit names, because the files in compose/ import this module as `examples.shop.tasks`.
+"""
 
 from __future__ import annotations
 
@@ -17,24 +20,24 @@ if TYPE_CHECKING:
 
 app = Celery("shop", broker="redis://localhost:6379/0")
 outbox = install(app, periodic=True)
-app.conf.beat_schedule = {"close the day": {"task": "tasks.close_day", "schedule": crontab(hour=3, minute=0)}}
+app.conf.beat_schedule = {"close the day": {"task": "shop.close_day", "schedule": crontab(hour=3, minute=0)}}
 gateway = MongoClient[Any](outbox.settings.mongo_url.get_secret_value(), w="majority", connect=False)
 
 
-@app.task(base=DurableTask, autoretry_for=(OSError,), retry_backoff=True)
+@app.task(name="shop.send_receipt", base=DurableTask, autoretry_for=(OSError,), retry_backoff=True)
 def send_receipt(order_id: ObjectId, email: str) -> None:
     """Runs at least once. A real mail service would take the order id as its idempotency key."""
     print(f"Receipt for order {order_id} sent to {email!r}")
 
 
-@app.task(base=DurableTask, bind=True, transactional=True)
+@app.task(name="shop.count_receipt", base=DurableTask, bind=True, transactional=True)
 def count_receipt(self: DurableTask, order_id: ObjectId) -> None:
     """Commits exactly once, so the counter is never too high."""
     orders = self.transaction.database["orders"]
     orders.update_one({"_id": order_id}, {"$inc": {"receipts": 1}}, session=self.transaction.session)
 
 
-@app.task(base=DurableTask, bind=True)
+@app.task(name="shop.fulfil", base=DurableTask, bind=True)
 def fulfil(self: DurableTask, order_id: ObjectId, total: int) -> str:
     """Continues after its last finished step. A crash can repeat the charge, so the gateway gets a key."""
     charge = self.step.run("charge", lambda: charge_card(total, self.step.idempotency_key))
@@ -56,7 +59,7 @@ def reserve(transaction: OutboxTransaction, order_id: ObjectId, charge: str) -> 
     database["orders"].update_one({"_id": order_id}, {"$set": {"status": "reserved"}}, session=session)
 
 
-@app.task(base=DurableTask, bind=True, transactional=True)
+@app.task(name="shop.ship", base=DurableTask, bind=True, transactional=True)
 def ship(self: DurableTask, order_id: ObjectId, approver: str) -> str:
     database, session = self.transaction.database, self.transaction.session
     shipment = database["shipments"].insert_one({"order": order_id, "approved_by": approver}, session=session)
@@ -64,7 +67,7 @@ def ship(self: DurableTask, order_id: ObjectId, approver: str) -> str:
     return str(shipment.inserted_id)
 
 
-@app.task(base=DurableTask, bind=True, transactional=True)
+@app.task(name="shop.close_day", base=DurableTask, bind=True, transactional=True)
 def close_day(self: DurableTask) -> None:
     """Runs once a night, with any number of workers, and with or without beat."""
     database, session = self.transaction.database, self.transaction.session
@@ -73,7 +76,7 @@ def close_day(self: DurableTask) -> None:
     database["days"].insert_one({"day": day, "shipped": shipped}, session=session)
 
 
-@app.task(base=DurableTask, bind=True)
+@app.task(name="shop.send_report", base=DurableTask, bind=True)
 def send_report(self: DurableTask, email: str) -> None:
     """Each customer who asks for it has a schedule of their own."""
     print(f"Report for the week up to {self.request.scheduled_for:%d %B} sent to {email!r}")

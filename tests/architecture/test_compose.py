@@ -57,11 +57,13 @@ def test_a_compose_program_accepts_it_where_there_is_one(tmp_path: Path) -> None
 @pytest.mark.promise("C10")
 def test_the_commands_in_compose_are_those_of_the_embedded_stack(services: dict[str, Any]) -> None:
     celery = {name: tuple(s["command"][1:]) for name, s in services.items() if s.get("command", [""])[0] == "celery"}
+    app = "${CELERY_APP:-tasks}"
+    beat = (*programs.beat(app), "--schedule=/tmp/beat")
     assert celery == {
-        "worker": programs.worker(4),
-        "beat-1": programs.beat(),
-        "beat-2": programs.beat(),
-        "flower": programs.flower("0.0.0.0", 5555),  # noqa: S104 - inside its container
+        "worker": programs.worker(4, app),
+        "beat-1": beat,
+        "beat-2": beat,
+        "flower": programs.flower("0.0.0.0", 5555, app),  # noqa: S104 - inside its container
     }
 
 
@@ -112,8 +114,8 @@ def test_whoever_opens_grafana_only_looks(services: dict[str, Any]) -> None:
     ), "Grafana's own first account has a password that everybody knows"
 
 
-def test_what_watches_starts_only_when_it_is_asked_for(services: dict[str, Any]) -> None:
-    assert {name for name, s in services.items() if "profiles" in s} == {"prometheus", "grafana"}
+def test_monitoring_and_a_second_beat_start_only_on_request(services: dict[str, Any]) -> None:
+    assert {name for name, s in services.items() if "profiles" in s} == {"prometheus", "grafana", "beat-2"}
 
 
 def test_the_files_that_compose_brings_into_its_services_exist(services: dict[str, Any]) -> None:

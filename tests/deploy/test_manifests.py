@@ -18,6 +18,9 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 FOLDER = ROOT / "compose/kubernetes"
 FILES = [FOLDER / name for name in YAML(typ="safe").load(FOLDER / "kustomization.yaml")["resources"]]
 OBJECTS = [one for file in FILES for one in YAML(typ="safe").load_all(file)]
+TICKS = YAML(typ="safe").load(FOLDER / "ticks.yaml")
+SERVICES = YAML(typ="safe").load(ROOT / "compose/compose.yaml")["services"]
+SAMPLE = "examples.shop.tasks"
 VALIDATE = """
 import json, sys, kubernetes_validate
 from cloudcoil.models.keda.v1alpha1 import ScaledObject
@@ -35,39 +38,86 @@ def test_the_manifests_match_their_schemas(site):
     site.run(
         sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target", site.folder / "lib", *packages
     )
-    valid = json.dumps(OBJECTS)
+    valid = json.dumps([*OBJECTS, TICKS])
     for text in (valid, valid.replace("livenessProbe", "liveProbe"), valid.replace("minReplicaCount", "minReplicas")):
         site.run(sys.executable, "-c", VALIDATE, text, code=int(text != valid), PYTHONPATH=str(site.folder / "lib"))
 
 
-@pytest.mark.promise("C10")
-def test_the_commands_and_probes_run(site):
-    """Only the listening addresses and ports are replaced."""
+def expanded(text, variables):
+    """Replace the variables as Compose and Kubernetes do."""
+
+    def value(match):
+        given = variables.get(match["name"])
+        return match["default"] if given is None or (match["colon"] and not given) else given
+
+    text = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], str(text))
+    return re.sub(r"\$\{(?P<name>\w+)(?P<colon>:?)-(?P<default>[^}]*)\}", value, text)
+
+
+def example_variables():
+    return dict(re.findall(r"^(\w+)=(.*)$", (ROOT / "compose/env.example").read_text(), re.MULTILINE))
+
+
+def deploy(site, variables, objects):
+    """Run each container's command, and its probes. Only addresses, ports and paths are replaced."""
     site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
     ports = dict(zip(("5555", "9464"), map(str, free_ports(2)), strict=True))
+    environment = {name: expanded(value, variables) for name, value in SERVICES["worker"]["environment"].items()}
+    urls = {name: site.env[name] for name in ("OUTBOX_MONGO_URL", "OUTBOX_BROKER_URL")}
+    if "CELERY_BROKER_URL" in variables:
+        urls["CELERY_BROKER_URL"] = urls["OUTBOX_BROKER_URL"]
+    site.env |= {**variables, **environment, **urls, "FLOWER_BASIC_AUTH": "user:password", "PYTHONPATH": str(ROOT)}
+    replaced = {**ports, "0.0.0.0": "127.0.0.1", "/tmp": str(site.folder)}  # noqa: S104, S108
+    pattern = "|".join(map(re.escape, replaced))
+    settings = {"CELERY_APP": "tasks", **variables}
 
     def local(words):
-        return [re.sub("5555|9464", lambda m: ports[m[0]], str(word)).replace("0.0.0.0", "127.0.0.1") for word in words]  # noqa: S104
+        return [re.sub(pattern, lambda match: replaced[match[0]], expanded(word, settings)) for word in words]
 
-    settings, *others = OBJECTS
-    site.env |= {**settings["data"], "FLOWER_BASIC_AUTH": "user:password"}
-    job, *containers = (one["spec"]["template"]["spec"]["containers"][0] for one in others if "template" in one["spec"])
-    services = YAML(typ="safe").load(ROOT / "compose/compose.yaml")["services"]
+    pods = (one["spec"]["template"]["spec"] for one in objects if "template" in one.get("spec", ()))
+    job, *containers = (pod["containers"][0] for pod in pods)
     site.run(*job["command"])
-    site.run(*services["schema"]["command"])
+    site.run(*SERVICES["schema"]["command"])
     for container in containers:
         name = container["name"]
-        site.env["OUTBOX_HEALTH_FILE"] = str(site.folder / name)
+        site.env["OUTBOX_HEALTH_FILE"] = str(site.folder / f"{name}.health")
         site.start(*local(container["command"]))
-        service = services[{"beat": "beat-1", "ticks": "worker"}.get(name, name)]
-        assert name == "ticks" or service["command"] == container["command"]
+        service = SERVICES[{"beat": "beat-1", "ticks": "worker"}.get(name, name)]
+        in_compose = [expanded(word, variables) for word in service["command"]]
+        assert name == "ticks" or local(in_compose) == local(container["command"])
         check = partial(site.run, *local(service["healthcheck"]["test"][1:]), code=None)
         wait_until(lambda check=check: not check().returncode, 90, name)
         for probe in (value for key, value in container.items() if key.endswith("Probe")):
             if "exec" in probe:
                 site.run(*probe["exec"]["command"])
             else:
-                url = f"http://127.0.0.1:{ports[str(probe['httpGet']['port'])]}{probe['httpGet']['path']}"
-                page = httpx.get(url, trust_env=False).raise_for_status().text
+                page(ports[str(probe["httpGet"]["port"])], probe["httpGet"]["path"])
     (metric,) = re.findall(r"outbox_\w+", OBJECTS[-1]["spec"]["triggers"][0]["metadata"]["query"])
-    assert f'{metric}{{queue=""}} 0' in page
+    wait_until(lambda: f'{metric}{{queue=""}} 0' in page(ports["9464"], "/metrics"), 60)
+    return ports["5555"]
+
+
+def page(port, path):
+    url = f"http://127.0.0.1:{port}{path}"
+    return httpx.get(url, auth=("user", "password"), trust_env=False).raise_for_status().text
+
+
+@pytest.mark.promise("C10")
+def test_the_sample_app_runs_a_task_from_a_routed_queue(site):
+    variables = example_variables()
+    assert variables["CELERY_APP"] == OBJECTS[0]["data"]["CELERY_APP"] == SAMPLE
+    flower = deploy(site, {**variables, "CELERY_WORKER_QUEUES": "celery,mail"}, OBJECTS)
+    send = "import tasks; tasks.send_receipt.apply_async((17, 'ann@example.com'), queue='mail')"
+    site.run("python", "-c", send, cwd=ROOT / "examples/shop")
+    wait_until(lambda: site.database.trigger_effects.find_one({"state": "done", "bot_id": "shop.send_receipt"}), 60)
+    wait_until(lambda: "shop.send_receipt" in page(flower, "/outbox"))
+    assert "shop.close_day" in site.run("celery", "-A", SAMPLE, "outbox", "schedules").stdout
+    site.run("celery", "-A", SAMPLE, "outbox", "doctor")
+
+
+@pytest.mark.promise("C10")
+def test_an_env_file_without_an_app_runs_the_ready_made_one(site):
+    deploy(site, {}, [*OBJECTS, TICKS])
+    site.outbox.subscribe("acme", "greeting", "file-it", types=["order"])
+    site.outbox.append("acme", type="order")
+    wait_until(lambda: site.database.trigger_effects.find_one({"state": "done", "bot_id": "file-it"}), 60)
