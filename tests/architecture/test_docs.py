@@ -121,7 +121,10 @@ def test_every_link_leads_to_a_file_and_heading(document: Path) -> None:
 
 
 def test_the_api_reference_names_every_export_and_method() -> None:
-    documented = set(re.findall(r"`(?:@|Outbox\.)?(\w+)", prose(ROOT / "docs/reference/python-api.md")))
+    """The members that only workers and commands call are listed for contributors."""
+    internal = prose(ROOT / "CONTRIBUTING.md").partition("## Compatibility and style")[2].partition("\n## ")[0]
+    pages = [prose(ROOT / "docs/reference" / name) for name in ("python-api.md", "events-api.md")]
+    documented = set(re.findall(r"`(?:@|Outbox\.)?(\w+)", "\n".join([*pages, internal])))
     names = {*outbox_core.__all__, *dir(outbox_core.Outbox), *dir(OutboxTest)}
     assert {name for name in names if not name.startswith("_")} <= documented
 
@@ -140,3 +143,9 @@ def test_the_reading_order_has_at_most_two_thousand_lines() -> None:
     texts = [(ROOT / "outbox_core" / file).read_text("utf-8") for file, _ in rows]
     assert all(re.search(rf"(def|class) {name}\b", text) for (_, name), text in zip(rows, texts, strict=True))
     assert 1_000 < sum(text.count("\n") for text in texts) <= 2_000
+
+
+@pytest.mark.parametrize("document", [one for one in DOCUMENTS if one.parent.name == "how-to"], ids=str)
+def test_the_guides_for_tasks_do_not_use_the_terms_of_events(document: Path) -> None:
+    text = re.sub(r"`[^`]+`|\]\([^)]+\)", "", prose(ROOT / document))
+    assert re.findall(r"\b(?:bots?|dead[ -]letters?|replay\w*)\b", text, re.IGNORECASE) == []

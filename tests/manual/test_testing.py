@@ -12,13 +12,14 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs" / "how-to" / "testing.md").read_text("utf-8")
+BOTS = (ROOT / "docs" / "events" / "events.md").read_text("utf-8").partition("## Test a bot")[2]
 TUTORIAL = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     for name, block in re.findall(
-        r"^```python\n# (\w+\.py).*?\n(.*?)^```$", TUTORIAL + GUIDE, re.DOTALL | re.MULTILINE
+        r"^```python\n# (\w+\.py).*?\n(.*?)^```$", TUTORIAL + GUIDE + BOTS, re.DOTALL | re.MULTILINE
     ):
         with (tmp_path / name).open("a", encoding="utf-8") as file:
             file.write(block)
@@ -46,7 +47,7 @@ def test_its_tests_pass_under_pytest(folder: Path) -> None:
 
 
 def test_its_tests_pass_under_unittest(folder: Path) -> None:
-    assert re.search(r"^Ran 1 test .*\n\nOK", python(folder, "-m", "unittest", "test_bots"), re.MULTILINE)
+    assert re.search(r"^Ran 1 test .*\n\nOK", python(folder, "-m", "unittest", "test_retries"), re.MULTILINE)
 
 
 @pytest.mark.long
