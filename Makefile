@@ -29,7 +29,7 @@ demo: servers
 
 # Runs 1,000 plain and 1,000 durable tasks through a broker flush and kill -9, and counts the lost and repeated ones.
 demo-crash: servers
-	@$(BIN)/python -m benchmarks --cases task-losses --contestants outbox
+	@$(BIN)/python -m benchmarks --cases task-losses
 
 # Deletes rows of a PostgreSQL table, kills one of two observers, and compares both caches with the table.
 demo-postgres: postgres
@@ -71,9 +71,9 @@ APP ?= install
 chaos: $(READY)
 	@$(BIN)/python -m tests.chaos --app $(APP) --seconds $(SECONDS) $(if $(WORKERS),--workers $(WORKERS)) $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS))
 
-# Ratios against peers and the raw limit within one run: several hours on an idle machine. Peers and
-# results go to .bench; CASES=throughput,latency selects cases. See docs/benchmarks.md.
-BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES))
+# The published figures, in one run of about 30 minutes on an idle machine. Peers and results go to .bench.
+# CASES=fleet,sql selects cases, and ALL=1 adds those that are not published. See docs/benchmarks.md.
+BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES)) $(if $(ALL),--all)
 
 bench: $(READY)
 	$(BENCH)

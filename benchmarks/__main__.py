@@ -1,10 +1,10 @@
 """Run the benchmarks and compare the contestants within one run.
 
-    python -m benchmarks [--quick] [--cases a,b] [--contestants x,y] [--pairs N] [--out FILE]
+    python -m benchmarks [--quick] [--all | --cases a,b] [--pairs N] [--out FILE]
 
-Results are written as JSON, and every case prints its tables when it is done. `python -m benchmarks.report FILE`
-renders a selection into docs/benchmarks.md, and with `--print` it prints all of them again. The method of each case is
-in its docstring in benchmarks/cases.
+By default, this runs the cases that docs/benchmarks.md shows. Results are written as JSON, and every case prints its
+tables when it is done. `python -m benchmarks.report FILE` renders them into that page. The method of each case is in
+its docstring in benchmarks/cases.
 
 Keep the machine idle. A run starts and stops its own servers and workers on free ports, and installs each peer in a
 separate environment under .bench. That folder must be on a disk: in memory, fsync is free, which favours contestants
@@ -24,34 +24,24 @@ from typing import Any
 
 from benchmarks.bench import Bench
 from benchmarks.cases.all import CASES
-from benchmarks.contestants import known
 from benchmarks.machine import describe
+from benchmarks.summary import SHOWN
 from benchmarks.targets import judged, table
 
 ROOT = Path(__file__).parents[1]
 CACHE = ROOT / ".bench"
-ROUNDS, QUICK_ROUNDS = 5, 2
-QUICK = ("outbox", "raw", "celery-redis")
-"""Name prefixes that a quick run always includes. Other peers are included if already installed."""
-
-VARIANTS = ("-everysec", "-one-by-one", "-unbatched")
-"""Name suffixes of the peer variants that a quick run skips."""
+ROUNDS = 2
 
 
 def main() -> None:
     given = _arguments()
     CACHE.mkdir(exist_ok=True)
-    wanted = set(given.cases.split(",")) if given.cases else {case.name for case in CASES}
+    default = {case.name for case in CASES if given.all or case.name in SHOWN}
+    wanted = set(given.cases.split(",")) if given.cases else default
     if unknown := wanted - set(_choices()):
         sys.exit(f"no such case: {', '.join(sorted(unknown))}; choices: {', '.join(_choices())}")
     scratch = Path(tempfile.mkdtemp(prefix="run-", dir=CACHE))
-    bench = Bench(
-        quick=given.quick,
-        rounds=given.pairs or (QUICK_ROUNDS if given.quick else ROUNDS),
-        cache=CACHE,
-        scratch=scratch,
-        contestants=_contestants(given),
-    )
+    bench = Bench(quick=given.quick, rounds=given.pairs, cache=CACHE, scratch=scratch)
     results: dict[str, Any] = {
         "machine": describe(CACHE),
         "quick": given.quick,
@@ -98,27 +88,13 @@ def _measured(bench: Bench, case: Any) -> dict[str, Any]:  # noqa: ANN401 - a Ca
     return {"title": case.title, "seconds": round(seconds, 1), "figures": outcome.figures, "tables": tables}
 
 
-def _contestants(given: argparse.Namespace) -> tuple[str, ...]:
-    everyone, missing = known()
-    for name, reason in missing.items():
-        print(f"{name} is skipped: {reason}", file=sys.stderr)
-    if given.contestants:
-        chosen = tuple(given.contestants.split(","))
-        if unknown := [name for name in chosen if name not in everyone]:
-            sys.exit(f"no such contestant: {', '.join(unknown)}; choices: {', '.join(everyone)}")
-        return chosen
-    if given.quick:
-        ready = (*QUICK, *(folder.name.replace("_", "-") for folder in CACHE.glob("*/")))
-        return tuple(name for name in everyone if name.startswith(ready) and not name.endswith(VARIANTS))
-    return tuple(everyone)
-
-
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="small sizes, two rounds")
-    parser.add_argument("--cases", help=f"comma-separated cases or groups: {', '.join(_choices())}")
-    parser.add_argument("--contestants", help="comma-separated contestant names")
-    parser.add_argument("--pairs", type=int, help="number of rounds")
+    parser.add_argument("--quick", action="store_true", help="small sizes")
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument("--all", action="store_true", help="also run the cases that are not published")
+    selection.add_argument("--cases", help=f"comma-separated cases or groups: {', '.join(_choices())}")
+    parser.add_argument("--pairs", type=int, default=ROUNDS, help="number of rounds")
     parser.add_argument("--out", type=Path, help="path of the JSON results file")
     return parser.parse_args()
 

@@ -51,13 +51,12 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bench:
-    """One run of the benchmark: how large, how often, with whom, and where."""
+    """One run of the benchmark: how large, how often, and where."""
 
     quick: bool
     rounds: int
     cache: Path
     scratch: Path
-    contestants: tuple[str, ...] = ()
     facts: dict[str, dict[str, str]] = field(default_factory=dict)
     """What is known of each contestant that took part."""
     failures: dict[str, str] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""What each queue that is measured looks like to the benchmark: the outbox, its peers and the raw limit alike.
+"""What each queue that is measured looks like to the benchmark: the outbox and its peers alike.
 
 The rules are the same for all. A job is a no-op that adds one to a counter: it appends its number to the ledger of its
 process (`Ledger`), so that afterwards it is known that every job ran, and how often. Each contestant runs with the same

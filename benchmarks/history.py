@@ -13,8 +13,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
 from benchmarks.jobs import BOT
-from benchmarks.outbox_stage import SUBSCRIPTION, tenant_names
-from benchmarks.raw_process import SEPARATOR, attributes
+from benchmarks.outbox_stage import JOB, SUBSCRIPTION, tenant_names
 from outbox_core.common.limits import Limits
 
 if TYPE_CHECKING:
@@ -31,6 +30,13 @@ _TOGETHER = 2
 _FAST = WriteConcern(w=1, j=False)
 
 
+def attributes() -> dict[str, Any]:
+    """Return what subscriptions match, as an event and an effect store it."""
+    snapshot = {"state": "", "from_state": "", "labels": [], "repo": "", "author": "", "board": ""}
+    seen = {"source": "app", "type": JOB, "action": "", "subject": "", "snapshot": snapshot}
+    return {**seen, "reason": "", "run_id": ""}
+
+
 def fill_history(stage: OutboxStage, rows: int) -> None:
     """Give the first tenant so many events that are drained, and as many done rows and runs."""
     if not rows:
@@ -38,8 +44,8 @@ def fill_history(stage: OutboxStage, rows: int) -> None:
     tenant = tenant_names(1)[0]
     database = stage.observer.database.with_options(write_concern=_FAST, read_concern=ReadConcern("local"))
     event_id: Any = {"$concat": ["old-", {"$toString": "$n"}]}
-    key = {"$concat": [f"{tenant}{SEPARATOR}old-", {"$toString": "$n"}]}
-    effect_key = {"$concat": [key, f"{SEPARATOR}{SUBSCRIPTION}"]}
+    key = {"$concat": [f"{tenant}|old-", {"$toString": "$n"}]}
+    effect_key = {"$concat": [key, f"|{SUBSCRIPTION}"]}
     claim = {"$concat": ["claim-", {"$toString": {"$floor": {"$divide": ["$n", 200]}}}]}
     owned = {"tenant_id": tenant, "seq": "$n", "event_id": event_id}
     literal = {"$literal": attributes()}
@@ -60,7 +66,7 @@ def fill_history(stage: OutboxStage, rows: int) -> None:
     run |= {"result": None, "result_dropped": False, "error": None}
     batch = Limits().event_batch
     last = {"$multiply": ["$n", batch]}
-    entry: Document = {"_id": {"$concat": [f"{tenant}{SEPARATOR}entry-", {"$toString": "$n"}]}, "tenant_id": tenant}
+    entry: Document = {"_id": {"$concat": [f"{tenant}|entry-", {"$toString": "$n"}]}, "tenant_id": tenant}
     entry |= {"entry_id": {"$concat": ["entry-", {"$toString": "$n"}]}, "follows": "", "skips": []}
     entry |= {"first_seq": {"$subtract": [last, batch - 1]}, "last_seq": last, "rows": {"$literal": batch}}
     with ThreadPoolExecutor(_TOGETHER) as pool:
@@ -88,10 +94,10 @@ def fill_idle_tenants(stage: OutboxStage, tenants: int) -> None:
     name = {"$concat": ["idle-", {"$toString": "$n"}]}
     one = {"$literal": 1}
     sequence = {"_id": name, "tenant_id": name, "last_seq": one, "undrained": False, "numbered_at": "$$NOW"}
-    rule: Document = {"_id": {"$concat": [name, SEPARATOR, SUBSCRIPTION]}, "tenant_id": name, "sub_id": SUBSCRIPTION}
+    rule: Document = {"_id": {"$concat": [name, "|", SUBSCRIPTION]}, "tenant_id": name, "sub_id": SUBSCRIPTION}
     rule |= {"bot_id": BOT, "match": {"types": ["job"]}, "enabled": True}
     row: Document = {
-        "_id": {"$concat": [name, f"{SEPARATOR}old{SEPARATOR}{SUBSCRIPTION}"]},
+        "_id": {"$concat": [name, f"|old|{SUBSCRIPTION}"]},
         "tenant_id": name,
         "seq": one,
     }

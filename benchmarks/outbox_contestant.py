@@ -112,9 +112,3 @@ def mongod_version(cache: Path) -> str:
     said = subprocess.run([runnable(find_mongod(), cache), "--version"], capture_output=True, check=True, text=True)
     found = re.search(r"db version v(\S+)", said.stdout)
     return found.group(1) if found else "unknown"
-
-
-OUTBOX = OutboxContestant(name="outbox")
-HUNDRED = OutboxContestant(name="outbox-100-tenants", tenants=100)
-POLLING = OutboxContestant(name="outbox-polling", limits={"hints": "off"})
-CONTESTANTS = (OUTBOX, HUNDRED, POLLING)

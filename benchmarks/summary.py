@@ -90,8 +90,8 @@ def _alone(label: str, name: str, path: str) -> Row:
     return Row(label, f"fleet-{name}", _figures(path, path))
 
 
-def _beside_queue(label: str, name: str) -> Row:
-    return Row(label, "throughput", _figures("2/outbox/rate", f"2/{name}/rate"), HIGHER)
+def _beside_batch(label: str, other: str, ours: str = "batch") -> Row:
+    return Row(label, "batches", _figures(ours, other), HIGHER)
 
 
 def _beside_dbos(label: str, ours: str, theirs: str) -> Row:
@@ -104,9 +104,7 @@ _TUNED = f"{_DJANGO}-tuned"
 _TASKS = (
     _beside_celery("100 ms tasks, 32 processes, tasks/s", "tasks-32", HIGHER),
     _beside_celery("100 ms tasks, 4 workers of 8 processes, tasks/s", "tasks-4x8", HIGHER),
-    _beside_celery("The same in a batch, tasks/s", "backlog-4x8", HIGHER),
     _beside_celery("No-op tasks, tasks/s", "tasks-single", HIGHER),
-    _beside_celery("No-op tasks in a batch, tasks/s", "tasks-batch", HIGHER),
     _beside_celery("Call to start, 8 idle processes, ms", "start-idle", LOWER),
     _beside_celery("The same at 60 tasks/s, ms", "start-loaded", LOWER),
     _beside_celery("Worker memory (PSS), 16 processes, MB", "memory", LOWER),
@@ -120,28 +118,18 @@ _TASKS = (
 )
 _FLEET = (
     _fleet("1 worker, tasks/s", "1", "rate", NEITHER),
-    _fleet("4 workers, tasks/s", "4", "rate", NEITHER),
     _fleet("16 workers, tasks/s", "16", "rate", NEITHER),
     _fleet("1 worker, CPU ms per task", "1", "cpu", LOWER),
-    _fleet("4 workers, CPU ms per task", "4", "cpu", LOWER),
     _fleet("16 workers, CPU ms per task", "16", "cpu", LOWER),
 )
 _COMMANDS = (
     _alone("A task, 1 worker", "1", "task/commands"),
-    _alone("A task, 4 workers", "4", "task/commands"),
     _alone("A task, 16 workers", "16", "task/commands"),
     _alone("A task with `concurrency=8`, 1 worker", "1", "limited/commands"),
     _alone("A task with `concurrency=8`, 16 workers", "16", "limited/commands"),
     _alone("An event and its bot, 1 worker", "1", "bot/commands"),
     _alone("An event and its bot, 16 workers", "16", "bot/commands"),
-    _alone("A lone event and its bot, 1 worker", "event", "install/commands"),
     _alone("Each of 8 idle workers, per second", "idle", "idle/commands"),
-    _alone("The same with future tasks in 20 queues", "queues", "idle/commands"),
-)
-_STARTS = (
-    _alone("All processes are idle", "start", "idle"),
-    _alone("All but one have been busy for three seconds", "start", "busy"),
-    _alone("The last of eight slow tasks, in the slowest of three bursts", "start", "burst"),
 )
 _LOSSES = (
     Row("Lost", "task-losses", _counts("durable/lost", "celery/lost"), LOWER),
@@ -160,46 +148,33 @@ _SQL = (
     ),
     Row("Commit to start, ms", "sql-start", _figures("commit_ms/outbox", f"commit_ms/{_DJANGO}"), LOWER),
     Row("Commit to start, tuned peer, ms", "sql-start", _figures("commit_ms/outbox", f"commit_ms/{_TUNED}"), LOWER),
-    Row("Relaying a backlog, tuned peer, calls/s", "sql-backlog", _figures("outbox/rate", f"{_TUNED}/rate"), HIGHER),
-    Row("Relay's peak memory, MB", "sql-backlog", _figures("outbox/megabytes", f"{_TUNED}/megabytes"), LOWER),
 )
 _STEPS = (
     _beside_dbos("Prefork pool, default DBOS", "outbox", "dbos"),
     _beside_dbos("Prefork pool, tuned DBOS", "outbox", "dbos-tuned"),
     _beside_dbos("Thread pool, tuned DBOS", "outbox-threads", "dbos-tuned"),
 )
-_PERIODIC = (Row("10,000 schedules that are due at once", "periodic-burst", _figures("outbox", "redbeat"), HIGHER),)
-_OCCURRENCES = (
-    Row("Median", "periodic-start", _counts("median", "median")),
-    Row("Longest of 40", "periodic-start", _counts("longest", "longest")),
+_BATCHES = (
+    _beside_batch("A batch task, against single durable tasks", "single"),
+    _beside_batch("Against celery-batches", "celery-batches"),
+    _beside_batch("Against dramatiq", "dramatiq-redis-everysec"),
+    _beside_batch("Against PgQueuer", "pgqueuer"),
+    _beside_batch("A batch bot, against a single bot", "single-bot", "batch-bot"),
 )
-_QUEUES = (
-    Row("PgQueuer, against durable tasks", "task-batch", _figures("outbox", "pgqueuer"), HIGHER),
-    _beside_queue("PgQueuer", "pgqueuer"),
-    _beside_queue("graphile-worker", "graphile-worker"),
-    _beside_queue("faststream-outbox", "python-outbox"),
-    _beside_queue("dramatiq", "dramatiq-redis-everysec"),
-    _beside_queue("Celery", "celery-redis-everysec"),
-    _beside_queue("Procrastinate", "procrastinate"),
-    _beside_queue("Agenda", "agenda"),
+_ASYNC = (
+    Row("Against taskiq, tasks/s", "coroutines", _figures("outbox", "taskiq"), HIGHER),
+    Row("Against arq, tasks/s", "coroutines", _figures("outbox", "arq"), HIGHER),
+    Row("Against taskiq, worker's MB", "coroutines", _figures("megabytes/outbox", "megabytes/taskiq"), LOWER),
+    Row("Against arq, worker's MB", "coroutines", _figures("megabytes/outbox", "megabytes/arq"), LOWER),
 )
-_SCALE = (
-    Row("100,000 future ETAs: worker memory, MB", "task-etas", _cells(0, 2, 1, "durable")),
-    Row("The same in plain Celery", "task-etas", _cells(1, 2, 1, "celery")),
-    Row("100,000 sleeping tasks: worker memory, MB", "steps-sleepers", _cells(1, 1, 2, "memory")),
-    Row("100,000 sleeping tasks: other tasks/s", "steps-sleepers", _cells(0, 1, 2, "rate")),
-    Row("3,000,000 finished jobs: new events/s", "history", _figures("3,000,000 done rows/rate", "0 done rows/rate")),
+_AWAITING = (
+    Row("From `adelay` to the start", "awaiting", _counts("start", "start")),
+    Row("From the end to the return of `aget`", "awaiting", _counts("return", "return")),
 )
 _EVENTS = (
     _beside_celery("100 ms bots, 16 processes, events/s", "bots-16", HIGHER),
     _beside_celery("No-op bots, events/s", "events-single", HIGHER),
     _beside_celery("Event to bot start, 8 idle processes, ms", "start-event", LOWER),
-    Row(
-        "The same on the ready-made app, 2 idle processes, ms",
-        "latency",
-        _figures("idle/outbox/from_call/median", "idle/celery-redis-always/from_call/median"),
-        LOWER,
-    ),
     Row("Deleting an observed row, ms", "postgres", _cells(0, 1, 2, "delete"), LOWER),
     Row("Observer catching up in batches, events/s", "postgres", _cells(1, 1, 2, "batched"), HIGHER),
 )
@@ -208,14 +183,12 @@ TABLES = {
     "tasks": (("Workload", _OURS, "Celery", "Ratio"), _TASKS),
     "fleet": (("30 tasks/s offered", _OURS, "Celery", "Ratio"), _FLEET),
     "commands": (("Work", "MongoDB commands"), _COMMANDS),
-    "starts": (("4 workers of 2 processes", "Call to start, ms"), _STARTS),
     "losses": (("Tasks", _OURS, "Celery"), _LOSSES),
     "sql": (("Workload", _OURS, _DJANGO, "Ratio"), _SQL),
     "steps": (("Workflows/s", _OURS, "DBOS", "Ratio"), _STEPS),
-    "periodic": (("Calls/s", _OURS, "RedBeat", "Ratio"), _PERIODIC),
-    "occurrences": (("3 idle workers", "Occurrence to start, ms"), _OCCURRENCES),
-    "queues": (("Jobs/s", _OURS, "Peer", "Ratio"), _QUEUES),
-    "scale": (("Stored work", "With", "Without", "Ratio"), _SCALE),
+    "batches": (("No-op jobs/s", _OURS, "Other", "Ratio"), _BATCHES),
+    "async": (("Coroutines of 1 s", _OURS, "Other", "Ratio"), _ASYNC),
+    "awaiting": (("One task on an idle worker", "ms"), _AWAITING),
     "events": (("Workload", _OURS, "Baseline", "Ratio"), _EVENTS),
 }
 """The columns and rows of each block of the page."""

@@ -1,8 +1,7 @@
 """The project's performance targets, judged from the figures of the cases.
 
 A run prints them at its end, and `python -m benchmarks.report FILE --print` prints them from stored results. Targets
-for tasks and bots compare with Celery at equal durability. Targets for bulk throughput use two worker processes and
-each peer's fastest variant.
+for tasks and bots compare with Celery at equal durability.
 """
 
 from __future__ import annotations
@@ -36,18 +35,6 @@ class Target:
         return (self.at_least is None or value >= self.at_least) and (self.at_most is None or value <= self.at_most)
 
 
-def _against(prefix: str) -> Callable[[dict[str, Any]], float]:
-    """Return what finds the ratio against the fastest contestant whose name begins so."""
-
-    def find(cases: dict[str, Any]) -> float:
-        found = cases["throughput"]["figures"]["2"]
-        names = [name for name in found if name.startswith(prefix)]
-        ratio: float = min(found[name]["ratio"]["median"] for name in names)
-        return ratio
-
-    return find
-
-
 def _figure(case: str, *path: str) -> Callable[[dict[str, Any]], float]:
     def find(cases: dict[str, Any]) -> float:
         at: Any = cases[case]["figures"]
@@ -62,8 +49,14 @@ def _row(name: str) -> Callable[[dict[str, Any]], float]:
     return _figure(f"dispatcher-{name}", name, "ratio", "median")
 
 
-def _everyday(workload: str) -> Callable[[dict[str, Any]], float]:
-    return _figure("everyday", workload, "ratio", "median")
+def _quotient(case: str, first: str, *others: str) -> Callable[[dict[str, Any]], float]:
+    """Return what finds the ratio of one rate to the highest of other rates."""
+
+    def find(cases: dict[str, Any]) -> float:
+        figures = cases[case]["figures"]
+        return min(ratios(figures[first]["values"], figures[other]["values"]).median for other in others)
+
+    return find
 
 
 def _fleet(case: str, *path: str) -> Callable[[dict[str, Any]], float]:
@@ -74,9 +67,8 @@ def _added_commands(kind: str) -> Callable[[dict[str, Any]], float]:
     return lambda cases: _fleet("16", kind, "commands")(cases) - _fleet("1", kind, "commands")(cases)
 
 
-def _event_to_start(cases: dict[str, Any]) -> float:
-    idle = cases["latency"]["figures"]["idle"]
-    return ratios(*(idle[name]["from_call"]["median"]["values"] for name in ("outbox", "celery-redis-always"))).median
+def _return_to_start(cases: dict[str, Any]) -> float:
+    return _figure("awaiting", "return")(cases) / _figure("awaiting", "start")(cases)
 
 
 TASK_COMMANDS, ADDED_COMMANDS, EVENT_COMMANDS, IDLE_COMMANDS = 7, 4, 12, 3
@@ -112,14 +104,16 @@ TARGETS = (
     ),
     Target("call to start, idle, against Celery", None, 2.2, _row("start-idle")),
     Target("event to bot start, idle, against Celery", None, 3.5, _row("start-event")),
-    Target("event to bot start, idle, ready-made app, against Celery", None, 3.5, _event_to_start),
     Target("call to start at 60 tasks/s, against Celery", None, 3.5, _row("start-loaded")),
     Target("worker memory (PSS), 16 processes, against Celery", None, 1.25, _row("memory")),
     Target("100 ms bots, 16 processes, against Celery", 0.8, None, _row("bots-16")),
-    Target("100 ms bots, 32 processes, against Celery", 0.7, None, _row("bots-32")),
     Target("no-op events one by one, against Celery", 0.6, None, _row("events-single")),
-    Target("no-op events over 500 tenants, against Celery", 0.45, None, _row("events-tenants")),
-    Target("no-op events in bulk, against Celery", 3, None, _row("events-bulk")),
+    Target("batch task against single tasks", 3, None, _quotient("batches", "batch", "single")),
+    Target("batch task against celery-batches", 1, None, _quotient("batches", "batch", "celery-batches")),
+    Target("batch task against dramatiq", 1, None, _quotient("batches", "batch", "dramatiq-redis-everysec")),
+    Target("batch bot against a single bot", 3, None, _quotient("batches", "batch-bot", "single-bot")),
+    Target("coroutines against taskiq and arq", 0.9, None, _quotient("coroutines", "outbox", "taskiq", "arq")),
+    Target("end to the return of aget vs call to start", None, 1, _return_to_start),
     Target("chord of 1,000: time against Celery", None, 1.25, _figure("chords", "ratio", "median")),
     Target("chord of 10,000 vs 1,000", None, 12, _figure("chords", "growth", "median")),
     Target("CPU to import and create an app, against Celery", None, 2, _figure("sender", "create", "ratio", "median")),
@@ -143,8 +137,6 @@ TARGETS = (
     Target("relaying 100,000 calls vs running them, 2 processes", 1, None, _figure("sql-backlog", "outbox", "ratio")),
     Target("relay's peak memory, 100,000 calls vs 10,000", None, 1.2, _figure("sql-backlog", "memory")),
     Target("worker memory, 100,000 future ETAs vs none", None, 1.02, _figure("task-etas", "durable")),
-    Target("wait beside four 10 s bots vs an idle pool", None, 1.25, _figure("everyday", "busy-to-idle", "median")),
-    Target("one event, eight 1 s bots: time against Celery", None, 1.25, _everyday("fan-out")),
     Target("jobs repeated after kill -9 of 2 processes, worst round", None, 4, _figure("repeats", "repeated", "most")),
     Target("limit of 50/s: share used", 0.9, None, _figure("flow", "used", "median")),
     Target("limit of 50/s: burst, worst round", None, 26, _figure("flow", "burst", "most")),
@@ -152,18 +144,10 @@ TARGETS = (
     Target("another bot beside 100,000 blocked effects", 0.9, None, _figure("flow", "blocked", "median")),
     Target("1,000 ordering keys vs unordered, 100 ms bot", 0.8, None, _figure("flow", "ordered", "median")),
     Target("pruned storage, late in a run vs early", None, 1.2, _figure("retention", "growth")),
-    Target("bulk throughput against Procrastinate", 15, None, _against("procrastinate")),
-    Target("bulk throughput against Agenda", 6, None, _against("agenda")),
-    Target("bulk throughput against dramatiq", 3, None, _against("dramatiq")),
-    Target("bulk throughput against the Python outbox on PostgreSQL", 2, None, _against("python-outbox")),
-    Target("bulk throughput against PgQueuer, batched", 1.25, None, _against("pgqueuer")),
-    Target("bulk throughput against graphile-worker, batching on", 1, None, _against("graphile-worker")),
-    Target("bulk throughput against the raw limit", 0.7, None, _figure("throughput", "2", "raw", "ratio", "median")),
     Target("commands per effect, full batches", None, 0.05, _figure("commands", "full", "total")),
     Target("drain and claim, 3,000,000 done effects vs none", None, 1.1, _figure("history", "ratio", "median")),
     Target("commands per tick, 100,000 idle tenants vs none", None, 1, _figure("ticks", "ratio")),
     Target("Jain index of the fairness case", 0.95, None, _figure("fairness", "jain", "median")),
-    Target("matching 1,000 subscriptions vs 10, per event", None, 3, _figure("matching", "ratio", "median")),
     Target(
         "batch throughput with the statistics of tasks vs without", 0.95, None, _figure("statistics", "rate", "median")
     ),

@@ -20,11 +20,13 @@ import psutil
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.contestant import Ledger
-from benchmarks.contestants import known
 from benchmarks.figures import Spread, number
 from benchmarks.ledger import FOLDER
+from benchmarks.outbox_contestant import OutboxContestant
 from benchmarks.outbox_stage import outbox_stage
 from benchmarks.peers import peer
+from benchmarks.peers.dramatiq import DRAMATIQ
+from benchmarks.peers.pgqueuer import PGQUEUER
 from benchmarks.peers.redis_server import AppendOnlyRedis
 from benchmarks.rounds import Field
 from outbox_core.dev import Supervisor
@@ -98,6 +100,10 @@ def _peer(bench: Bench, name: str) -> Iterator[_System]:
         yield _System([python, "-m", "app"], environment, worker.pid)
 
 
+def _version(name: str) -> str:
+    return peer.versions(Path(peer.__file__).with_name(name), name.replace("_", "-"))
+
+
 def _rates(bench: Bench, steps: Mapping[str, Callable[[int], float]], jobs: int) -> dict[str, Spread]:
     for warm_up in steps.values():
         warm_up(jobs // 10)
@@ -107,11 +113,10 @@ def _rates(bench: Bench, steps: Mapping[str, Callable[[int], float]], jobs: int)
 
 def batches(bench: Bench) -> Outcome:
     """Run no-op jobs on two processes. Ours are sent in `outbox.batch()` or with `append_many`."""
-    names = ("dramatiq-redis-everysec", "pgqueuer")
     with (
         _ours(bench, "-c2") as ours,
         _peer(bench, "celery_batches") as celery_batches,
-        Field(bench, [known()[0][name] for name in names], 2) as others,
+        Field(bench, [DRAMATIQ, PGQUEUER], 2) as others,
     ):
         steps: dict[str, Callable[[int], float]] = {
             **{kind: partial(ours.rate, kind) for kind in ("single", "batch", "single-bot", "batch-bot")},
@@ -120,7 +125,9 @@ def batches(bench: Bench) -> Outcome:
         for name, running in others.running.items():
             steps[name] = partial(lambda one, jobs: float(one.measure(jobs, []).rate), running)
         rates = _rates(bench, steps, bench.size(10_000, 1_000))
-    table = Table("No-op jobs", ("jobs", "jobs/s"), [[name, spread.text()] for name, spread in rates.items()])
+    rows = [[name, spread.text()] for name, spread in rates.items()]
+    note = f"{OutboxContestant(name='outbox').prepare(bench.cache).version}; {_version('celery_batches')}."
+    table = Table("No-op jobs", ("jobs", "jobs/s"), rows, note)
     return Outcome({name: spread.document() for name, spread in rates.items()}, [table])
 
 
@@ -134,7 +141,8 @@ def coroutines(bench: Bench) -> Outcome:
         memory = {name: system.megabytes() for name, system in systems.items()}
     rows = [[name, spread.text(), number(memory[name])] for name, spread in rates.items()]
     figures = {name: spread.document() for name, spread in rates.items()}
-    return Outcome({**figures, "megabytes": memory}, [Table("Coroutines of 1 s", ("system", "jobs/s", "MB"), rows)])
+    table = Table("Coroutines of 1 s", ("system", "jobs/s", "MB"), rows, f"{_version('taskiq')}, {_version('arq')}.")
+    return Outcome({**figures, "megabytes": memory}, [table])
 
 
 def awaiting(bench: Bench) -> Outcome:

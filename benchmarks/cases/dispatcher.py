@@ -1,4 +1,4 @@
-"""Durable tasks and bots beside plain Celery, with the method and the settings of `everyday`.
+"""Durable tasks and bots beside plain Celery, with the method and the settings of `comparing`.
 
 A durable task is the same function in an app that called `install`. A round of tasks has 2,000 calls, and a batch has
 10,000, which Celery sends one by one. Call to start is the median over calls at random intervals. Memory is the summed
@@ -12,12 +12,11 @@ from __future__ import annotations
 import statistics
 from dataclasses import replace
 from functools import partial
-from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from benchmarks.bench import Case, Outcome, Table
-from benchmarks.cases.durable import BATCH, BULK
-from benchmarks.cases.everyday import Workload, compare_all, rate
+from benchmarks.bench import Case, Outcome
+from benchmarks.cases.durable import BATCH
+from benchmarks.comparing import Workload, compare_all, rate
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,10 +45,6 @@ def _megabytes(system: Pool, workload: Workload) -> float:
     """Return the worker's proportional set size after a backlog that is long enough to occupy every process."""
     rate(system, workload)
     return float(sum(process.memory_full_info().pss for process in system.processes())) / 2**20
-
-
-def _seconds_to_finish(system: Pool, workload: Workload) -> float:
-    return workload.jobs / rate(system, workload)
 
 
 TASKS = (
@@ -83,26 +78,13 @@ TASKS = (
 )
 BOTS = (
     Workload("bots-16", "100 ms bots, 16 processes: jobs/s", (16,), rate, 0.1, 1_000),
-    Workload("bots-32", "100 ms bots, 32 processes: jobs/s", (32,), rate, 0.1, 1_000),
     Workload("events-single", "no-op events one by one, 2 processes: jobs/s", (2,), rate, jobs=2_000),
-    Workload("events-tenants", "no-op events, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=2_000, tenants=500),
-    Workload("events-bulk", "no-op events in bulk, 2 processes: jobs/s", (2,), rate, jobs=BULK, bulk=True),
-)
-GEVENT = Workload(
-    "gevent", "200 tasks of 1 s, 200 greenlets: seconds", (200,), _seconds_to_finish, 1, 200, kind="gevent"
 )
 
 
 def _compare(system: str, workload: Workload, bench: Bench) -> Outcome:
     jobs = bench.size(workload.jobs, workload.jobs // QUICK_DIVISOR)
     return compare_all(bench, system, [replace(workload, jobs=jobs)], _TABLE)
-
-
-def gevent(bench: Bench) -> Outcome:
-    if find_spec("gevent") is None:
-        reason = "skipped: gevent is not installed"
-        return Outcome({}, [Table("gevent", ("workload", "result"), [[GEVENT.title, reason]])])
-    return compare_all(bench, "durable", [GEVENT], _TABLE)
 
 
 def _case(name: str, run: Callable[[Bench], Outcome]) -> Case:
@@ -112,5 +94,4 @@ def _case(name: str, run: Callable[[Bench], Outcome]) -> Case:
 CASES = (
     *(_case(workload.name, partial(_compare, "durable", workload)) for workload in TASKS),
     *(_case(workload.name, partial(_compare, "outbox", workload)) for workload in BOTS),
-    _case("gevent", gevent),
 )

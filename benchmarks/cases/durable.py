@@ -9,21 +9,20 @@ from typing import TYPE_CHECKING
 
 import redis
 
-from benchmarks.bench import Case, Outcome, Table, interleaved
-from benchmarks.cases.everyday import LEASE_S, SAMPLES, Workload, compare_all, rate
-from benchmarks.contestants import known
+from benchmarks.bench import Case, Outcome, Table
+from benchmarks.comparing import Workload, compare_all, rate
 from benchmarks.everyday_pool import pool
-from benchmarks.figures import Spread, number, ratios
-from benchmarks.rounds import Field
+from benchmarks.figures import Spread, number
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from benchmarks.bench import Bench
     from benchmarks.everyday_pool import Pool
 
 BULK = 10_000
 CRASH_TASKS = 1_000
+SAMPLES = 9
+LEASE_S = 23
+"""The shortest valid lease. It shortens the wait after a kill and does not affect what is repeated."""
 
 
 def _commit_to_start_ms(system: Pool, _workload: Workload) -> float:
@@ -40,28 +39,6 @@ SESSION = Workload("session", "caller's session: ms from commit (Celery: call) t
 
 def in_session(bench: Bench) -> Outcome:
     return compare_all(bench, "durable", [SESSION], "Calls of delay()")
-
-
-def beside_pgqueuer(bench: Bench) -> Outcome:
-    """Run a batch of no-op tasks, timed until the last returns, in turn with as many jobs on PgQueuer."""
-    with (
-        bench.folder("durable") as folder,
-        pool("durable", folder, (2,)) as durable,
-        Field(bench, [known()[0]["pgqueuer"]], 2) as peers,
-    ):
-        if peers.failed:
-            return Outcome({}, [Table("PgQueuer did not start", ("reason",), [[*peers.failed.values()]])])
-        steps: list[tuple[str, Callable[[], float]]] = [
-            ("outbox", lambda: rate(durable, BATCH)),
-            ("pgqueuer", lambda: peers.running["pgqueuer"].measure(BULK, []).rate),
-        ]
-        for _, warm_up in steps:
-            warm_up()
-        found = interleaved(bench, steps)
-    spreads = {name: Spread.of(values) for name, values in found.items()}
-    spreads["ratio"] = ratios(found["outbox"], found["pgqueuer"])
-    table = Table(BATCH.title, ("outbox", "PgQueuer", "ratio"), [[one.text() for one in spreads.values()]])
-    return Outcome({name: spread.document() for name, spread in spreads.items()}, [table])
 
 
 def eta_memory(bench: Bench) -> Outcome:
@@ -113,9 +90,37 @@ def losses(bench: Bench) -> Outcome:
     return Outcome(figures, [Table("1,000 tasks of 50 ms, 4 processes", ("tasks", "lost", "finished twice"), rows)])
 
 
+def repeats(bench: Bench) -> Outcome:
+    """Count the finished 20 ms jobs that run again after kill -9. Each round kills at another moment.
+
+    The worker is killed during 600 jobs, each of which records its end at once. Leases are shortened to save time.
+    """
+    counts = []
+    for delay in bench.size((0.0, 0.33, 0.67), (0.33,)):
+        with (
+            bench.folder("repeats") as folder,
+            pool("outbox", folder, (2,), effect_lease=f"{LEASE_S}s", sweep_tick="1s") as outbox,
+        ):
+            outbox.send(600, 0.02)
+            outbox.wait(count=150)
+            time.sleep(delay)
+            outbox.workers[0].kill()
+            expired = time.time() + LEASE_S
+            if len(outbox.records("finished")) == outbox.sent:
+                raise RuntimeError("all jobs finished before the kill")
+            outbox.add_workers(2)
+            # Repeats start when the leases expire. Wait for three sweep ticks without any.
+            while time.time() < max(expired, outbox.wait()) + 3:
+                time.sleep(0.5)
+            counts.append(len(outbox.records("finished")) - outbox.sent)
+    spread = Spread.of(counts)
+    table = Table("20 ms jobs, kill -9 of 2 processes", ("finished jobs that ran again",), [[spread.text(1)]])
+    return Outcome({"repeated": spread.document()}, [table])
+
+
 CASES = (
     Case("task-session", "Durable tasks in a transaction", in_session),
-    Case("task-batch", "Durable tasks beside PgQueuer", beside_pgqueuer),
     Case("task-etas", "Future ETAs", eta_memory),
     Case("task-losses", "A broker flush and kill -9", losses),
+    Case("repeats", "Repeated work after a crash", repeats),
 )

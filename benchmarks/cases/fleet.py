@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.cases.dispatcher import call_to_start_ms
-from benchmarks.cases.everyday import Workload
+from benchmarks.comparing import Workload
 from benchmarks.everyday_pool import CPU_KINDS, pool
 from benchmarks.figures import Spread, number, ratios
 from benchmarks.fleet_app import QUEUES

@@ -6,7 +6,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from benchmarks.bench import Case, Outcome, Table
-from benchmarks.cases.throughput import figures_of
 from benchmarks.figures import Spread, ratios
 from benchmarks.history import fill_history
 from benchmarks.outbox_contestant import OutboxContestant
@@ -14,6 +13,7 @@ from benchmarks.rounds import Field
 
 if TYPE_CHECKING:
     from benchmarks.bench import Bench
+    from benchmarks.rounds import Running
 
 DONE = (0, 300_000, 3_000_000)
 QUICK_DONE = (0, 30_000)
@@ -28,13 +28,13 @@ def run(bench: Bench) -> Outcome:
     with Field(bench, contestants, PROCESSES) as deployed:
         deployed.round_robin(0, jobs, {one.name: jobs for one in contestants})
         deployed.check()
-        found = {name: figures_of(one) for name, one in deployed.running.items()}
+        found = {name: _figures(one) for name, one in deployed.running.items()}
         failed = deployed.failed
     none = found[names[0]]
     rows = []
     for name, one in found.items():
         one["longer"] = ratios(none["rate"]["values"], one["rate"]["values"]).document()
-        both = ratios(*([_cpu(each) for each in (one, none)]))
+        both = ratios(*([each["cpu"]["values"] for each in (one, none)]))
         one["more_cpu"] = both.document()
         spreads = (one["rate"], one["longer"], one["more_cpu"], one["commands"])
         rows.append([name, *(Spread.of(each["values"]).text() for each in spreads)])
@@ -43,9 +43,13 @@ def run(bench: Bench) -> Outcome:
     return Outcome(figures, [Table("Existing done effects", columns, rows)])
 
 
-def _cpu(figures: dict[str, Any]) -> list[float]:
-    pairs = zip(figures["server_cpu"]["values"], figures["client_cpu"]["values"], strict=True)
-    return [server + client for server, client in pairs]
+def _figures(one: Running) -> dict[str, Any]:
+    values = {
+        "rate": [found.rate for found in one.rounds],
+        "cpu": [(found.server_cpu + found.client_cpu) / found.jobs for found in one.rounds],
+        "commands": [(found.commands or 0) / found.jobs for found in one.rounds],
+    }
+    return {name: Spread.of(rounds).document() for name, rounds in values.items()}
 
 
 CASES = (Case("history", "Claim and drain beside a long history", run),)

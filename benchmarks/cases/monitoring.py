@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.cases.durable import BATCH
-from benchmarks.cases.everyday import rate
+from benchmarks.comparing import rate
 from benchmarks.everyday_pool import pool
 from benchmarks.figures import Spread, number, ratios
 from benchmarks.outbox_stage import outbox_stage
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from benchmarks.bench import Bench
-    from benchmarks.cases.everyday import Workload
+    from benchmarks.comparing import Workload
     from benchmarks.everyday_pool import Pool
     from benchmarks.outbox_stage import OutboxStage
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.cases.dispatcher import call_to_start_ms
 from benchmarks.cases.durable import BATCH
-from benchmarks.cases.everyday import Workload, rate
+from benchmarks.comparing import Workload, rate
 from benchmarks.everyday_pool import pool
 from benchmarks.figures import Spread, number, ratios
 from benchmarks.peers.dbos import VARIANTS

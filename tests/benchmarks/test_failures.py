@@ -42,10 +42,19 @@ def test_cases_are_selected_by_group_or_by_name(tmp_path, monkeypatch, wanted, m
     assert list(json.loads((tmp_path / "out.json").read_text())["cases"]) == measured
 
 
+@pytest.mark.parametrize(("options", "measured"), [([], ["chords"]), (["--all"], ["chords", "other"])])
+def test_only_the_published_cases_run_by_default(tmp_path, monkeypatch, options, measured):
+    monkeypatch.setattr(runner, "CACHE", tmp_path)
+    monkeypatch.setattr(runner, "CASES", [Case(name, name, lambda _: Outcome({}, [])) for name in ("chords", "other")])
+    monkeypatch.setattr(sys, "argv", ["benchmarks", *options, "--out", str(tmp_path / "out.json")])
+    runner.main()
+    assert list(json.loads((tmp_path / "out.json").read_text())["cases"]) == measured
+
+
 def test_a_failed_case_fails_the_run_after_writing_its_results(tmp_path, monkeypatch):
     monkeypatch.setattr(runner, "CACHE", tmp_path)
     monkeypatch.setattr(runner, "CASES", [Case("broken", "Broken", lambda _: 1 / 0)])
-    monkeypatch.setattr(sys, "argv", ["benchmarks", "--out", str(tmp_path / "out.json")])
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "--all", "--out", str(tmp_path / "out.json")])
     with pytest.raises(SystemExit, match="failed: broken"):
         runner.main()
     assert "ZeroDivisionError" in (tmp_path / "out.json").read_text()

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from benchmarks.cases import dispatcher
 from benchmarks.contestant import Ledger
 from benchmarks.figures import Spread, jain, number, percentile, ratios
-from benchmarks.report import complete, merged, with_block
+from benchmarks.report import complete, with_block
 from benchmarks.rounds import Tally
 from benchmarks.targets import TARGETS, judged
 
@@ -22,30 +22,23 @@ def spread(*values: float) -> dict[str, Any]:
     return Spread.of(values).document()
 
 
-def cases(ours: float = 3_000.0) -> dict[str, Any]:
+def cases() -> dict[str, Any]:
     """Return a part of a recorded run."""
-    at_two = {
-        "outbox": {"rate": spread(ours, ours)},
-        "dramatiq-redis-always": {"rate": spread(200, 300), "ratio": spread(ours / 200, ours / 300)},
-        "dramatiq-redis-everysec": {"rate": spread(500, 500), "ratio": spread(ours / 500, ours / 500)},
-        "raw": {"rate": spread(4_000, 4_000), "ratio": spread(ours / 4_000, ours / 4_000)},
-        "failed": {"agenda": "no Node here"},
-    }
+    rates = {"outbox": spread(900, 900), "taskiq": spread(450, 450), "arq": spread(1_000, 1_000)}
     table = {"title": "At two", "columns": ["who", "jobs/s"], "rows": [["a|b", "1"], ["c", "failed: two\nlines"]]}
     return {
-        "throughput": {"title": "Throughput", "figures": {"2": at_two}, "tables": [{**table, "note": "A note."}]},
+        "coroutines": {"title": "Coroutines", "figures": rates, "tables": [{**table, "note": "A note."}]},
         "commands": {"title": "Commands", "figures": {"full": {"total": 0.06}}, "tables": []},
         "fleet-event": {"title": "Many workers", "figures": {"install": {"commands": spread(12)}}, "tables": []},
         "ticks": {"title": "Ticks", "failed": "RuntimeError: nobody answers", "figures": {}, "tables": []},
     }
 
 
-def results(**more: Any) -> dict[str, Any]:
-    found = cases()
+def results() -> dict[str, Any]:
     contestants = {"outbox": {"version": "1", "durability": "majority", "batching": "200", "notes": ""}}
-    known: dict[str, Any] = {"machine": {"processor": "one"}, "quick": False, "rounds": 2, "began": "today"}
-    known |= {"cases": found, "contestants": contestants, "failures": {"agenda": "no Node here"}}
-    return {**known, "targets": judged(found), **more}
+    machine = dict.fromkeys(("processor", "memory", "system", "disk"), "one")
+    run = {"machine": machine, "quick": False, "rounds": 2, "began": "today"}
+    return {**run, "cases": cases(), "contestants": contestants, "failures": {"pgqueuer": "no PostgreSQL here"}}
 
 
 def test_a_spread_tells_the_median_and_how_far_the_rounds_lie_apart() -> None:
@@ -90,12 +83,10 @@ def test_a_number_keeps_three_digits_and_no_exponent(value: float, text: str) ->
 def test_each_target_is_met_not_met_or_not_measured() -> None:
     found = {one["what"]: (one["value"], one["met"]) for one in judged(cases())}
     assert len(found) == len(TARGETS)
-    # Against the faster of the two variants.
-    assert found["bulk throughput against dramatiq"] == (6.0, True)
-    assert found["bulk throughput against the raw limit"] == (0.75, True)
+    assert found["coroutines against taskiq and arq"] == (0.9, True)  # Against the faster one.
     assert found["commands per lone event"] == (12.0, True)
     assert found["commands per effect, full batches"] == (0.06, False)
-    assert found["bulk throughput against Agenda"] == (None, None)
+    assert found["batch task against dramatiq"] == (None, None)
 
 
 def test_the_commands_that_workers_add_are_judged_only_if_both_fleets_were_measured() -> None:
@@ -106,53 +97,27 @@ def test_the_commands_that_workers_add_are_judged_only_if_both_fleets_were_measu
     assert {"what": what, "goal": "at most 4", "value": None, "met": None} in judged(many)
 
 
-def test_the_later_part_of_a_run_replaces_the_cases_that_it_has() -> None:
-    again = cases(ours=6_000.0)
-    whole = merged([results(), results(cases={"throughput": again["throughput"]}, contestants={}, failures={})])
-    assert whole["cases"].keys() == cases().keys()
-    assert whole["contestants"].keys() == {"outbox"}
-    assert {one["what"]: one["value"] for one in whole["targets"]}["bulk throughput against the raw limit"] == 1.5
-
-
 def dispatcher_row(name: str) -> dict[str, Any]:
     table = {"title": "Ratios", "columns": ["workload"], "rows": [[name]], "note": ""}
     figures = {name: {"ratio": spread(1.0), "worker_cpu_ratio": 1.0}}
     return {"title": "The dispatcher", "figures": figures, "tables": [table]}
 
 
-def test_merging_leaves_out_removed_cases_dropped_cases_and_unused_contestants() -> None:
-    published = results(cases={**cases(), "removed": dispatcher_row("removed")})
-    published["contestants"]["retired"] = {}
-    whole = merged([published], drop=["commands"])
-    assert list(whole["cases"]) == ["fleet-event", "throughput", "ticks"]
-    assert list(whole["contestants"]) == ["outbox"]
-
-
-def test_a_group_is_one_table_and_earlier_cases_name_their_own_run() -> None:
-    rows = {f"dispatcher-{name}": dispatcher_row(name) for name in ("memory", "tasks-32")}
-    whole = merged([merged([results(), results(cases=rows, began="tomorrow", rounds=1)])])
-    text = complete(whole)
-    run = "Full run, 1 round, started tomorrow.\n  processor: one"
-    assert text.startswith(f"== The dispatcher ==\n{run}\n\nRatios\nworkload\ntasks-32\nmemory\n")
-    assert "== Throughput ==\nFull run, 2 rounds, started today." in text
-    assert complete(whole) == text
-
-
-def test_every_dispatcher_row_has_a_target_except_the_one_that_is_only_reported() -> None:
+def test_every_dispatcher_row_has_a_target() -> None:
     without = []
     for case in dispatcher.CASES:
         targets = judged({case.name: dispatcher_row(case.name.removeprefix("dispatcher-"))})
         if all(target["value"] is None for target in targets):
             without.append(case.name)
-    assert without == ["dispatcher-gevent"]
+    assert without == []
 
 
 def test_the_complete_report_shows_what_was_measured_what_failed_and_the_targets() -> None:
-    text = " ".join(complete(merged([results()])).split())
+    text = " ".join(complete(results()).split())
     assert "At two who jobs/s a|b 1 c failed: two lines A note." in text
-    assert "The case ticks failed: RuntimeError: nobody answers" in text
+    assert "ticks failed: RuntimeError: nobody answers" in text
     assert "outbox version: 1 durability: majority batching: 200" in text
-    assert "agenda dropped out: no Node here" in text
+    assert "pgqueuer dropped out: no PostgreSQL here" in text
     assert "commands per lone event at most 12 12.0 met" in text
     assert "commands per effect, full batches at most 0.05 0.0600 not met" in text
 

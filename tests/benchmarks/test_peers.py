@@ -30,7 +30,7 @@ def modules_of(file: Path) -> set[str]:
 
 
 def test_there_are_peers_to_look_at() -> None:
-    assert {"celery_redis", "dramatiq", "pgqueuer", "procrastinate", "python_outbox"} <= {home.name for home in HOMES}
+    assert {"celery_batches", "dbos", "dramatiq", "pgqueuer"} <= {home.name for home in HOMES}
 
 
 @pytest.mark.parametrize("home", HOMES, ids=lambda home: home.name)

@@ -11,18 +11,17 @@ import pytest
 from benchmarks import report
 from benchmarks.cases.all import CASES
 from benchmarks.figures import Spread
-from benchmarks.provenance import versions
-from benchmarks.report import PAGE, PLOTS, blocks, merged, with_block
+from benchmarks.provenance import run_of, versions
+from benchmarks.report import PAGE, STORED, blocks, with_block
 from benchmarks.summary import NOT_MEASURED, SHOWN, summary
+from benchmarks.targets import judged
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-STORED = PLOTS / "results.json"
-
 
 def stored() -> dict[str, Any]:
-    return merged([json.loads(STORED.read_text("utf-8"))])
+    return json.loads(STORED.read_text("utf-8"))
 
 
 def case(figures: dict[str, Any], **more: Any) -> dict[str, Any]:
@@ -33,20 +32,9 @@ def chords(ours: list[float], celery: list[float]) -> dict[str, Any]:
     return case({"durable": Spread.of(ours).document(), "Celery": Spread.of(celery).document()})
 
 
-def run(began: str, processor: str, *names: str, **more: Any) -> dict[str, Any]:
-    machine = {"processor": processor, "memory": "8 GB", "system": "Linux", "disk": "ext4", "load at start": began}
-    cases = {name: case({"other": 1}) for name in names}
-    return {"began": began, "machine": machine, "rounds": 5, "quick": False, "cases": cases, **more}
-
-
-def hardware(*runs: dict[str, Any]) -> list[str]:
-    """Merge twice, as happens when kept results are rendered again."""
-    return blocks(merged([merged(runs)]), [])["machine"].strip().splitlines()
-
-
 def test_the_page_is_generated_from_the_stored_results() -> None:
     page = PAGE.read_text("utf-8")
-    made = blocks(stored(), [path.stem for path in PLOTS.glob("*.svg")])
+    made = blocks(stored())
     assert set(re.findall(r"<!-- begin (\w+) -->", page)) == made.keys()
     for name, text in made.items():
         assert with_block(page, name, text) == page, f"run `python -m benchmarks.report {STORED}`"
@@ -56,20 +44,22 @@ def test_the_page_shows_only_cases_that_exist() -> None:
     assert {one.name for one in CASES} >= SHOWN
 
 
-@pytest.mark.parametrize("name", sorted(SHOWN))
-def test_a_missing_or_failed_case_is_shown_as_not_measured(name: str) -> None:
+def test_the_published_run_has_every_figure_and_took_at_most_45_minutes() -> None:
     results = stored()
-    missing = blocks(merged([results], drop=[name]), ["throughput"])
-    results["cases"][name] = case({}, failed="TimeoutError")
-    assert blocks(merged([results]), ["throughput"]).keys() == missing.keys()
-    assert summary(results["cases"]) == summary(merged([results], drop=[name])["cases"])
-    assert NOT_MEASURED in "".join(missing.values())
+    assert NOT_MEASURED not in "".join(blocks(results).values())
+    assert not results["quick"]
+    assert sum(one["seconds"] for one in results["cases"].values()) <= 45 * 60
 
 
-def test_results_without_any_case_have_no_figures_and_no_plot() -> None:
-    made = blocks(merged([run("2026-01-01 10:00", "A")]), ["throughput"])
-    assert made.pop("machine").strip() == "Nothing was measured."
-    assert all(NOT_MEASURED in text and ".svg" not in text for text in made.values())
+def test_a_run_with_a_failed_case_is_not_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    results = stored()
+    results["cases"]["chords"] = case({}, failed="TimeoutError")
+    path = tmp_path / "results.json"
+    path.write_text(json.dumps(results))
+    monkeypatch.setattr(report, "PAGE", tmp_path / "page.md")
+    monkeypatch.setattr("sys.argv", ["report", str(path)])
+    with pytest.raises(SystemExit, match="lacks chords; the page needs one whole run"):
+        report.main()
 
 
 @pytest.mark.parametrize(
@@ -85,67 +75,42 @@ def test_a_time_is_bold_only_if_it_was_shorter_in_every_round(ours: list[float],
 
 
 def test_a_faster_peer_is_bold_and_one_that_dropped_out_keeps_its_row() -> None:
-    rates = {"outbox": {"rate": [100.0]}, "pgqueuer": {"rate": [400.0]}}
-    table = summary({"throughput": case({"2": rates})})["queues"]
-    assert "| PgQueuer | 100 | **400** | 0.25 |" in table
-    assert f"| graphile-worker | {NOT_MEASURED} |" in table
+    table = summary({"batches": case({"batch": [100.0], "pgqueuer": [400.0]})})["batches"]
+    assert "| Against PgQueuer | 100 | **400** | 0.25 |" in table
+    assert f"| Against dramatiq | {NOT_MEASURED} |" in table
 
 
 def test_absolute_figures_are_read_from_a_table_if_the_case_keeps_only_ratios() -> None:
-    rows = [["durable", "240", "242", "1.01"], ["celery", "250", "1,000", "4.00"]]
-    etas = case({"durable": 1.01, "celery": 4.0}, tables=[{"rows": rows}])
-    assert "| The same in plain Celery | 1,000 | 250 | 4.00 |" in summary({"task-etas": etas})["scale"]
+    postgres = case({"delete": 4.0}, tables=[{"rows": [["delete", "1,000", "250"]]}])
+    assert "| Deleting an observed row, ms | 1,000 | **250** | 4.00 |" in summary({"postgres": postgres})["events"]
 
 
-def test_one_run_is_described_with_its_machine() -> None:
-    assert hardware(run("2026-01-01 10:00", "A", "chords", "sender")) == [
-        "The figures come from 1 run of 5 rounds (2026-01-01) on:",
-        "",
-        "- A; 8 GB; Linux; ext4",
-    ]
-
-
-def test_several_runs_name_each_machine_that_measured_a_case_of_the_page() -> None:
-    runs = (
-        run("2026-01-01 10:00", "Replaced", "chords"),
-        run("2026-01-02 10:00", "A", "chords", rounds=3),
-        run("2026-01-02 11:00", "A", "sender"),
-        run("2026-01-03 10:00", "B", "sql-cost"),
-        run("2026-01-04 10:00", "Not shown", "ticks"),
+@pytest.mark.parametrize("quick", [False, True])
+def test_a_run_is_described_with_its_length_and_machine(*, quick: bool) -> None:
+    machine = {"processor": "A", "memory": "8 GB", "system": "Linux", "disk": "ext4"}
+    cases = {"chords": case({}, seconds=100), "sender": case({}, seconds=80)}
+    text = run_of({"began": "2026-01-01 10:00", "machine": machine, "rounds": 2, "quick": quick, "cases": cases})
+    assert text.startswith(
+        "The figures come from one run of 2 rounds and 3 minutes, on 2026-01-01: A; 8 GB; Linux; ext4"
     )
-    assert hardware(*runs) == [
-        "The figures come from 3 runs of 3 to 5 rounds (2026-01-02 to 2026-01-03) on:",
-        "",
-        "- A; 8 GB; Linux; ext4",
-        "- B; 8 GB; Linux; ext4",
-    ]
+    assert ("not representative" in text) == quick
 
 
-def test_an_earlier_case_without_a_machine_does_not_get_that_of_the_file() -> None:
-    results = run("2026-01-02 10:00", "A", "chords", "sender")
-    results["cases"]["chords"]["began"] = "2026-01-01 10:00"
-    assert hardware(results)[2:] == ["- A; 8 GB; Linux; ext4", "- unrecorded hardware (1 run)"]
-
-
-def test_a_quick_run_is_marked() -> None:
-    assert "not representative" in hardware(run("2026-01-01 10:00", "A", "chords", quick=True))[-1]
-
-
-def test_the_version_of_mongodb_is_not_that_of_a_driver() -> None:
-    contestants = {"outbox": {"version": "MongoDB 8.0.1"}, "agenda": {"version": "agenda 6.2.6, mongodb 7.9.0"}}
-    assert versions({"cases": {}, "contestants": contestants}) == "Versions: MongoDB 8.0.1, Agenda 6.2.6."
+def test_a_version_is_not_that_of_a_package_with_a_longer_name() -> None:
+    contestants = {"outbox": {"version": "Celery 5.7.0"}, "peer": {"version": "celery-batches 0.11"}}
+    assert versions({"cases": {}, "contestants": contestants}) == "Versions: Celery 5.7.0, celery-batches 0.11."
 
 
 def test_print_shows_every_table_and_target_and_writes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for name in ("ROOT", "PAGE", "PLOTS", "VENV"):
+    for name in ("PAGE", "STORED"):
         monkeypatch.setattr(report, name, tmp_path / name)
     monkeypatch.setattr("sys.argv", ["report", str(STORED), "--print"])
     report.main()
     printed, results = capsys.readouterr().out, stored()
     assert all(table["title"] in printed for one in results["cases"].values() for table in one["tables"])
-    assert all(target["what"] in printed for target in results["targets"])
+    assert all(target["what"] in printed for target in judged(results["cases"]))
     assert list(tmp_path.iterdir()) == []
 
 

@@ -66,8 +66,8 @@ class Queue:
             self.ended += 1
 
 
-def bench(folder: Path, *names: str) -> Bench:
-    return Bench(quick=True, rounds=3, cache=folder, scratch=folder, contestants=names)
+def bench(folder: Path) -> Bench:
+    return Bench(quick=True, rounds=3, cache=folder, scratch=folder)
 
 
 def test_who_cannot_take_part_or_fails_is_out_and_the_others_are_measured(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ def test_who_cannot_take_part_or_fails_is_out_and_the_others_are_measured(tmp_pa
         Queue("absent", missing="no Node here"),
         Queue("dying", fails_at=probes + 1),
     )
-    run = bench(tmp_path, "steady", "absent")
+    run = bench(tmp_path)
     with Field(run, [absent, dying, steady], 2) as contestants:
         contestants.round_robin(0.001, 500, {"steady": 100})
         contestants.check()
@@ -85,15 +85,15 @@ def test_who_cannot_take_part_or_fails_is_out_and_the_others_are_measured(tmp_pa
         assert [found.jobs for found in contestants.running["steady"].rounds] == [100] * 3
         assert (dying.ended, steady.ended) == (1, 0)
     assert (absent.ended, dying.ended, steady.ended) == (0, 1, 1)
-    # Who is no contestant of this run, but a case's own, is not told of as one.
-    assert run.facts == {"steady": {"version": "1", "durability": "none", "batching": "all", "notes": ""}}
-    assert run.failures == {"absent": "no Node here"}
+    facts = {"version": "1", "durability": "none", "batching": "all", "notes": ""}
+    assert run.facts == {"dying": facts, "steady": facts}
+    assert run.failures == contestants.failed
     assert not list(tmp_path.iterdir())
 
 
 def test_who_loses_a_job_or_runs_one_twice_is_out(tmp_path: Path) -> None:
     loser = Queue("loser", loses=7, repeats=8)
-    with Field(bench(tmp_path, "loser"), [loser], 2) as contestants:
+    with Field(bench(tmp_path), [loser], 2) as contestants:
         contestants.round_robin(0, 500, {"loser": 50})
         contestants.check()
         assert contestants.failed == {"loser": "RuntimeError: 1 jobs never ran and 1 ran more than once"}

@@ -39,4 +39,4 @@ class DramatiqRedis(Peer):
         return [("-m", "dramatiq", "app", "--processes", str(processes), "--threads", str(_THREADS))]
 
 
-CONTESTANTS = (DramatiqRedis("always"), DramatiqRedis("everysec"))
+DRAMATIQ = DramatiqRedis("everysec")

@@ -45,4 +45,4 @@ class PgQueuer(Peer):
         return [(str(_HOME / "worker.py"),)] * processes
 
 
-CONTESTANTS = (PgQueuer("pgqueuer", _BATCH), PgQueuer("pgqueuer-one-by-one", 1))
+PGQUEUER = PgQueuer("pgqueuer", _BATCH)
