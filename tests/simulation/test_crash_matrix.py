@@ -33,7 +33,6 @@ FULL = LONG or os.environ.get("OUTBOX_TEST_CRASH_MATRIX") == "full"
 FOR_PEOPLE = "for people: nothing is decided by it"
 NOT_STRUCK = {
     "maintenance.revoked": "only the relay reads it, which needs PostgreSQL",
-    "maintenance.estimated_now": "as above",
     "effects.next_due": FOR_PEOPLE,
     "effects.key_holder": FOR_PEOPLE,
     "effects.limiter": FOR_PEOPLE,
