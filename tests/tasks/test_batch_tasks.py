@@ -142,9 +142,9 @@ def test_an_error_hides_the_secrets_of_every_call_in_its_batch(define, timed, ca
     assert "swordfish" not in caplog.text
 
 
-def test_a_call_that_exits_fails_alone_and_calls_its_error_link(app, define, timed):
+def test_a_call_that_exits_fails_alone_and_calls_its_error_link(app, define, timed, batches):
     def body(_task, calls):
-        if any(call.args[0] == "b" for call in calls):
+        if any(call.args[0] == "b" for call in calls) and len(batches) < 50:
             raise SystemExit(3)
 
     alerts = []
