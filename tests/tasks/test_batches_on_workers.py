@@ -48,7 +48,7 @@ def test_a_backlog_costs_four_workers_few_commands(shop, record_property):
     time.sleep(2)
     used = commands(shop.database) - before
     cost = used.total() / len(results)
-    record_property("figures", (cost, used, len(shop.notes()), time.monotonic() - began))
+    record_property("figures", (cost, dict(used), len(shop.notes()), time.monotonic() - began))
     wait_until(lambda: states(shop) == {"done": len(results)})
     assert sorted(value for batch in shop.notes() for value in batch) == list(range(len(results)))
     assert cost <= 0.05
