@@ -56,10 +56,15 @@ def pause_work(
         write = partial(store.pauses.pause, scope, request, duration)
     changed = _with_retries(runtime, runtime.limits.gap_grace, write)
     if changed:
-        _log.warning("%s is paused by %s: %s", scope, request.by, request.why)
+        _log.warning("%s is paused by %s: %s", _label(scope), request.by, request.why)
     if scope.kind is not PauseKind.CONSUMER and _may_have_workers(store):
         runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
     return changed
+
+
+def _label(scope: Scope) -> str:
+    """A pause by name does not record whether the name is a task's or a bot's."""
+    return f"task or {scope}" if scope.kind is PauseKind.BOT else str(scope)
 
 
 def _may_have_workers(store: Store) -> bool:
@@ -107,7 +112,7 @@ def resume_work(
         write = partial(store.pauses.resume, scope, request)
     if not _with_retries(runtime, timeout, write):
         return Resumed(changed=False)
-    _log.warning("%s is resumed by %s: %s", scope, request.by, request.why)
+    _log.warning("%s is resumed by %s: %s", _label(scope), request.by, request.why)
     subscriptions: Iterable[tuple[str, str]] = ()
     match scope.kind:
         case PauseKind.TENANT:

@@ -291,7 +291,8 @@ class Installation:
 
     def _consume_ticks(self) -> None:
         self.app.amqp.queues.select_add(tick_queue(self.app))
-        if "broker_url" in self.settings.model_fields_set:
+        # Compose sets both variables, because its services run either kind of app.
+        if "broker_url" in self.settings.model_fields_set and not os.environ.get("CELERY_BROKER_URL"):
             _logger.warning(
                 "OUTBOX_BROKER_URL is for the ready-made app; unset it, because this app has its own broker"
             )

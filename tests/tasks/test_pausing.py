@@ -58,6 +58,15 @@ def test_a_pause_holds_only_what_it_selects_until_it_is_resumed(shop, cli, app, 
     assert shop.run() == ["charge", "send_mail", "send_sms"]
 
 
+def test_the_log_does_not_call_a_paused_task_a_bot(app, caplog):
+    app.outbox.pause_tasks("shop.charge", by="ann", why="outage")
+    app.outbox.resume_tasks("shop.charge", by="ann", why="fixed")
+    assert caplog.messages == [
+        "task or bot shop.charge for all tenants is paused by ann: outage",
+        "task or bot shop.charge for all tenants is resumed by ann: fixed",
+    ]
+
+
 def test_overlapping_pauses_are_independent_and_one_can_be_for_a_tenant(shop, cli, app):
     cli("tasks", "pause", "shop.send_*", *WHY)
     cli("tasks", "pause", "--queue", "celery", "--tenant", "acme", "--yes", *WHY)
