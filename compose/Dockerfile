@@ -14,7 +14,7 @@ RUN pip install --no-cache-dir --no-deps .
 FROM python:3.13-slim
 RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin outbox
 COPY --from=build /opt/outbox /opt/outbox
-# Copy your code here instead of the examples, and name your app in CELERY_APP.
+# Build your own image from this one, and copy your code here. See docs/how-to/containers.md.
 WORKDIR /app
 COPY examples examples
 ENV PATH=/opt/outbox/bin:$PATH \

@@ -69,8 +69,11 @@ services:
   broker:
     image: valkey/valkey:9-alpine
     restart: unless-stopped
-    # A full broker rejects new messages instead of evicting keys; workers find durable tasks without them.
-    command: ["valkey-server", "--save", "", "--appendonly", "no", "--maxmemory", "256mb", "--maxmemory-policy", "noeviction"]
+    # A full broker rejects new messages instead of evicting keys; running workers find durable tasks without them.
+    command: ["valkey-server", "--save", "", "--appendonly", "yes", "--maxmemory", "256mb", "--maxmemory-policy", "noeviction"]
+    # Keeps ordinary tasks and results across a restart.
+    volumes:
+      - broker:/data
     healthcheck:
       test: ["CMD", "valkey-cli", "ping"]
       interval: 5s
@@ -84,7 +87,7 @@ services:
       dockerfile: compose/Dockerfile
     pull_policy: missing
     restart: "no"
-    command: ["outbox", "schema"]
+    command: ["celery", "-A", "${CELERY_APP:-tasks}", "outbox", "schema"]
     depends_on:
       mongo-init:
         condition: service_completed_successfully
@@ -107,7 +110,10 @@ services:
 
   beat-1:
     <<: *app
-    command: ["celery", "-A", "${CELERY_APP:-tasks}", "beat", "--loglevel=INFO", "--schedule=/tmp/beat"]
+    command: ["celery", "-A", "${CELERY_APP:-tasks}", "beat", "--loglevel=INFO", "--schedule=/var/tmp/beat"]
+    # Keeps each entry's last run across deployments. A new volume copies this folder's mode, so any user can write.
+    volumes:
+      - beat:/var/tmp
     healthcheck: *probe
     depends_on: *ready
 
@@ -124,7 +130,8 @@ services:
     command: ["celery", "-A", "${CELERY_APP:-tasks}", "flower", "--address=0.0.0.0", "--port=5555"]
     healthcheck:
       <<: *probe
-      test: ["CMD", "python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:5555/healthcheck')"]
+      # Not /healthcheck, which moves with Flower's URL prefix.
+      test: ["CMD", "python", "-c", "import socket; socket.create_connection(('127.0.0.1', 5555))"]
     environment:
       <<: *environment
       FLOWER_BASIC_AUTH: ${FLOWER_BASIC_AUTH:?set FLOWER_BASIC_AUTH=user:password in compose/.env}
@@ -135,7 +142,7 @@ services:
   # The Prometheus exporter. The outbox runs without it.
   metrics:
     <<: *app
-    command: ["outbox", "metrics", "--host", "0.0.0.0", "--port", "9464"]
+    command: ["celery", "-A", "${CELERY_APP:-tasks}", "outbox", "metrics", "--host", "0.0.0.0", "--port", "9464"]
     healthcheck:
       <<: *probe
       test: ["CMD", "python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:9464/metrics')"]
@@ -176,5 +183,7 @@ services:
       - prometheus
 
 volumes:
+  beat: {}
+  broker: {}
   mongo: {}
   prometheus: {}

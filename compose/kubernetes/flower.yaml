@@ -29,7 +29,7 @@ spec:
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           resources:
             requests: {cpu: 100m, memory: 256Mi}
-          readinessProbe: {httpGet: {path: /healthcheck, port: 5555}, timeoutSeconds: 5}
+          readinessProbe: {tcpSocket: {port: 5555}, timeoutSeconds: 5} # /healthcheck moves with Flower's URL prefix.
 ---
 apiVersion: v1
 kind: Service

@@ -18,7 +18,7 @@ spec:
       containers:
         - name: metrics
           image: effect-outbox
-          command: ["outbox", "metrics", "--host", "0.0.0.0", "--port", "9464"]
+          command: ["celery", "-A", "$(CELERY_APP)", "outbox", "metrics", "--host", "0.0.0.0", "--port", "9464"]
           envFrom:
             - configMapRef: {name: outbox}
             - secretRef: {name: outbox-monitor}

@@ -1,4 +1,4 @@
-# New pods become ready once this has finished.
+# New pods become ready once this has finished. On Atlas, it logs the commands that create the roles.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -17,7 +17,7 @@ spec:
       containers:
         - name: schema
           image: effect-outbox
-          command: ["outbox", "schema", "--roles"] # On Atlas, this logs the commands that create the roles.
+          command: ["celery", "-A", "$(CELERY_APP)", "outbox", "schema", "--roles"]
           envFrom:
             - configMapRef: {name: outbox}
             - secretRef: {name: outbox-admin}

@@ -35,7 +35,7 @@ groups:
           runbook: docs/runbook.md#outboxticksoverdue
 
       - alert: OutboxBacklogOld
-        # Effects normally start within seconds. Those of a killed worker wait for EFFECT_LEASE (1 min).
+        # Effects normally start within seconds. Those of a killed worker wait for EFFECT_LEASE (30 s).
         expr: outbox_oldest_due_seconds > 300
         for: 5m
         labels: {severity: warning}

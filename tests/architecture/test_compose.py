@@ -58,13 +58,26 @@ def test_a_compose_program_accepts_it_where_there_is_one(tmp_path: Path) -> None
 def test_the_commands_in_compose_are_those_of_the_embedded_stack(services: dict[str, Any]) -> None:
     celery = {name: tuple(s["command"][1:]) for name, s in services.items() if s.get("command", [""])[0] == "celery"}
     app = "${CELERY_APP:-tasks}"
-    beat = (*programs.beat(app), "--schedule=/tmp/beat")
+    everywhere = "0.0.0.0"  # noqa: S104 - inside its container
     assert celery == {
+        "schema": ("-A", app, "outbox", "schema"),
         "worker": programs.worker(4, app),
-        "beat-1": beat,
-        "beat-2": beat,
-        "flower": programs.flower("0.0.0.0", 5555, app),  # noqa: S104 - inside its container
+        "beat-1": (*programs.beat(app), "--schedule=/var/tmp/beat"),
+        "beat-2": (*programs.beat(app), "--schedule=/tmp/beat"),
+        "flower": programs.flower(everywhere, 5555, app),
+        "metrics": ("-A", app, "outbox", "metrics", "--host", everywhere, "--port", "9464"),
     }
+
+
+def test_beat_keeps_its_last_runs_on_a_volume(services):
+    deployment, claim = YAML(typ="safe").load_all(ROOT / "compose/kubernetes/beat.yaml")
+    pod = deployment["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    folder = str(Path(container["command"][-1].removeprefix("--schedule=")).parent)
+    (name,) = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == folder)
+    assert {"name": name, "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}} in pod["volumes"]
+    assert "fsGroup" in pod["securityContext"], "a new volume belongs to root"
+    assert services["beat-1"]["volumes"] == [f"beat:{folder}"]
 
 
 def test_no_application_service_runs_without_the_schema_or_as_root(services: dict[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import re
+import socket
 import sys
 from functools import partial
 
@@ -21,6 +22,7 @@ OBJECTS = [one for file in FILES for one in YAML(typ="safe").load_all(file)]
 TICKS = YAML(typ="safe").load(FOLDER / "ticks.yaml")
 SERVICES = YAML(typ="safe").load(ROOT / "compose/compose.yaml")["services"]
 SAMPLE = "examples.shop.tasks"
+WRITABLE = ("/tmp", "/var/tmp")  # noqa: S108
 VALIDATE = """
 import json, sys, kubernetes_validate
 from cloudcoil.models.keda.v1alpha1 import ScaledObject
@@ -66,8 +68,9 @@ def deploy(site, variables, objects):
     urls = {name: site.env[name] for name in ("OUTBOX_MONGO_URL", "OUTBOX_BROKER_URL")}
     if "CELERY_BROKER_URL" in variables:
         urls["CELERY_BROKER_URL"] = urls["OUTBOX_BROKER_URL"]
-    site.env |= {**variables, **environment, **urls, "FLOWER_BASIC_AUTH": "user:password", "PYTHONPATH": str(ROOT)}
-    replaced = {**ports, "0.0.0.0": "127.0.0.1", "/tmp": str(site.folder)}  # noqa: S104, S108
+    site.env |= {**variables, **environment, **urls, "FLOWER_BASIC_AUTH": "user:password"}
+    site.env["PYTHONPATH"] = f"{ROOT}:{site.folder}"
+    replaced = {**ports, "0.0.0.0": "127.0.0.1", **dict.fromkeys(WRITABLE, str(site.folder))}  # noqa: S104
     pattern = "|".join(map(re.escape, replaced))
     settings = {"CELERY_APP": "tasks", **variables}
 
@@ -76,8 +79,8 @@ def deploy(site, variables, objects):
 
     pods = (one["spec"]["template"]["spec"] for one in objects if "template" in one.get("spec", ()))
     job, *containers = (pod["containers"][0] for pod in pods)
-    site.run(*job["command"])
-    site.run(*SERVICES["schema"]["command"])
+    site.run(*local(job["command"]))
+    site.run(*local(SERVICES["schema"]["command"]))
     for container in containers:
         name = container["name"]
         site.env["OUTBOX_HEALTH_FILE"] = str(site.folder / f"{name}.health")
@@ -90,11 +93,13 @@ def deploy(site, variables, objects):
         for probe in (value for key, value in container.items() if key.endswith("Probe")):
             if "exec" in probe:
                 site.run(*probe["exec"]["command"])
+            elif "tcpSocket" in probe:
+                socket.create_connection(("127.0.0.1", ports[str(probe["tcpSocket"]["port"])])).close()
             else:
                 page(ports[str(probe["httpGet"]["port"])], probe["httpGet"]["path"])
     (metric,) = re.findall(r"outbox_\w+", OBJECTS[-1]["spec"]["triggers"][0]["metadata"]["query"])
     wait_until(lambda: f'{metric}{{queue=""}} 0' in page(ports["9464"], "/metrics"), 60)
-    return ports["5555"]
+    return ports
 
 
 def page(port, path):
@@ -106,13 +111,32 @@ def page(port, path):
 def test_the_sample_app_runs_a_task_from_a_routed_queue(site):
     variables = example_variables()
     assert variables["CELERY_APP"] == OBJECTS[0]["data"]["CELERY_APP"] == SAMPLE
-    flower = deploy(site, {**variables, "CELERY_WORKER_QUEUES": "celery,mail"}, OBJECTS)
+    ports = deploy(site, {**variables, "CELERY_WORKER_QUEUES": "celery,mail"}, OBJECTS)
     send = "import tasks; tasks.send_receipt.apply_async((17, 'ann@example.com'), queue='mail')"
     site.run("python", "-c", send, cwd=ROOT / "examples/shop")
     wait_until(lambda: site.database.trigger_effects.find_one({"state": "done", "bot_id": "shop.send_receipt"}), 60)
-    wait_until(lambda: "shop.send_receipt" in page(flower, "/outbox"))
+    wait_until(lambda: "shop.send_receipt" in page(ports["5555"], "/outbox"))
     assert "shop.close_day" in site.run("celery", "-A", SAMPLE, "outbox", "schedules").stdout
     site.run("celery", "-A", SAMPLE, "outbox", "doctor")
+    logs = "".join(log.read_text() for log in site.folder.glob("*.log"))
+    assert "outbox ready" in logs
+    assert "OUTBOX_BROKER_URL" not in logs
+    assert "can exit or hang" not in logs
+
+
+def test_every_service_uses_the_settings_in_the_apps_code(site):
+    (site.folder / "coded.py").write_text(
+        "import celery, outbox_core.settings\n"
+        "app = celery.Celery()\n"
+        "outbox_core.install(app, outbox_core.settings.Settings(mongo_db='coded'), durable=['coded.*'])\n"
+        "@app.task\n"
+        "def mail(): pass\n"
+    )
+    ports = deploy(site, {**example_variables(), "CELERY_APP": "coded", "FLOWER_URL_PREFIX": "flower"}, OBJECTS)
+    site.run("python", "-c", "import coded; coded.mail.apply_async(queue='unconsumed')")
+    wait_until(lambda: 'outbox_due_effects{queue="unconsumed"} 1' in page(ports["9464"], "/metrics"), 60)
+    assert site.database.list_collection_names() == []
+    assert "coded.mail" in page(ports["5555"], "/flower/outbox")
 
 
 @pytest.mark.promise("C10")
