@@ -40,7 +40,7 @@ def test_find_a_failure_read_its_traceback_and_replay_it(stack):  # noqa: F811
         page.on("request", lambda request: request.url.startswith(url) or problems.append(request.url))
         page.goto(f"{url}/")
         page.get_by_role("link", name="Outbox").click()
-        page.get_by_role("link", name="Events").click()
+        page.get_by_role("link", name="Events", exact=True).click()
         expect(page.get_by_role("link", name="Dead letters 0")).to_be_visible()
         (event_id,) = stack.append("acme")
         expect(page.get_by_label("Recent failures")).to_contain_text("FileNotFoundError")
