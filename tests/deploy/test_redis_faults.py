@@ -72,7 +72,7 @@ class Relay:
 
 
 def documented_settings():
-    section = (ROOT / "docs/how-to/production.md").read_text().partition("### Settings for Redis")[2]
+    section = (ROOT / "docs/how-to/production.md").read_text().partition("## Settings for Redis")[2]
     return re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
 
 

@@ -209,6 +209,9 @@ class MongoStage:
         prepared, documents = self._prepared[play.name]
         self._scenes += 1
         scene = prepared.again(self.harness, f"t{self._scenes}")
+        # A shared limit and its audit records belong to no tenant, so they would carry over to this scene.
+        self.harness.database["limiters"].delete_many({})
+        self.harness.database["run_audit"].delete_many({"code": "limit:set"})
         for collection, found in documents.items():
             self.harness.database[collection].insert_many([_renamed(document, scene.tenant) for document in found])
         if play.by_ticks:
