@@ -89,14 +89,14 @@ def test_a_second_worker_takes_a_share_of_the_rows_with_no_setting_changed(stack
     first = stack.worker(processes=1)
     stack.beat()
     stack.subscribe("acme", "note-it", seconds=0.05)
-    stack.append("acme", 150)
+    stack.append("acme", 450)  # Outlasts the second worker's start on a loaded machine.
     wait_until(lambda: stack.runs, 15, "the first worker works")
     second = stack.worker(processes=1)
     pools = {name: set(children(worker)) for name, worker in (("first", first), ("second", second))}
-    wait_until(lambda: stack.all_done("acme", 150), 30, "all rows done")
+    wait_until(lambda: stack.all_done("acme", 450), 90, "all rows done")
     shares = {name: sum(pid in pids for _, _, pid in stack.starts) for name, pids in pools.items()}
-    assert shares["first"] + shares["second"] == 150
-    assert shares["second"] >= 15
+    assert shares["first"] + shares["second"] == 450
+    assert shares["second"] >= 45
     assert set(stack.runs.values()) == {1}
 
 

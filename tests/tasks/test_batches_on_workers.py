@@ -82,7 +82,10 @@ def test_a_killed_worker_loses_no_call_and_uses_no_attempt(shop):
     main = psutil.Process(first.pid)
     for process in (main, *main.children()):
         process.kill()
-    shop.worker()
+    # A claim during the recovery would take only the calls that were recovered so far.
+    start(shop, 1, "-Qother")
+    wait_until(lambda: "claimed" not in states(shop) or time.sleep(0.5), 120)
+    shop.app.control.add_consumer("celery")
     wait_until(lambda: states(shop) == {"done": 500} or time.sleep(0.5), 120)
     assert list(map(len, shop.notes())) == [500, 250, 250]
     assert {shop.row(result)["attempts"] for result in results[::50]} == {0}
