@@ -35,7 +35,7 @@ spec:
           livenessProbe: {exec: {command: [outbox, probe, live]}, timeoutSeconds: 5, periodSeconds: 30}
           readinessProbe: {exec: {command: [outbox, probe, ready]}, timeoutSeconds: 5, periodSeconds: 15}
 ---
-# Keeps each entry's last run. Without it, every deployment restarts the intervals, and a long one never ends.
+# Keeps each entry's last run. Without it, every deployment restarts the intervals, so an infrequent task never runs.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

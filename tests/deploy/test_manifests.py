@@ -2,7 +2,6 @@
 
 import json
 import re
-import socket
 import sys
 from functools import partial
 
@@ -11,6 +10,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from outbox_core.dev import EmbeddedMongo
+from outbox_core.dev.servers import port_is_open
 from tests.acceptance.stack import ROOT
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
@@ -94,7 +94,7 @@ def deploy(site, variables, objects):
             if "exec" in probe:
                 site.run(*probe["exec"]["command"])
             elif "tcpSocket" in probe:
-                socket.create_connection(("127.0.0.1", ports[str(probe["tcpSocket"]["port"])])).close()
+                assert port_is_open(int(ports[str(probe["tcpSocket"]["port"])]))
             else:
                 page(ports[str(probe["httpGet"]["port"])], probe["httpGet"]["path"])
     (metric,) = re.findall(r"outbox_\w+", OBJECTS[-1]["spec"]["triggers"][0]["metadata"]["query"])

@@ -58,7 +58,7 @@ def test_a_pause_holds_only_what_it_selects_until_it_is_resumed(shop, cli, app, 
     assert shop.run() == ["charge", "send_mail", "send_sms"]
 
 
-def test_the_log_does_not_call_a_paused_task_a_bot(app, caplog):
+def test_the_log_names_what_was_paused_and_resumed_and_who_did_it(app, caplog):
     app.outbox.pause_tasks("shop.charge", by="ann", why="outage")
     app.outbox.resume_tasks("shop.charge", by="ann", why="fixed")
     assert caplog.messages == [

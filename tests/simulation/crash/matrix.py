@@ -10,6 +10,7 @@ from datetime import timedelta
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Self
 
+from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import OutboxError
 from tests.harness.faults import Death, Fault, When
 from tests.harness.twin import TwinHarness
@@ -209,9 +210,9 @@ class MongoStage:
         prepared, documents = self._prepared[play.name]
         self._scenes += 1
         scene = prepared.again(self.harness, f"t{self._scenes}")
-        # A shared limit and its audit records belong to no tenant, so they would carry over to this scene.
+        # A shared limit has no tenant and is audited under the default one, so both would carry over to this scene.
         self.harness.database["limiters"].delete_many({})
-        self.harness.database["run_audit"].delete_many({"code": "limit:set"})
+        self.harness.database["run_audit"].delete_many({"tenant_id": DEFAULT_TENANT})
         for collection, found in documents.items():
             self.harness.database[collection].insert_many([_renamed(document, scene.tenant) for document in found])
         if play.by_ticks:
