@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -13,6 +14,7 @@ from celery.exceptions import Ignore
 
 from outbox_core import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.effects import steps as limits
+from outbox_core.effects.event_loop import task_loop
 from outbox_core.tasks.current import current_attempt
 from tests.tasks.test_canvas import OPERATOR
 
@@ -499,3 +501,22 @@ def test_mistakes_in_an_async_task_fail_it(app, kit, flow, says):
     app.task(name="flow", bind=True)(flow).delay()
     kit.drain_and_run_all()
     kit.assert_dead("flow", says=says)
+
+
+def test_overlapping_waits_fail_the_task_even_if_the_first_one_ends_at_once(app, kit, monkeypatch):
+    """Newer versions of asyncio return a finished future if the thread was quick, and awaiting that does not yield."""
+
+    def run_at_once(_executor, function, *args):
+        future = task_loop().create_future()
+        with ThreadPoolExecutor(1) as pool:
+            ended = pool.submit(function, *args)
+        if ended.exception() is None:
+            future.set_result(ended.result())
+        else:
+            future.set_exception(ended.exception())
+        return future
+
+    monkeypatch.setattr(task_loop(), "run_in_executor", run_at_once)
+    app.task(name="flow", bind=True)(_waits_twice).delay()
+    kit.drain_and_run_all()
+    kit.assert_dead("flow", says="one thing")
