@@ -39,12 +39,14 @@ class Settler:
         self._gap_s: float | None = None
         self._separate_writes: list[threading.Thread] = []
         self._crashed_at = -math.inf
+        self._taking_crash = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
         self.loop = Loop("storing outcomes", self.step)
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Take the result of a running job, and return how it will be settled. Never blocks."""
         if isinstance(result.outcome, Crashed):
-            return self._finish_separately(job, result)
+            with self._taking_crash:
+                return self._finish_separately(job, result)
         settlement = self._held.finish(job, result)
         if settlement is None:
             return None
@@ -100,7 +102,9 @@ class Settler:
 
     def await_crashes(self) -> None:
         """Wait briefly for a crash to be stored, so that newer work does not take the process of the crashed task."""
-        self.join_separate_writes(self._crashed_at + _CRASH_WAIT_S)
+        with self._taking_crash:  # The process is free before the write has begun.
+            deadline = self._crashed_at + _CRASH_WAIT_S
+        self.join_separate_writes(deadline)
 
     def join_separate_writes(self, deadline: float) -> None:
         """Wait until the crashes are stored, or the monotonic clock reaches the deadline."""

@@ -9,7 +9,7 @@ import pytest
 
 from outbox_core.effects.held import HeldJobs
 from outbox_core.effects.job import Result
-from outbox_core.effects.outcomes import Delivered, Failed
+from outbox_core.effects.outcomes import Crashed, Delivered, Failed
 from outbox_core.errors import TransientError
 from outbox_core.events.bots import Bot
 from outbox_core.events.subscribing import add_subscription
@@ -252,6 +252,32 @@ def test_successes_wait_longer_for_a_write_only_while_they_are_fewer_than_the_pr
     harness.advance(timedelta(seconds=intervals, milliseconds=1))
     settler.step()
     assert "claimed" not in worker.rows("state")
+
+
+@pytest.mark.promise("T09")
+def test_a_claim_waits_for_a_crash_from_the_moment_that_its_process_is_free(harness, monkeypatch):
+    monkeypatch.setattr("outbox_core.worker.settler._CRASH_WAIT_S", 60)
+    worker = Worker(harness, 2)
+    settler = settler_of(worker, processes=1)
+    take_result = worker.held.take_result
+    seen = []
+
+    def claim():
+        settler.await_crashes()
+        seen.append(worker.rows("state")[1])
+
+    claimer = threading.Thread(target=claim)
+
+    def take_result_before_a_claim(*args):
+        finished = take_result(*args)
+        claimer.start()
+        claimer.join(0.2)
+        return finished
+
+    monkeypatch.setattr(worker.held, "take_result", take_result_before_a_claim)
+    settler.finish(worker.jobs[1], Result(Crashed("killed")))
+    claimer.join(60)
+    assert seen == ["pending"]
 
 
 @pytest.mark.promise("E50")
