@@ -54,6 +54,7 @@ def tell(worker: Process, pool: list[int], whom: str) -> None:
     worker.signal(signal.SIGTERM)
 
 
+@pytest.mark.alone
 @pytest.mark.promise("C05", "E41")
 @pytest.mark.scenario(44)
 @pytest.mark.parametrize("whom", ["the parent", "the whole group"])
