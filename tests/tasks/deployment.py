@@ -6,11 +6,12 @@ import shutil
 import socket
 import sys
 import uuid
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from kombu import pools
 from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedRedis, Supervisor
@@ -35,6 +36,7 @@ class Deployment:
             self.environment["OUTBOX_POSTGRES_URL"] = postgres_url
         settings = Settings(mongo_url=mongo_url, mongo_db=self.database.name, postgres_url=postgres_url)
         self.app = build(folder, settings=settings, **conf)
+        _forget_connections(self.app)
         if hasattr(self.app, "outbox"):
             stack.callback(self.app.outbox.close)
         if results := getattr(self.app.backend, "result_consumer", None):
@@ -109,6 +111,13 @@ class Deployment:
             **{f"RABBITMQ_{name}": str(home / name.lower()) for name in files},
         )
         return f"amqp://127.0.0.1:{port}//"
+
+
+def _forget_connections(app):
+    """Kombu shares its pools by address, and an earlier test's broker may have had the same port."""
+    for group in (pools.connections, pools.producers):
+        with suppress(KeyError):
+            del group[app.connection_for_write()]
 
 
 def free_ports(count):

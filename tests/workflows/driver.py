@@ -103,6 +103,7 @@ class Driver:
         for task_id in failed if draw > 0.7 else [failed[int(draw / 0.71 * len(failed))]]:
             self.ledger.write("retried", task_id=task_id)
             self.outbox.find_tasks(task_id, tenant=self.tenant).change("retry", **OPERATOR)
+            self.ledger.write("retry returned")
         return True
 
     def stop(self, how):
