@@ -41,21 +41,27 @@ class _Judge:
     def between(self, first, second, *kinds):
         return [entry for entry in self.of(*kinds) if first["index"] < entry["index"] < second["index"]]
 
-    def is_retried_between(self, first, second):
-        """An operator's retry takes effect at some time between its call and its return."""
+    def retries_between(self, first, second):
+        """Return the numbers of the operator's retries. Each takes effect between its call and its return."""
         called = [entry for entry in self.of("retried") if entry["index"] < second["index"]]
         returned = [entry for entry in self.of("retry returned") if entry["index"] < first["index"]]
-        return len(called) > len(returned)
+        return set(range(len(returned), len(called)))
 
     def rule_1_finished_work_is_not_repeated(self):
         for step, done in self.by("done", "step").items():
+            used = set()
             for first, second in pairwise(done):
                 crashes = self.between(first, second, "crash")
                 if self.exact:  # A crash excuses only the step that it interrupts.
                     crashes = [one for one in crashes if not self.between(first, one, "began")]
                 elif not crashes:
                     crashes = [one for one in self.of("crash") if abs(one["at"] - first["at"]) < 1]
-                if not crashes and not (first["unstorable"] and self.is_retried_between(first, second)):
+                if crashes:
+                    continue
+                retries = self.retries_between(first, second) - used
+                if first["unstorable"] and retries:
+                    used.add(min(retries))
+                else:
                     yield f"{step} had its effect twice"
 
     def rule_1_a_task_keeps_its_id(self):
