@@ -58,6 +58,15 @@ class Cache:
         self.process.await_ready(lambda: self.ids() is not None, READY_WITHIN)
         return self.process
 
+    def kill(self) -> None:
+        """Kill the process and abort its open transaction, which MongoDB would do only after 60 to 90 s."""
+        assert self.process is not None
+        self.process.kill()
+        with MongoClient[dict[str, Any]](os.environ["OUTBOX_MONGO_URL"]) as client:
+            stages = [{"$currentOp": {"idleSessions": True}}, {"$match": {"transaction": {"$exists": True}}}]
+            for operation in client.admin.aggregate(stages):
+                client.admin.command("killSessions", [operation["lsid"]])
+
     def ids(self) -> set[str] | None:
         """Return the cards that the cache holds, None where it does not answer."""
         try:
@@ -118,13 +127,13 @@ def events(lines: Iterator[str]) -> Iterator[tuple[str, dict[str, Any]]]:
 def test_a_cache_killed_with_9_that_missed_many_changes_comes_back_and_equals_the_database(cache: Cache) -> None:
     names = [f"c{number:04d}" for number in range(MISSES)]
     cache.put(*names, "stays")
-    first = cache.start()
+    cache.start()
     cache.await_equal("the first look at the board")
     cache.boards.delete_card("c0000")
     cache.await_equal("a deletion by another process")
     cache.boards.restore_card("c0000")
     cache.await_equal("its restore")
-    first.kill()
+    cache.kill()
     assert cache.ids() is None
     for name in names:
         cache.boards.delete_card(name)
@@ -153,9 +162,9 @@ def test_a_cache_whose_consumer_was_retired_while_it_was_away_reconciles_when_it
     cache: Cache, mongo_server: EmbeddedMongo
 ) -> None:
     cache.put(*(f"c{number}" for number in range(6)))
-    first = cache.start()
+    cache.start()
     cache.await_equal("the first look at the board")
-    first.kill()
+    cache.kill()
     for name in ("c0", "c1", "c2"):
         cache.boards.delete_card(name)
     consumers = cache.outbox.consumers("acme")
@@ -218,7 +227,7 @@ def test_a_real_browser_sees_deletions_and_restores_arrive_and_gets_over_a_resta
     cache: Cache, tmp_path: Path
 ) -> None:
     cache.put(*(f"card-{number:02d}" for number in range(12)))
-    first = cache.start()
+    cache.start()
     cache.await_equal("the board")
     with browser.running_browser(tmp_path) as page:
         page.look(width=1_000)
@@ -237,7 +246,7 @@ def test_a_real_browser_sees_deletions_and_restores_arrive_and_gets_over_a_resta
         assert len(shown("#cards > li")) == 11
         cache.boards.restore_card("card-03")
         wait_until(lambda: len(shown("#cards > li")) == 12, SEEN_WITHIN_S, "the restore")
-        first.kill()
+        cache.kill()
         wait_until(lambda: "lost" in shown("#state")[0], SEEN_WITHIN_S, "the page says so")
         cache.boards.delete_card("card-07")
         cache.start()

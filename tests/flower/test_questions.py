@@ -138,6 +138,15 @@ def test_the_six_questions(page):
         question(page)
 
 
+def open_the_example_of_a_timeout(page):
+    example = row(page, "Errors", "TimeoutError").get_by_role("link", name="did not answer")
+    order = example.inner_text().split()[-1]  # Several orders fail at the same time.
+    example.click()
+    logged = re.compile(rf"charging order {order} with card_token='?\*\*\*")
+    expect(page.get_by_label("Log", exact=True)).to_contain_text(logged)
+    expect(page.locator("pre").last).to_contain_text(re.compile(r"last\):\s+File \S+shop.py"))
+
+
 def test_errors_workflows_signals_and_pauses_can_be_operated(page, stack):  # noqa: F811
     def visit(tab):
         page.goto("/outbox")
@@ -153,9 +162,7 @@ def test_errors_workflows_signals_and_pauses_can_be_operated(page, stack):  # no
         expect(page.locator("table").first).to_be_visible()
         look(tab)
     expect(row(page, "Errors", "ConnectionError").get_by_role("link", name="6 retrying")).to_be_visible()
-    row(page, "Errors", "TimeoutError").get_by_role("link", name="did not answer").click()
-    expect(page.get_by_label("Log", exact=True)).to_contain_text("charging order 900 with card_token=***")
-    expect(page.locator("pre").last).to_contain_text(re.compile(r"last\):\s+File \S+shop.py"))
+    open_the_example_of_a_timeout(page)
     look("failed-task")
     visit("Errors")
     row(page, "Errors", "ValueError").get_by_role("link", name="Retry").click()
