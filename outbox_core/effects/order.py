@@ -59,9 +59,10 @@ def select_candidates(due: Sequence[_T], limit: int, claim_id: str, *, crowded: 
     return [*due[:head], *(due[index] for index in sorted(indexes))]
 
 
-def in_run_order(effects: Iterable[Effect]) -> tuple[Effect, ...]:
-    """Sort claimed effects by rank, then by due time."""
-    return tuple(sorted(effects, key=lambda effect: (effect.rank, effect.due_at, effect.effect_id)))
+def in_run_order(effects: Iterable[Effect], queued: Sequence[object]) -> tuple[Effect, ...]:
+    """Sort claimed effects by rank, then by due time. Those due in the same millisecond keep the order of `queued`."""
+    positions = {effect_id: position for position, effect_id in enumerate(queued) if isinstance(effect_id, str)}
+    return tuple(sorted(effects, key=lambda effect: (effect.rank, effect.due_at, positions.get(effect.effect_id, 0))))
 
 
 @dataclass(frozen=True, slots=True)

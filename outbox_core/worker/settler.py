@@ -39,7 +39,8 @@ class Settler:
         self._gap_s: float | None = None
         self._separate_writes: list[threading.Thread] = []
         self._crashed_at = -math.inf
-        self._taking_crash = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
+        # Held from freeing a crashed task's process until `_crashed_at` is set and the write has begun.
+        self._taking_crash = threading.RLock()  # Reentrant: Celery's cold shutdown runs in a signal handler.
         self.loop = Loop("storing outcomes", self.step)
 
     def finish(self, job: Job, result: Result) -> Settlement | None:

@@ -83,7 +83,7 @@ def as_outbox_error(error: BaseException) -> OutboxError:
     """Convert a driver exception to an outbox error."""
     text = f"{type(error).__name__}: {_brief(error)}"
     if is_contention(error):
-        return ContentionError(text)
+        return ContentionError(text.partition(", full error")[0])
     if isinstance(error, BSONError | OverflowError | DocumentTooLarge):
         return UnstorableRowError(f"MongoDB cannot store this: {_brief(error)}")
     if isinstance(error, InvalidURI | DriverConfigurationError) and _NO_SESSIONS not in text:

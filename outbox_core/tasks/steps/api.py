@@ -142,15 +142,15 @@ class AsyncSteps(_Steps):
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> Awaited:
         """Like `Steps.sleep`."""
-        return self._tracked(name, StepKind.SLEEP, lambda step: self._wait(self._sleep, step, duration))
+        return self._tracked(name, StepKind.SLEEP, lambda step: self._after_yielding(self._sleep, step, duration))
 
     def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Awaited:
         """Like `Steps.wait_for`."""
-        return self._tracked(name, StepKind.WAIT_FOR, lambda step: self._wait(self._wait_for, step, timeout))
+        return self._tracked(name, StepKind.WAIT_FOR, lambda step: self._after_yielding(self._wait_for, step, timeout))
 
     def call(self, name: str, /, signature: Any) -> Awaited:
         """Like `Steps.call`."""
-        return self._tracked(name, StepKind.CALL, lambda step: self._wait(self._call, step, signature))
+        return self._tracked(name, StepKind.CALL, lambda step: self._after_yielding(self._call, step, signature))
 
     def _tracked(self, name: str, kind: StepKind, work: Callable[[StoredStep], Awaited]) -> Awaited:
         """Track a step until it is awaited. Python would only warn, and the task would go on without the step."""
@@ -199,7 +199,7 @@ class AsyncSteps(_Steps):
             ended = await self._in_thread(log.record_value, step, value)
         return log.result(ended)
 
-    async def _wait(self, function: Callable[..., Any], *args: Any) -> Any:
+    async def _after_yielding(self, function: Callable[..., Any], *args: Any) -> Any:
         """Yield first, so that an overlapping wait is refused. Awaiting a thread that has finished may not yield."""
         await asyncio.sleep(0)
         return await self._in_thread(function, *args)

@@ -508,3 +508,11 @@ def test_a_row_that_an_older_version_claimed_is_reclaimed_and_released_without_l
     assert claim(harness.acme, 10, LEASE).dead_lettered == 0
     expire(harness)
     assert ids_of(claim(harness.acme, 10, LEASE)) == ["acme|e1|sub"]
+
+
+@pytest.mark.parametrize("limit", [1, 3])
+def test_effects_due_in_the_same_millisecond_are_claimed_in_the_order_stored(harness, limit):
+    effects = [new_effect(number) for number in (5, 3, 6, 1, 4, 2)]
+    harness.acme.effects.materialize(effects, harness.now())
+    claims = [claim(harness.acme, limit, LEASE) for _ in range(len(effects) // limit)]
+    assert [effect_id for one in claims for effect_id in ids_of(one)] == [effect.effect_id for effect in effects]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.harness.examples import claim, ids_of, materialize
+from tests.harness.examples import claim, ids_of, materialize, new_effect
 
 if TYPE_CHECKING:
     from outbox_core.effects.model import Claim
@@ -90,3 +90,12 @@ def test_a_read_back_that_misses_acknowledged_effects_waits_for_a_majority(mongo
     monkeypatch.setattr(store.effects, "_await_majority", waited.append)
     monkeypatch.setattr(store.effects, "_read_back", lambda *arguments: read(*arguments) if waited else [])
     assert ids_of(claim(store, 10, LEASE)) == ids
+
+
+def test_a_claim_of_one_takes_another_effect_of_the_same_millisecond_if_a_rival_took_the_first(
+    mongo_harness, monkeypatch
+):
+    effects = [new_effect(number) for number in (2, 1)]
+    mongo_harness.acme.effects.materialize(effects, mongo_harness.now())
+    mine, rivals = claim_that_a_rival_forestalls(mongo_harness, monkeypatch, size=1)
+    assert (ids_of(rivals), ids_of(mine)) == ([effects[0].effect_id], [effects[1].effect_id])

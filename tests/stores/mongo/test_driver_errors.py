@@ -229,3 +229,8 @@ def test_such_a_connection_of_a_callers_client_causes_a_transient_error(mongo_se
         without_sessions(client)
         error = raised_by(lambda: client["starting"]["written"].find_one({}, session=session))
     assert type(as_outbox_error(error)) is TransientError
+
+
+def test_a_conflict_is_reported_without_the_raw_reply():
+    conflict = OperationFailure("Write conflict", 112, {"errorLabels": ["TransientTransactionError"]})
+    assert str(as_outbox_error(conflict)) == "OperationFailure: Write conflict"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import bson
@@ -27,7 +28,7 @@ from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
 from outbox_core.stores.mongo.locks import claimable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.effects.model import Reservation
@@ -36,8 +37,22 @@ if TYPE_CHECKING:
 _SINGLE_WINDOW = 16
 """A claim of one effect takes the first free one among this many, so that concurrent claims rarely fail."""
 
+_DUE_MS = {"$convert": {"input": "$not_before", "to": "long", "onError": None}}
 _READ_BACK_DELAY = 0.25
 _LINEARIZABLE = ReadConcern("linearizable")
+
+
+def _split_at_tie(chosen: Sequence[Any], candidates: Sequence[Mapping[str, Any]]) -> list[Sequence[Any]]:
+    """Return the groups of ids in which a claim of one effect looks, one after the other.
+
+    The queue has effects that are due in the same millisecond in the order stored, but a claim sorts them by id. So the
+    first group ends with the first such effect, and the others are tried only if that group has been claimed.
+    """
+    due_times = [candidate.get("due_ms") for candidate in candidates if candidate["_id"] in chosen]
+    for count, (earlier, later) in enumerate(pairwise(due_times), start=1):
+        if earlier == later:
+            return [chosen[:count], chosen[count:]]
+    return [chosen]
 
 
 class Claiming(EffectCollections):
@@ -83,9 +98,12 @@ class Claiming(EffectCollections):
         update = edge_update(states.CLAIM, values)
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
-                # A retry may have moved a candidate to another queue.
-                query = {**self._claim_filter(chosen, now), "queue": queue or None}
-                returned = self._write_claim(query, update, single=wanted == 1)
+                for ids in _split_at_tie(chosen, candidates) if wanted == 1 else [chosen]:
+                    # A retry may have moved a candidate to another queue.
+                    query = {**self._claim_filter(ids, now), "queue": queue or None}
+                    returned = self._write_claim(query, update, single=wanted == 1)
+                    if returned:
+                        break
         except AccessDeniedError:
             raise
         except TransientError:
@@ -98,7 +116,7 @@ class Claiming(EffectCollections):
         return Claim(
             claim_id=claim_id,
             worker=worker,
-            effects=in_run_order(effects),
+            effects=in_run_order(effects, chosen),
             claimed_at=now,
             lease_ends=sent_at + lease.total_seconds(),
             more=wanted < len(candidates),
@@ -129,7 +147,7 @@ class Claiming(EffectCollections):
     def _candidates(self, limit: int, queue: str, *, suspects: bool) -> list[dict[str, Any]]:
         """Return a queue's due pending effects in order, with the server time."""
         query = self._due_filter(queue, suspects=suspects)
-        return claimable(self._effects, query, {"runs_alone": 1, "now": NOW}, limit)
+        return claimable(self._effects, query, {"runs_alone": 1, "now": NOW, "due_ms": _DUE_MS}, limit)
 
     def _claim_filter(self, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:
         found = edge_filter(states.CLAIM, self._tenants, chosen)
