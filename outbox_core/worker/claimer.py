@@ -148,10 +148,10 @@ class Claimer:
         if not self.capacity.wanted():
             return min(_BUSY_CHECK_S, self._overflow.announce(self.capacity.job_s))
         self.spacing.wait()
-        self._settler.await_crashes()
         if not self._runtime.controls.is_read:  # The first poll has not ended.
             self._runtime.controls.update(self._store.limiters.controls(), self._finder.now())
         with self._claiming:
+            self._settler.await_crashes()
             wanted = self.capacity.wanted()
             if wanted and (turn := self.due.take(self._pool.duties(), self._group_size)):
                 self._serve(turn, wanted)
@@ -160,6 +160,7 @@ class Claimer:
     @contextmanager
     def room(self) -> Iterator[int]:
         """Yield how many new effects the caller may claim and `accept`. None may overtake effects that are due."""
+        self._settler.await_crashes()
         if self.due or not self._claiming.acquire(blocking=False):
             yield 0
             return

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Clock
     from outbox_core.worker.pool import Duties
 
-    Tenants = dict[str, set[str] | None]
-    """The ids of each tenant's due effects, or None if it may have others."""
+    Tenants = dict[str, dict[str, None] | None]
+    """The ids of each tenant's due effects in the order announced, or None if it may have others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,11 +65,11 @@ class DueWork:
         with self._lock:
             rounds = self._rounds(queue)
             tenants = rounds.this_round if tenant_id in rounds.this_round else rounds.next_round
-            known = tenants.setdefault(tenant_id, set())
+            known = tenants.setdefault(tenant_id, {})
             if known is None or len(known) >= MAX_CLAIM_BATCH:
                 tenants[tenant_id] = None
             else:
-                known.update(effect_ids)
+                known.update(dict.fromkeys(effect_ids))
 
     def _rounds(self, queue: str) -> _Rounds:
         return self._queues.get(queue) or self._queues.setdefault(queue, _Rounds())

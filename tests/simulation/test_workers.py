@@ -199,6 +199,24 @@ def test_a_crashed_task_runs_again_before_newer_ones():
         assert first.effect_id == second.effect_id
 
 
+def test_a_drain_leaves_the_process_of_a_crashed_task_free():
+    with simulated() as simulation:
+        (worker,) = simulation.start_workers(1, concurrency=1)
+        start_long_tasks(simulation, 1, seconds=10)
+        rooms = []
+
+        def drain():
+            simulation.scheduler.sleep(0.1)
+            with worker.dispatcher.claimer.room() as room:
+                rooms.append(room)
+
+        simulation.server.writes_stalled_until = simulation.scheduler.monotonic() + 0.2
+        worker.crash(*worker.dispatcher.held.running())
+        simulation.client(drain)
+        simulation.require_rest()
+        assert rooms == [0]
+
+
 def test_a_worker_stops_claiming_while_its_outcomes_are_stored_too_slowly():
     limits = Limits(claim_batch=10, slice_time=timedelta(seconds=1))
     with simulated(limits=limits) as simulation:

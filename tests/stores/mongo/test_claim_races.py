@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from outbox_core.errors import TransientError
 from tests.harness.examples import claim, ids_of, materialize, new_effect
 
 if TYPE_CHECKING:
@@ -99,3 +100,19 @@ def test_a_claim_of_one_takes_another_effect_of_the_same_millisecond_if_a_rival_
     mongo_harness.acme.effects.materialize(effects, mongo_harness.now())
     mine, rivals = claim_that_a_rival_forestalls(mongo_harness, monkeypatch, size=1)
     assert (ids_of(rivals), ids_of(mine)) == ([effects[0].effect_id], [effects[1].effect_id])
+
+
+@pytest.mark.promise("E43")
+def test_a_claim_that_loses_its_first_effect_and_the_response_for_the_next_reads_it_back(mongo_harness, monkeypatch):
+    effects = [new_effect(number) for number in (2, 1)]
+    mongo_harness.acme.effects.materialize(effects, mongo_harness.now())
+    write = mongo_harness.acme.effects._write_claim
+
+    def lose_the_response(*arguments, **options):
+        if write(*arguments, **options):
+            raise TransientError("The response was lost")
+        return []
+
+    monkeypatch.setattr(mongo_harness.acme.effects, "_write_claim", lose_the_response)
+    mine, _ = claim_that_a_rival_forestalls(mongo_harness, monkeypatch, size=1)
+    assert ids_of(mine) == [effects[1].effect_id]

@@ -109,6 +109,7 @@ class Claiming(EffectCollections):
         except TransientError:
             # The write may have been applied or still be in flight. Read back only after its deadline.
             unclear = True
+            returned = 0
             write_deadline = read_at + (CLAIM_ARRIVAL + CLAIM_WRITE_TIME).total_seconds()
             self._clock.sleep(max(0.0, write_deadline - self._clock.monotonic()))
         deadline = sent_at + lease.total_seconds() / 2
