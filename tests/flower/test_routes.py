@@ -99,12 +99,17 @@ def fail(app, mongo_harness):
     return make
 
 
-def loaded(client, url):
-    """Return a page once it has stopped counting or working."""
+def final_response(client, url):
+    """Return the response once the page has stopped counting or working."""
     pages = []
     wait_until(lambda: pages.append(client.get(url)) or 'data-refresh="1"' not in pages[-1].text)
-    assert pages[-1].status_code == 200, (url, pages[-1].text[-900:])
-    return pages[-1].text
+    return pages[-1]
+
+
+def loaded(client, url):
+    response = final_response(client, url)
+    assert response.status_code == 200, (url, response.text[-900:])
+    return response.text
 
 
 def shape(url):
@@ -256,7 +261,7 @@ def test_without_mongodb_the_tab_says_so_and_flower_works():
     app, limits = Celery(broker="memory://", set_as_current=False), Limits(op_timeout=timedelta(seconds=0.1))
     unreachable = Settings(mongo_url=f"mongodb://user:hunter22@127.0.0.1:{free_ports(1)[0]}", limits=limits)
     with closing(install(app, unreachable)), serving(app) as client:
-        for response in (client.get(f"/outbox{page}") for page in LISTS):
+        for response in (final_response(client, f"/outbox{page}") for page in LISTS):
             assert (response.status_code, "MongoDB is unavailable" in response.text) == (503, True)
             assert "hunter22" not in response.text
         assert client.get("/tasks").status_code == 200
