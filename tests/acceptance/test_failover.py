@@ -296,7 +296,7 @@ def test_each_answer_that_a_step_down_takes_is_found_out_on_the_new_primary(answ
 
     with answers.lost("update", "trigger_effects"):
         held = claim(store, 10, LEASE)
-    assert ids_of(held) == [f"{ACME}|a|p", f"{ACME}|b|p"]
+    assert sorted(ids_of(held)) == [f"{ACME}|a|p", f"{ACME}|b|p"]
     assert store.effects.release(held, ids_of(held)) == 2
 
     with answers.lost("insert", "runs"):
@@ -348,7 +348,8 @@ def test_a_claim_that_died_with_the_primary_holds_no_row_and_the_next_one_takes_
         held = claim(store, 10, LEASE)
     assert claimed == [3]
     assert ids_of(held) == []
-    assert ids_of(claim(store, 10, LEASE)) == ids
+    # They are due in the same millisecond, and a secondary may have stored them in another order.
+    assert sorted(ids_of(claim(store, 10, LEASE))) == ids
 
 
 @pytest.fixture
