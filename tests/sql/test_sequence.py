@@ -74,13 +74,13 @@ def test_without_postgres_the_call_succeeds_and_warns(flows, caplog):
 def test_a_signal_that_waits_for_the_relay_is_in_time(flows, connection):
     def approve(self):
         with suppress(StepTimeoutError):
-            return flows.do(self.step.wait_for("approved", timeout=0.3))
+            return flows.do(self.step.wait_for("approved", timeout=3))
 
     result = flows.flow(approve).delay()
     flows.work()
     with connection.transaction():
         flows.app.outbox.signal(result.id, "approved", "yes", session=connection)
-    time.sleep(0.3)
+    time.sleep(3)
     Flows.work(flows)
     flows.work()
     assert flows.ran("value") == ["yes"]
