@@ -69,6 +69,15 @@ def held_by(member: Member, harness: MongoHarness, collection: str, **equal: obj
     return list(member.client[harness.database.name][collection].find(equal))
 
 
+def make_due_in_order(harness: MongoHarness, ids: Sequence[str]) -> None:
+    """Give each effect its own due time: a secondary may store effects of the same millisecond in another order."""
+    start = harness.now() - timedelta(seconds=1)
+    for index, effect_id in enumerate(ids):
+        due = start + timedelta(milliseconds=index)
+        result = harness.database["trigger_effects"].update_one({"_id": effect_id}, {"$set": {"not_before": due}})
+        assert result.matched_count == 1
+
+
 @pytest.mark.promise("E44")
 def test_every_acknowledged_event_survives_a_killed_primary_and_is_there_once(
     replica_set: ReplicaSet, on_three: MongoHarness
@@ -293,10 +302,12 @@ def test_each_answer_that_a_step_down_takes_is_found_out_on_the_new_primary(answ
     with answers.lost("insert", "trigger_effects"):
         drain_tenant(store, runtime)
     drain_whole(store, runtime)
+    ids = [f"{ACME}|a|p", f"{ACME}|b|p"]
+    make_due_in_order(harness, ids)
 
     with answers.lost("update", "trigger_effects"):
         held = claim(store, 10, LEASE)
-    assert sorted(ids_of(held)) == [f"{ACME}|a|p", f"{ACME}|b|p"]
+    assert ids_of(held) == ids
     assert store.effects.release(held, ids_of(held)) == 2
 
     with answers.lost("insert", "runs"):
@@ -332,6 +343,7 @@ def test_a_claim_that_died_with_the_primary_holds_no_row_and_the_next_one_takes_
     """The update is on the old primary alone, where a local read finds its rows."""
     store, clock = on_three.acme, on_three.local_clock
     ids = materialize(store, 3, now=on_three.now())
+    make_due_in_order(on_three, ids)
     with replica_set.unreplicated() as primary:
         claimed, pauses = list[int](), list[float]()
 
@@ -348,8 +360,7 @@ def test_a_claim_that_died_with_the_primary_holds_no_row_and_the_next_one_takes_
         held = claim(store, 10, LEASE)
     assert claimed == [3]
     assert ids_of(held) == []
-    # They are due in the same millisecond, and a secondary may have stored them in another order.
-    assert sorted(ids_of(claim(store, 10, LEASE))) == ids
+    assert ids_of(claim(store, 10, LEASE)) == ids
 
 
 @pytest.fixture
