@@ -72,6 +72,12 @@ class Deployment:
     def words(self, name: str) -> list[list[str]]:
         return [line.split() for line in self.stack._lines(name)]
 
+    def counted(self) -> list[str]:
+        """Return the cards that `counts` has committed, in the order of its inserts."""
+        # ObjectIds that different processes create in the same second do not sort by time.
+        rows = self.database["counted"].find().sort("$natural", 1)
+        return [row["event_id"].split(":")[1] for row in rows]
+
     def hold(self, name: str) -> Path:
         """Hold an observer back until the file is gone."""
         file = self.stack.folder / f"{name}.hold"
@@ -189,8 +195,7 @@ def test_a_worker_killed_between_an_observers_return_and_its_ack_is_told_that_ev
     wait_until(lambda: deploy.at_rest("plain", "counts"), SEEN_S, "the others")
     assert deploy.told("plain.returns") == ["c1", "c2", "c2", "c3"]
     # It was called again, and what it wrote is there once.
-    counted = [row["event_id"].split(":")[1] for row in deploy.database["counted"].find().sort("_id", 1)]
-    assert sorted(counted) == ["c1", "c2", "c3"]
+    assert deploy.counted() == ["c1", "c2", "c3"]
     assert {words[1] for words in deploy.words("plain.returns")} == {"1"}, "a death is no failed try"
 
 
@@ -224,7 +229,7 @@ def test_of_two_pools_under_one_id_one_works_and_one_told_to_stop_in_mid_batch_h
     beat.stop()
     assert deploy.told("plain.returns") == cards
     assert deploy.told("counts.returns") == cards
-    assert [row["event_id"].split(":")[1] for row in deploy.database["counted"].find().sort("_id", 1)] == cards
+    assert deploy.counted() == cards
     (first, *_, last) = [int(words[2]) for words in deploy.words("plain.returns")]
     assert first in pools[at_it]
     assert last in pools[1 - at_it]
@@ -324,7 +329,7 @@ def test_a_primary_that_steps_down_in_mid_poll_loses_nothing_and_doubles_nothing
     # A plain observer may be told twice what it had in hand, and no event is left out.
     told = deploy.told("plain.returns")
     assert sorted(set(told), key=told.index) == cards
-    assert [row["event_id"].split(":")[1] for row in deploy.database["counted"].find().sort("_id", 1)] == cards
+    assert deploy.counted() == cards
 
 
 def deleted(deploy: Deployment, card: str) -> bool:
