@@ -274,10 +274,12 @@ def test_a_rule_that_cannot_work_or_an_address_that_is_not_public_parks_at_once(
     twin: Harness, wrong: dict[str, Any], said: str
 ) -> None:
     attempts, real_connect = [], socket.socket.connect
+    earlier_threads = set(threading.enumerate()) - {threading.current_thread()}
 
     def connect(sock, address):
-        # The patch is process-wide, and MongoDB clients of other tests reconnect in the background.
-        if threading.current_thread().name.startswith("pymongo_"):
+        # The patch is process-wide, and threads of other tests reconnect in the background.
+        thread = threading.current_thread()
+        if thread in earlier_threads or thread.name.startswith("pymongo_"):
             return real_connect(sock, address)
         attempts.append(address)
         raise OSError
