@@ -372,6 +372,7 @@ def test_bad_input_fails_the_task_with_one_error(timed, kit, says):
     assert len(kit.effects()) == 1
 
 
+@pytest.mark.timeout(600)  # The steps use 30 seconds of CPU, which a parallel run shares with other tests.
 def test_the_number_of_steps_is_limited(timed, kit):
     timed._task("endless", lambda self: [self.step.run("turn", timed.do, 1) for _ in range(10**6)]).delay()
     kit.drain_and_run_all()
