@@ -292,6 +292,7 @@ def test_no_hint_leaves_before_the_commit(caller: Caller) -> None:
         ({"write_concern": WriteConcern(2)}, "would commit with w:2,"),
         ({"write_concern": WriteConcern("majority", j=False)}, "would commit with w:majority, j:False,"),
         ({"write_concern": MAJORITY, "read_preference": SecondaryPreferred()}, "does not read from the primary"),
+        ({"write_concern": MAJORITY, "read_concern": ReadConcern("linearizable")}, "read concern linearizable"),
     ],
 )
 def test_a_transaction_that_could_lose_an_event_is_refused_in_one_line_that_says_what_to_do(

@@ -104,7 +104,6 @@ def connect(
                 timeoutMS=timeout_ms,
                 retryWrites=True,
                 retryReads=True,
-                uuidRepresentation="standard",
                 **_defaults(given, timeout_ms, least_pool),
             )
     except (ValueError, OSError, ConfigurationError) as error:  # An invalid port, option or TLS file.
@@ -117,7 +116,12 @@ def connect(
 
 def _defaults(given: Mapping[str, Any], timeout_ms: int, least_pool: int) -> dict[str, Any]:
     """Return the options that apply unless the URL sets them."""
-    defaults = {"appname": "outbox", "serverSelectionTimeoutMS": timeout_ms, "connectTimeoutMS": timeout_ms}
+    defaults = {
+        "appname": "outbox",
+        "serverSelectionTimeoutMS": timeout_ms,
+        "connectTimeoutMS": timeout_ms,
+        "uuidRepresentation": "standard",  # For the application's own documents in the outbox's transactions.
+    }
     options = {name: value for name, value in defaults.items() if name.lower() not in given}
     size = given.get("maxpoolsize", max(POOL_SIZE, given.get("minpoolsize", 0)))
     return {**options, "maxPoolSize": size and max(size, least_pool)}  # 0 sets no limit.

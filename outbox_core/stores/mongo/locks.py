@@ -10,9 +10,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from pymongo import WriteConcern
+from pymongo.read_preferences import Primary
 
 from outbox_core.effects.states import State
 from outbox_core.errors import ContentionError
+from outbox_core.stores.mongo.client import LOCAL
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER
 
@@ -71,7 +73,8 @@ def can_update(effects: Effects, query: Mapping[str, Any], update: object) -> bo
     trial = {"q": query, "u": update, "multi": True, "hint": dict(BY_ID)}
     statements = [trial, {**trial, "q": {**query, "$abort": True}}]
     with suppress(ContentionError), translated(), effects.database.client.start_session() as session:
-        session.start_transaction(write_concern=WriteConcern(w=1))  # Ending it must not wait for a majority.
+        # An option that is left out is taken from the URL. Ending the transaction must not wait for a majority.
+        session.start_transaction(read_concern=LOCAL, write_concern=WriteConcern(w=1), read_preference=Primary())
         reply = effects.database.command("update", effects.name, updates=statements, session=session)
         return [error["index"] for error in reply.get("writeErrors", ())] == [1]
     return False

@@ -75,6 +75,11 @@ class CallersSessions:
             raise InvalidInputError(
                 "session: its transaction does not read from the primary; start it with read_preference=Primary()"
             )
+        if options.read_concern is not None and options.read_concern.level in {"available", "linearizable"}:
+            raise InvalidInputError(
+                f"session: a transaction cannot have the read concern {options.read_concern.level}; "
+                'start it with read_concern=ReadConcern("snapshot")'
+            )
         self._require_majority(options)
         self._require_same_servers(session.client)
         return session
