@@ -158,9 +158,9 @@ class OutboxTest:
         To retry a failed effect, `advance` the clock and call again. Raises OutboxError on an endless loop, such as a
         bot that triggers itself.
         """
-        before = {effect.effect_id: effect.claims for effect in self._all_effects()}
+        before = {one["_id"]: one.get("claims", 0) for one in self._documents()}
         self._sql.settle_all()
-        return [effect for effect in self._all_effects() if effect.claims > before.get(effect.effect_id, 0)]
+        return self._snapshots([one for one in self._documents() if one.get("claims", 0) > before.get(one["_id"], 0)])
 
     def run_to_the_end(self, within: Duration = timedelta(days=2)) -> list[Ran]:
         """Run effects and advance the clock until none is waiting. Returns the effects that were attempted.
@@ -173,8 +173,7 @@ class OutboxTest:
         while True:
             ran = self.drain_and_run_all()
             attempted |= {effect.effect_id: effect for effect in ran}
-            due_times = [effect.due for effect in self._all_effects() if effect.waits and effect.due is not None]
-            due_times += self._pause_ends()
+            due_times = self._due_times() + self._pause_ends()
             if not due_times:
                 return list(attempted.values())
             # If nothing ran, the effects that are already due are blocked. Skip to the next future one.
@@ -197,9 +196,11 @@ class OutboxTest:
             attempted |= {effect.effect_id: effect for effect in self.drain_and_run_all()}
             if self.now >= end:
                 return list(attempted.values())
-            times = [*(effect.due for effect in self._all_effects()), *self._permit_times(), *self._occurrences()]
-            times += self._pause_ends()
+            times = [*self._due_times(), *self._permit_times(), *self._occurrences(), *self._pause_ends()]
             self.advance(min([end, *(at for at in times if at and at > self.now)]) - self.now)
+
+    def _due_times(self) -> list[datetime]:
+        return [due for one in self._documents() if (due := _due(one))]
 
     def _permit_times(self) -> list[datetime]:
         store = self.outbox.store
@@ -274,11 +275,20 @@ class OutboxTest:
             raise AssertionError(f"{what}: {len(found)} times, not {times}\n{_format_effects(self._all_effects())}")
 
     def _all_effects(self) -> list[Ran]:
+        return self._snapshots(self._documents())
+
+    def _documents(self) -> list[Mapping[str, Any]]:
+        """Return the stored effects. They need no copies, because a write replaces a document."""
         self._sql.collect()
         storage = self.outbox.twin.storage
         with storage.lock:
+            return list(storage.documents("trigger_effects").values())
+
+    def _snapshots(self, documents: Sequence[Mapping[str, Any]]) -> list[Ran]:
+        storage = self.outbox.twin.storage
+        with storage.lock:
             runs = storage.documents("runs")
-            return [_snapshot(one, runs.get(key, {})) for key, one in storage.documents("trigger_effects").items()]
+            return [_snapshot(one, runs.get(one["_id"], {})) for one in documents]
 
 
 class _SequentialEntropy:
@@ -304,8 +314,11 @@ def _duration(given: Duration, name: str) -> timedelta:
     return given if isinstance(given, timedelta) else as_duration(given, name)
 
 
+def _due(document: Mapping[str, Any]) -> datetime | None:
+    return document.get("not_before") if document["state"] in LIVE else None
+
+
 def _snapshot(document: Mapping[str, Any], run: Mapping[str, Any]) -> Ran:
-    is_live = document["state"] in {state.value for state in LIVE}
     return Ran(
         effect_id=document["_id"],
         tenant=document["tenant_id"],
@@ -319,7 +332,7 @@ def _snapshot(document: Mapping[str, Any], run: Mapping[str, Any]) -> Ran:
         claims=document.get("claims", 0),
         error=document.get("last_error") or "",
         result=run.get("result"),
-        due=document.get("not_before") if is_live else None,
+        due=_due(document),
     )
 
 
