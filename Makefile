@@ -3,7 +3,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-deploy chaos mutants bench bench-quick lint format lock
+.PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-guarantees soak test-deploy chaos mutants bench bench-quick lint format lock
 .DELETE_ON_ERROR:
 
 # Without bytecode each of the hundreds of processes that tests start would recompile every module.
@@ -42,18 +42,45 @@ postgres: $(READY)
 servers: $(READY)
 	@$(BIN)/python -m outbox_core.dev
 
-# Many tests wait for a server, so four processes keep two cores busy.
-TEST_PROCESSES ?= 4
-PYTEST = $(BIN)/pytest -n $(TEST_PROCESSES)
+test: lint stage-quick
 
-test: lint servers postgres
-	OUTBOX_TEST_LONG= PYTHONHASHSEED=0 $(PYTEST) -m "not long" --dist loadfile --no-loadscope-reorder \
+# The release check. A stage that fails does not stop the others, and `make stage-NAME test-guarantees` repeats it.
+STAGES := quick stores simulation processes alone
+REPORTS := .test-reports
+
+test-long: lint
+	rm -rf $(REPORTS)
+	-$(MAKE) --keep-going --jobs=1 $(STAGES:%=stage-%)
+	$(MAKE) test-guarantees
+
+# Fails unless every stage has passed, and every guarantee has a passing test.
+test-guarantees: $(READY)
+	@$(BIN)/python -m tests.promises $(REPORTS)
+
+# The numbers of pytest processes suit two cores. Tests of real workers spend most of their time waiting.
+TEST_PROCESSES ?= 3
+stage-simulation: TEST_PROCESSES = 2
+stage-processes: TEST_PROCESSES = 5
+stage-alone stage-soak: override TEST_PROCESSES = 0
+
+# Seeds and order are fixed. The report has each test's duration.
+stage-%: servers postgres
+	@rm -f $(REPORTS)/$*.*
+	PYTHONHASHSEED=0 $(BIN)/pytest --stage=$* --junitxml=$(REPORTS)/$*.xml -n $(TEST_PROCESSES) --dist worksteal \
 		--randomly-seed=0 --randomly-dont-reorganize
 
-# Every test, in random order and with random inputs. The seed is printed; SEED=7 repeats a run.
-test-long: lint servers postgres
-	seed=$(or $(SEED),$$(date +%s)); OUTBOX_TEST_LONG=1 PYTHONHASHSEED=$$seed $(PYTEST) --dist worksteal \
-		--randomly-seed=$$seed --hypothesis-seed=$$seed
+# Random inputs, exhaustive and timing tests, one at a time, for MINUTES. Each round has a new seed.
+# SEED=7 runs the round of that seed, and TESTS=path selects tests.
+MINUTES ?= 30
+soak: servers postgres
+	@end=$$(($$(date +%s) + 60 * $(MINUTES))); \
+	while [ $$(date +%s) -lt $$end ]; do \
+		seed=$(or $(SEED),$$(date +%s)); \
+		echo "To repeat this round: make soak SEED=$$seed"; \
+		OUTBOX_TEST_SOAK_SEED=$$seed PYTHONHASHSEED=$$seed $(BIN)/pytest -q --stage=soak --until=$$end \
+			--randomly-seed=$$seed --hypothesis-seed=$$seed $(TESTS) || exit; \
+		$(if $(SEED),break;) \
+	done
 
 # A rolling upgrade, a restore, two shards, roles with TLS, probes and manifests, on servers of their own.
 test-deploy: servers

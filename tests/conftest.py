@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import gc
 import os
 import shutil
@@ -22,6 +21,7 @@ from outbox_core import Outbox
 from outbox_core.common import redaction as secrecy
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError
 from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
+from outbox_core.settings import Settings
 from outbox_core.stores.mongo.client import database_of
 from tests.cluster.replica_set import ReplicaSet
 from tests.harness.on_mongo import (
@@ -31,8 +31,7 @@ from tests.harness.on_mongo import (
     mongo_databases,
 )
 from tests.harness.twin import TwinHarness
-from tests.promises import pytest_configure  # noqa: F401 - pytest calls it
-from tests.tiers import LONG
+from tests.tiers import SOAK, needs_server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -43,7 +42,7 @@ if TYPE_CHECKING:
 
 # The duration of an example depends on the machine's load, so it is not checked.
 settings.register_profile(
-    "tests", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not LONG, database=None
+    "tests", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not SOAK, database=None
 )
 settings.load_profile("tests")
 
@@ -68,36 +67,15 @@ def pytest_sessionstart():
         os.environ["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    for item in items:
-        on_mongo = hasattr(item, "callspec") and item.callspec.params.get("harness") == "mongo"
-        if on_mongo and (item.path.parent.name == "simulation" or item.get_closest_marker("long_on_mongo")):
-            item.add_marker(pytest.mark.long)
-    items.sort(key=lambda item: not item.get_closest_marker("alone"))
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_protocol(item):
-    """Pause the other pytest-xdist workers during a test marked `alone`. The wait is not part of a test's timeout."""
-    if not hasattr(item.config, "workerinput"):
-        return (yield)
-    shared = Path(item.config.option.basetemp).parent
-    with (shared / "running.lock").open("w") as running:
-        # A waiting `alone` test holds this lock, so that no further test starts before it.
-        with (shared / "starting.lock").open("w") as starting:
-            fcntl.flock(starting, fcntl.LOCK_EX)
-            fcntl.flock(running, fcntl.LOCK_EX if item.get_closest_marker("alone") else fcntl.LOCK_SH)
-        try:
-            return (yield)
-        finally:
-            # Closing is not enough: a forked process may have inherited the file.
-            fcntl.flock(running, fcntl.LOCK_UN)
-
-
-def pytest_collection_finish():
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
     """Keep the garbage collector from scanning thousands of collected tests again and again."""
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -130,6 +108,13 @@ def _restore_process_state():
     os.environ.update(environment.items() - os.environ.items())
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _end_idle_result_threads():
+    """The check for leaked threads would otherwise wait for this one after each test that awaits a result."""
+    with mock.patch("outbox_core.tasks.result_polling._IDLE_S", 0.05):
+        yield
+
+
 @pytest.fixture(scope="session")
 def mongo_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedMongo]:
     """A replica set of one, in which failCommand may place faults, and what is past its time leaves within seconds."""
@@ -151,7 +136,7 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedR
         yield server
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def three_members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplicaSet]:
     """A replica set of three real servers; take `replica_set`, which is well at the start of each test."""
     with ReplicaSet(tmp_path_factory.mktemp("three")) as members:
@@ -184,12 +169,20 @@ def twin() -> TwinHarness:
 
 
 @pytest.fixture
-def mongo_harness(request, harness_databases: MongoDatabases) -> MongoHarness:
-    """The MongoDB store. In fast tests the process clock is frozen, so a slow machine cannot end a slice early."""
+def mongo_harness(harness_databases: MongoDatabases) -> MongoHarness:
+    """The MongoDB store. The process clock is frozen, so a slow machine cannot end a slice early."""
     harness = MongoHarness(harness_databases.empty())
-    if not request.node.get_closest_marker("long"):
-        harness.local_clock.freeze()
+    harness.local_clock.freeze()
     return harness
+
+
+@pytest.fixture
+def app_settings(request):
+    """A test that runs in the test kit gets no server."""
+    if not needs_server(request.node):
+        return Settings(mongo_url="mongodb://127.0.0.1:1", hints=False)
+    database = request.getfixturevalue("mongo_harness").database
+    return Settings(mongo_url=request.getfixturevalue("mongo_server").url, mongo_db=database.name, hints=False)
 
 
 @pytest.fixture

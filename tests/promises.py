@@ -1,72 +1,58 @@
-"""Which promises of tests/GUARANTEES.md a whole run has shown: a promise all of whose tests were skipped fails it.
+"""Check that every guarantee in tests/GUARANTEES.md has a test that passed in `make test-long`.
 
-A pytest plug-in. A part of the suite is judged by its tests alone: nothing is said there.
+As a pytest plug-in, this module adds each test's guarantees to the JUnit report. `python -m tests.promises FOLDER`
+reads the report of each stage.
 """
 
-from __future__ import annotations
-
 import re
-from collections import defaultdict
-from typing import TYPE_CHECKING
+import sys
+from pathlib import Path
+from xml.etree import ElementTree as ET
 
-import pytest
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from tests.tiers import RELEASE_STAGES
 
 GUARANTEE = re.compile(r"^- \*\*([A-Z]\d\d)\*\* ", re.MULTILINE)
-_PROPERTY = "promises"
 
 
-def guaranteed(root: Path) -> list[str]:
+def guaranteed(root):
     """Return the ids of tests/GUARANTEES.md, in its order."""
     return GUARANTEE.findall((root / "tests" / "GUARANTEES.md").read_text("utf-8"))
 
 
-class Shown:
-    """The outcomes of a run by the ids that its tests are marked with."""
-
-    def __init__(self, config: pytest.Config) -> None:
-        self._config = config
-        self._deselected = 0
-        self._outcomes: dict[str, set[str]] = defaultdict(set)
-        self.missing: list[str] = []
-
-    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        # A report's properties travel from the processes that run the tests to the one that judges the run.
-        for item in items:
-            ids = [promise for marker in item.iter_markers("promise") for promise in marker.args]
-            item.user_properties.append((_PROPERTY, ids))
-
-    def pytest_deselected(self, items: list[pytest.Item]) -> None:
-        self._deselected += len(items)
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if report.when == "call" or report.outcome != "passed":
-            for name, ids in report.user_properties:
-                if name == _PROPERTY and isinstance(ids, list):
-                    for promise in ids:
-                        self._outcomes[promise].add(report.outcome)
-
-    def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        runs_for_another = hasattr(self._config, "workerinput")
-        if session.exitstatus == pytest.ExitCode.OK and self._is_whole() and not runs_for_another:
-            self.missing = [one for one in guaranteed(self._config.rootpath) if "passed" not in self._outcomes[one]]
-            if self.missing:
-                session.exitstatus = pytest.ExitCode.TESTS_FAILED
-
-    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        if self.missing:
-            terminalreporter.write_line(f"no test that passed shows {', '.join(self.missing)}", red=True)
-
-    def _is_whole(self) -> bool:
-        options = self._config.option
-        choosing = ("keyword", "markexpr", "collectonly", "lf", "deselect", "ignore", "ignore_glob", "stepwise")
-        chosen = self._deselected or any(getattr(options, name, None) for name in choosing)
-        sources = pytest.Config.ArgsSource
-        return not chosen and self._config.args_source in {sources.TESTPATHS, sources.INVOCATION_DIR}
+def pytest_collection_modifyitems(items):
+    for item in items:
+        for marker in item.iter_markers("promise"):
+            item.user_properties += [("promise", promise) for promise in marker.args]
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    """Watch the run; under xdist each process marks its reports, and the controlling one alone judges."""
-    config.pluginmanager.register(Shown(config), "promises-shown")
+def pytest_sessionfinish(session, exitstatus):
+    """Record the exit status, because the report of an interrupted run lists no failure."""
+    report = session.config.getoption("xmlpath")
+    if report and not hasattr(session.config, "workerinput"):
+        Path(report).with_suffix(".status").write_text(str(int(exitstatus)))
+
+
+def problems(reports, guarantees):
+    """Return the stages that have not passed, and the guarantees that have no passing test."""
+    found = []
+    shown = set()
+    for report in reports:
+        status = report.with_suffix(".status")
+        if not status.exists() or status.read_text() != "0":
+            found.append(f"the stage {report.stem} has not passed; run `make stage-{report.stem}`")
+            continue
+        for case in ET.parse(report).iter("testcase"):  # noqa: S314 - pytest wrote it
+            if case.find("skipped") is None:
+                shown.update(one.get("value") for one in case.findall("properties/property[@name='promise']"))
+    return found or [f"the guarantee {one} has no passing test" for one in guarantees if one not in shown]
+
+
+def main(folder):
+    guarantees = guaranteed(Path(__file__).parents[1])
+    if found := problems([Path(folder, f"{stage}.xml") for stage in RELEASE_STAGES], guarantees):
+        sys.exit("\n".join(found))
+    sys.stdout.write(f"All stages have passed, and each of the {len(guarantees)} guarantees has a passing test.\n")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 POLL_S = 0.01
+LONGEST_POLL_S = 0.1
 MOST_OF_A_LOOK_S = 1.0
 MOST_OF_A_TICK_S = 0.1
 Result = TypeVar("Result")
@@ -29,7 +30,7 @@ def wait_until(condition: Callable[[], object], timeout: float = 30.0, what: str
         waited, looked_at = waited + min(now - looked_at, MOST_OF_A_LOOK_S), now
         if waited >= timeout:
             raise AssertionError(f"not within {timeout:g} s: {what or condition}")
-        time.sleep(POLL_S)
+        time.sleep(min(max(POLL_S, waited / 30), LONGEST_POLL_S))  # A long wait must not take the workers' CPU.
 
 
 def patiently(call: Callable[[], Result], timeout: float = 30.0) -> Result:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import gc
 import importlib
 import json
 import os
@@ -35,6 +36,10 @@ IMPORTED = (
     "kombu.transport.redis",
     "outbox_core.outbox",
     "outbox_core.cli",
+    "outbox_core.stores.mongo.store",
+    "outbox_core.worker.feeder",
+    "outbox_core.worker.install",
+    "outbox_core.worker.service",
 )
 """Nothing of ours that reads the environment: `tasks` does so at its import."""
 
@@ -103,7 +108,10 @@ class Nursery:
 @cache
 def nursery() -> Nursery:
     """Return the one of this process."""
-    made = Nursery()
+    from tests.leaks import kept_for_the_session  # noqa: PLC0415 - the forked programs must not import pytest
+
+    with kept_for_the_session():
+        made = Nursery()
     atexit.register(made.close)
     return made
 
@@ -145,6 +153,8 @@ def _become(request: Mapping[str, Any]) -> None:
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["env"])
+    sys.path[0] = request["cwd"]
+    sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     sys.argv = [request["module"], *request["words"]]
     runpy.run_module(request["module"], run_name="__main__", alter_sys=True)
 
@@ -152,5 +162,6 @@ def _become(request: Mapping[str, Any]) -> None:
 if __name__ == "__main__":
     for name in IMPORTED:
         importlib.import_module(name)
+    gc.freeze()
     if (job := _wait_for_a_birth()) is not None:
         _become(job)

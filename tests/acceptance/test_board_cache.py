@@ -157,6 +157,7 @@ def test_a_cache_killed_with_9_that_missed_many_changes_comes_back_and_equals_th
     assert cache.outbox.consumers("acme").get("board-cache").lease_owner == ""
 
 
+@pytest.mark.soak
 @pytest.mark.promise("L12", "L13", "L14")
 def test_a_cache_whose_consumer_was_retired_while_it_was_away_reconciles_when_it_is_registered_again(
     cache: Cache, mongo_server: EmbeddedMongo
@@ -184,6 +185,7 @@ def test_a_cache_whose_consumer_was_retired_while_it_was_away_reconciles_when_it
     assert process.poll() is None
 
 
+@pytest.mark.soak
 @pytest.mark.promise("L05")
 def test_a_browsers_stream_begins_with_the_board_goes_on_with_changes_and_begins_anew_after_a_reconnect(
     cache: Cache,

@@ -73,6 +73,7 @@ def test_work_continues_after_a_sentinel_failover(stack, tmp_path, redis_server,
     assert all(process.poll() is None and "sentinel-word" not in process.log.read_text() for process in processes)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("options", ["ssl_ca_certs={cert}", "ssl_cert_reqs=none"])
 def test_tls_works_with_a_trusted_certificate_or_the_opt_out(stack, tmp_path, options):
     with TLSRedis(tmp_path / "tls") as broker:

@@ -15,7 +15,7 @@ from tests.chaos.plan import BY_NAME
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.soak
 
 SEED = 602
 """Its plan throws every kind within so short a time, and its stall and its partition outlast a lease."""

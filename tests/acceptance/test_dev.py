@@ -21,7 +21,7 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from types import TracebackType
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.soak
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "github_deliveries.jsonl"

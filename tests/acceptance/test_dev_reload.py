@@ -12,7 +12,7 @@ import pytest
 from tests.acceptance.test_dev import clean_environment
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.soak
 
 OUTBOX = str(Path(sys.executable).with_name("outbox"))
 TASKS = """

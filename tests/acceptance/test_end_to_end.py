@@ -9,6 +9,8 @@ from tests.acceptance.stack import SHORT, running_stack
 from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def stack(tmp_path, monkeypatch, mongo_server, redis_server, database_name):

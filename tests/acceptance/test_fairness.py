@@ -138,7 +138,7 @@ def play(stack: Stack, database: Database[dict[str, Any]], *, rows: int, tenants
     assert database["trigger_effects"].count_documents({"attempts": {"$ne": 0}}) == 0
 
 
-@pytest.mark.alone
+@pytest.mark.soak
 @pytest.mark.promise("E42")
 def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_a_few_seconds(
     stack: Stack, database: Database[dict[str, Any]]
@@ -146,8 +146,8 @@ def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_a_few_seconds
     play(stack, database, rows=4_000, tenants=20)
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(300)
-@pytest.mark.alone
 @pytest.mark.promise("E42")
 def test_a_tenant_with_a_hundred_thousand_due_rows_delays_ninety_nine_others_by_no_more_than_a_few_seconds(
     stack: Stack, database: Database[dict[str, Any]]

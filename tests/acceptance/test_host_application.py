@@ -25,6 +25,7 @@ def use_spawn(stack, monkeypatch):
     stack.program = ["spawning"]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.promise("C12", "E49")
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "spawn"])
 def test_each_run_uses_the_applications_app_hooks_and_error_tracker(stack, monkeypatch, pool):
@@ -59,6 +60,7 @@ def test_a_task_that_no_worker_would_accept_fails_its_bot(stack):
     assert "add the module that creates your Celery app to OUTBOX_BOTS" in letter.error
 
 
+@pytest.mark.soak
 @pytest.mark.promise("C05")
 def test_a_spawned_process_finishes_its_effect_and_releases_the_rest_on_shutdown(stack, monkeypatch):
     stack.subscribe("acme", "hold-it")

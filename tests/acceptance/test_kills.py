@@ -84,6 +84,7 @@ def test_a_worker_told_to_stop_finishes_its_row_and_gives_back_the_rest_with_no_
     assert other.poll() is None
 
 
+@pytest.mark.soak
 @pytest.mark.promise("C11")
 def test_a_second_worker_takes_a_share_of_the_rows_with_no_setting_changed(stack: Stack) -> None:
     first = stack.worker(processes=1)

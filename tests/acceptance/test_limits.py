@@ -89,6 +89,7 @@ def test_the_hard_limit_kills_what_nothing_interrupts_and_it_is_retried_with_one
     assert worker.poll() is None
 
 
+@pytest.mark.soak
 @pytest.mark.promise("E23")
 @pytest.mark.scenario(15, 26)
 def test_rows_of_a_bot_that_only_the_newer_of_two_workers_knows_are_run_by_that_one_alone(

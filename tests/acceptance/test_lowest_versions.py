@@ -12,6 +12,8 @@ from outbox_core.dev import find_mongod, find_redis
 from tests.acceptance.stack import ROOT
 from tests.deliveries import EXAMPLES
 
+pytestmark = pytest.mark.soak
+
 
 def run(*command):
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -19,7 +21,6 @@ def run(*command):
     return result.stdout
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1_200)
 def test_commands_and_workers_run_on_the_lowest_versions(tmp_path, monkeypatch, mongo_server, database_name):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -47,7 +48,6 @@ def test_commands_and_workers_run_on_the_lowest_versions(tmp_path, monkeypatch, 
     run(python, "-m", "examples.demo")
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1_200)
 def test_tasks_run_on_the_newest_python(tmp_path):
     newest = shutil.which("python3.14")

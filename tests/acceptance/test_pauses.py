@@ -68,6 +68,7 @@ def test_a_paused_tenant_costs_no_request_and_all_of_it_runs_once_when_it_goes_o
     assert sorted(stack.runs.values()) == [1] * 33
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "scope",
     [

@@ -30,6 +30,7 @@ def application(stack):
     return stack.outbox
 
 
+@pytest.mark.quick
 @pytest.mark.promise("E42", "C11")
 def test_one_event_occupies_six_processes_and_a_quick_bot_runs_beside_them(stack, application):
     for number in range(6):
@@ -44,7 +45,7 @@ def test_one_event_occupies_six_processes_and_a_quick_bot_runs_beside_them(stack
     wait_until(lambda: stack.all_done("acme", 7), 30)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_script_that_exits_at_once_has_the_events_of_all_its_tenants_run(stack, application, tmp_path):
     """It runs beside an application's own `tasks` module, and no beat is running."""
     for tenant in range(40):
@@ -69,7 +70,7 @@ def test_a_program_that_drives_turns_itself_sends_nothing_to_the_broker(stack, m
         assert broker.keys() == []
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.promise("O08", "E25")
 def test_workers_of_this_version_and_the_release_share_the_work(stack, application, tmp_path):
     release, log = extract_release(tmp_path), tmp_path / "release.log"

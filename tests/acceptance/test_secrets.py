@@ -188,6 +188,7 @@ def each_format(*first: str) -> list[object]:
     return [pytest.param(name, marks=() if name in first else pytest.mark.long) for name in every]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("log_format", each_format("plain", "json"))
 def test_no_secret_is_logged_stored_or_exported_by_a_worker_whatever_fails(
     log_format: str, guarded: Stack, planted: Planted, own_broker: EmbeddedRedis, collector: Collector
@@ -220,6 +221,7 @@ def test_no_secret_is_logged_stored_or_exported_by_a_worker_whatever_fails(
     assert collector.headers[0]["authorization"] == f"Bearer {planted.headers}"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("log_format", each_format("plain"))
 def test_no_secret_is_told_by_a_process_that_is_refused_or_finds_nobody(
     log_format: str, guarded: Stack, planted: Planted
@@ -252,6 +254,7 @@ def test_no_secret_is_told_by_a_process_that_is_refused_or_finds_nobody(
             assert planted.found_in(process.log.read_text("utf-8", "replace")) == set(), (what, command)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("log_format", each_format("json"))
 def test_no_secret_is_told_of_a_collector_that_is_away(log_format: str, guarded: Stack, planted: Planted) -> None:
     stack, away = guarded, f"http://ada:{planted.token}@{HOST}:{free_port()}/"
@@ -324,6 +327,7 @@ def test_no_help_shows_a_secret_of_the_environment(
     assert planted.found_in(helps) == set()
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_no_command_prints_a_secret_in_its_answer_or_its_error(
     guarded: Stack, planted: Planted, tmp_path: Path

@@ -49,6 +49,7 @@ def test_a_limit_that_breaks_a_relation_ends_the_start_by_its_name(
     assert "GAP_GRACE" in lines[0]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.promise("O06", "O07")
 @pytest.mark.parametrize(
     ("variable", "text", "said"),

@@ -55,6 +55,7 @@ def tell(worker: Process, pool: list[int], whom: str) -> None:
 
 
 @pytest.mark.alone
+@pytest.mark.soak_variants
 @pytest.mark.promise("C05", "E41")
 @pytest.mark.scenario(44)
 @pytest.mark.parametrize("whom", ["the parent", "the whole group"])

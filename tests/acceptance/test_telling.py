@@ -38,6 +38,7 @@ def append_in_trace(stack: Stack, tenant: str, event_id: str, trace_id: str) -> 
     patiently(lambda: stack.outbox.append(tenant, type="order", event_id=event_id, trace=context))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.promise("O05")
 @pytest.mark.scenario(23)
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
@@ -77,6 +78,7 @@ def test_each_event_runs_in_its_own_trace_and_every_process_of_a_pool_exports(po
         assert {link for span in collector.spans("outbox drain") for link in span.links} == set(wanted.values())
 
 
+@pytest.mark.soak_variants
 @pytest.mark.promise("O04")
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_every_json_line_is_one_object_and_a_bots_own_lines_carry_its_row_and_no_other(pool: str, stack: Stack) -> None:

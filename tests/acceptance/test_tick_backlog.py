@@ -116,6 +116,7 @@ def test_while_no_worker_receives_them_no_more_than_one_tick_of_a_kind_and_beat_
     assert set(stack.runs.values()) == {1}
 
 
+@pytest.mark.soak
 @pytest.mark.promise("C06")
 def test_a_worker_whose_clock_jumps_ahead_and_back_works_on(quick_ticks: Stack, clock: Path) -> None:
     stack = quick_ticks

@@ -32,6 +32,7 @@ def test_an_event_becomes_one_run_of_its_bot_without_a_change_stream(frail_stack
     assert sorted(frail_stack.runs.values()) == [1, 1, 1]
 
 
+@pytest.mark.soak
 @pytest.mark.promise("C01")
 @pytest.mark.scenario(39)
 def test_a_broker_emptied_at_random_moments_delays_effects_by_a_tick_of_each_kind(
@@ -63,6 +64,7 @@ def test_a_broker_emptied_at_random_moments_delays_effects_by_a_tick_of_each_kin
     assert set(frail_stack.runs.values()) == {1}
 
 
+@pytest.mark.soak
 @pytest.mark.promise("C04")
 @pytest.mark.scenario(42)
 def test_two_beats_of_which_one_is_killed_and_restarted_double_nothing_and_leave_no_gap(frail_stack: Stack) -> None:
@@ -82,6 +84,7 @@ def test_two_beats_of_which_one_is_killed_and_restarted_double_nothing_and_leave
     assert store.progress.load().seq == store.log.head().last_seq == 30
 
 
+@pytest.mark.soak
 @pytest.mark.promise("E16", "C01")
 @pytest.mark.scenario(61)
 def test_every_event_reaches_its_bot_without_a_tick(

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import ast
-import os
 import re
-import subprocess
-import sys
 from collections import defaultdict
 from pathlib import Path
 
@@ -15,10 +12,6 @@ import pytest
 from tests.promises import guaranteed
 
 ROOT = Path(__file__).parents[2]
-
-PYTEST_INI = "[pytest]\ntestpaths = tests\nmarkers = promise(*ids): ids\n"
-TWO = "# Guarantees\n\n- **A01** one\n- **A02** two\n"
-MARKED = "import pytest\n\n@pytest.mark.promise('A01')\ndef test_one():\n    pass\n\n@pytest.mark.promise('A02')\n"
 
 
 def marks(name: str) -> dict[str, set[str]]:
@@ -54,40 +47,3 @@ def test_every_guarantee_has_a_test_and_every_marked_id_is_a_guarantee() -> None
         "without a test": set(),
         "not written down": set(),
     }
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("last_test", "arguments", "code", "said"),
-    [
-        ("def test_two():\n    pass", [], 0, "2 passed"),
-        ("@pytest.mark.skip\ndef test_two():\n    pass", [], 1, "no test that passed shows A02"),
-        ("@pytest.mark.xfail\ndef test_two():\n    assert False", [], 1, "no test that passed shows A02"),
-        ("def test_two():\n    assert False", [], 1, "1 failed"),
-        ("@pytest.mark.skip\ndef test_two():\n    pass", ["-n", "2"], 1, "no test that passed shows A02"),
-        ("def test_two():\n    pass", ["-n", "2"], 0, "2 passed"),
-        # A part of the suite says nothing of the whole.
-        ("@pytest.mark.skip\ndef test_two():\n    pass", ["tests/test_it.py"], 0, "1 passed, 1 skipped"),
-        ("@pytest.mark.skip\ndef test_two():\n    pass", ["-k", "one or two"], 0, "1 passed, 1 skipped"),
-        ("@pytest.mark.skip\ndef test_two():\n    pass", ["--collect-only"], 0, "2 tests collected"),
-        ("def test_two():\n    pass", ["-n", "2", "--deselect", "tests/test_it.py::test_two"], 0, "1 passed"),
-    ],
-)
-def test_a_whole_run_fails_where_a_guarantee_was_shown_by_no_test_that_passed(
-    last_test: str, arguments: list[str], code: int, said: str, tmp_path: Path
-) -> None:
-    (tmp_path / "tests").mkdir()
-    (tmp_path / "pytest.ini").write_text(PYTEST_INI, "utf-8")
-    (tmp_path / "tests" / "GUARANTEES.md").write_text(TWO, "utf-8")
-    (tmp_path / "tests" / "test_it.py").write_text(MARKED + last_test, "utf-8")
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "tests.promises", "-p", "xdist", *arguments],
-        cwd=tmp_path,
-        # Every other plug-in that is installed would be loaded for two tests that do nothing.
-        env={**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == code, done.stdout + done.stderr
-    assert said in done.stdout

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.soak
+
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.long
 def test_the_benchmark_of_observing_tells_each_figure_beside_its_raw_limit() -> None:
     words = ["--only", "backlog", "deletes", "--events", "30", "--deletes", "6", "--writers", "1"]
     argv = [sys.executable, "-m", "benchmarks.lifecycle", *words]

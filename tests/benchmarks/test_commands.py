@@ -14,6 +14,8 @@ from outbox_core.handlers import registry
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.fixture(autouse=True)
 def _own_bots(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -21,7 +23,6 @@ def _own_bots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_handlers", dict(registry._handlers))
 
 
-@pytest.mark.long
 def test_an_effect_appended_in_bulk_costs_less_than_one_command(tmp_path: Path) -> None:
     untimed = {"claim_ahead": "1s", "settle_interval": "1s"}  # Otherwise batch sizes depend on the machine.
     contestant = OutboxContestant(name="outbox", beat=False, limits=untimed)

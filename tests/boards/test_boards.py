@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 
-pytestmark = pytest.mark.long_on_mongo
 
 COLUMNS = ("todo", "doing", "done")
 

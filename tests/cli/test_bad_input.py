@@ -349,6 +349,7 @@ class TestDev:
         refused(["dev", "--folder", str(tmp_path / "dev"), *words], 2, said)
         assert not (tmp_path / "dev").exists()
 
+    @pytest.mark.long
     @pytest.mark.parametrize("file", ["tasks.py", "tasks/__init__.py", "beat_schedule.py"])
     @pytest.mark.parametrize("by", ["current folder", "PYTHONPATH"])
     def test_a_module_that_hides_ours_is_said_by_its_file(

@@ -51,6 +51,7 @@ def test_a_broker_outage_fails_only_readiness_and_a_frozen_process_fails_livenes
         expect(site, name, "live", "stopped reporting")
 
 
+@pytest.mark.soak
 def test_a_worker_that_stops_consuming_fails_and_a_busy_one_does_not(site):
     (site.folder / "deaf.py").write_text(
         "from kombu.transport.redis import Channel\nChannel._brpop_start = lambda *_, **__: None\n"
@@ -70,6 +71,7 @@ def test_a_worker_that_stops_consuming_fails_and_a_busy_one_does_not(site):
     expect(site, "busy", "ready")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("app", "queues"), [("tasks", "drain,effects,lifecycle,maintenance"), (HOSTED, "celery")])
 def test_doctor_finds_each_fault_and_its_fix_works(site, redis_server, app, queues):
     def errors():
@@ -91,6 +93,7 @@ def test_doctor_finds_each_fault_and_its_fix_works(site, redis_server, app, queu
     assert "start the broker" in errors()["queues"]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(("database", "scheme"), [("MONGO", "mongodb"), ("POSTGRES", "postgresql")])
 def test_doctor_names_the_setting_of_an_unreachable_database_and_still_checks_the_broker(site, database, scheme):
     del site.env["OUTBOX_MONGO_URL"]
@@ -125,6 +128,7 @@ from tests.deploy.application import app
 """
 
 
+@pytest.mark.soak
 def test_a_standby_beat_passes_and_a_beat_whose_clock_jumps_back_fails(site):
     (site.folder / "standby.py").write_text(STANDBY)
     clock = site.folder / "clock"
@@ -145,6 +149,7 @@ def test_a_standby_beat_passes_and_a_beat_whose_clock_jumps_back_fails(site):
     expect(site, "beat", "ready")
 
 
+@pytest.mark.soak
 def test_doctor_names_the_cause_of_overdue_ticks_and_the_app_that_its_advice_is_for(site, redis_server):
     def fixes(*command, **env):
         return {one["check"]: one["fix"] for one in site.run(*command, "doctor", "--json", code=1, **env)["checks"]}
@@ -174,6 +179,7 @@ def test_a_worker_of_the_users_app_gets_advice_that_fits_it(site):
     assert "OUTBOX_BROKER_URL is for the ready-made app" in log.read_text()
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("command", [("outbox",), ("celery", "-A", "tasks", "outbox")])
 def test_doctor_refuses_an_app_without_an_outbox(site, command):
     (site.folder / "tasks.py").write_text("from celery import Celery\napp = Celery()\n")

@@ -15,7 +15,7 @@ from tests.acceptance.stack import ROOT
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 FOLDER = ROOT / "compose/kubernetes"
 FILES = [FOLDER / name for name in YAML(typ="safe").load(FOLDER / "kustomization.yaml")["resources"]]
 OBJECTS = [one for file in FILES for one in YAML(typ="safe").load_all(file)]
@@ -136,7 +136,7 @@ def test_every_service_uses_the_settings_in_the_apps_code(site):
     site.run("python", "-c", "import coded; coded.mail.apply_async(queue='unconsumed')")
     wait_until(lambda: 'outbox_due_effects{queue="unconsumed"} 1' in page(ports["9464"], "/metrics"), 60)
     assert site.database.list_collection_names() == []
-    assert "coded.mail" in page(ports["5555"], "/flower/outbox")
+    wait_until(lambda: "coded.mail" in page(ports["5555"], "/flower/outbox"), 60)  # It counts in the background.
 
 
 @pytest.mark.promise("C10")

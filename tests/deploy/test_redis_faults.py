@@ -126,6 +126,7 @@ def test_with_celerys_defaults_the_worker_warns_once_and_the_doctor_names_the_sa
     assert re.findall(f"{WARNING}; (.*)", worker.log.read_text()) == [fix]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", ["read-only", "full"])
 def test_the_worker_outlasts_a_redis_that_refuses_writes_and_stays_live(site, sender, client, fault):
     worker = start(site, documented_settings(), **health(site, "worker"))
@@ -158,6 +159,7 @@ def test_the_worker_outlasts_a_restart_of_redis_while_it_holds_a_message(site, s
     assert_works(site, worker, sender, "the restart")
 
 
+@pytest.mark.soak
 def test_the_worker_replaces_connections_that_fall_silent(site, sender, client):
     relay = site.enter(closing(Relay(client.get_connection_kwargs()["port"])))
     worker = start(site, documented_settings(), OUTBOX_BROKER_URL=relay.url)

@@ -112,6 +112,7 @@ def test_each_role_does_its_job_and_is_refused_the_rest(site, urls):
                     OPERATIONS[operation](client.outbox[name])
 
 
+@pytest.mark.soak
 def test_roles_from_before_the_list_of_workers_still_run_and_explain_tasks(site, urls):
     privilege = {
         "resource": {"db": "outbox", "collection": "workers"},

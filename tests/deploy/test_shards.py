@@ -62,6 +62,7 @@ def shards(site):
         member.kill()
 
 
+@pytest.mark.soak
 def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
     site.run("outbox", "schema")
     site.database.create_collection("counted")
@@ -146,6 +147,7 @@ def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_only_its
     assert shards[1].trigger_effects.distinct("merged_calls") == [2]
 
 
+@pytest.mark.soak
 def test_each_new_task_is_announced_to_one_share_through_mongos(site, shards):
     site.run("outbox", "schema", "--shard")
     site.database.client.admin.command("split", "outbox.trigger_effects", middle={"tenant_id": "m"})

@@ -47,6 +47,7 @@ def extract(site, commit):
     return {"cwd": folder, "PYTHONPATH": str(folder)}
 
 
+@pytest.mark.soak_variants
 @pytest.mark.promise("O08")
 @pytest.mark.parametrize("app", [HOSTED, "tasks"])
 def test_a_rolling_upgrade_to_the_dispatcher_under_load_commits_every_effect_once(site, redis_server, app):
@@ -111,6 +112,7 @@ def test_a_rolling_upgrade_to_the_dispatcher_under_load_commits_every_effect_onc
     assert site.run("outbox", "audit", "--json", **old)["proven"]
 
 
+@pytest.mark.soak
 @pytest.mark.promise("O08")
 def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
     old = extract(site, RELEASE)
@@ -170,6 +172,7 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
     assert site.run("outbox", "audit", "--json", **old)["proven"]
 
 
+@pytest.mark.soak
 def test_mongodb_8_opens_the_data_of_7(site, monkeypatch):
     for series in ("7.0", "8.0"):
         monkeypatch.setenv("PATH", str(cached_package("mongodb", MONGODB_BUILDS[series])), prepend=os.pathsep)

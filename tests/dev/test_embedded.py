@@ -37,6 +37,8 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[2]
 LONG = timedelta(minutes=5)
 SLEEPER = [sys.executable, "-S", "-c", "import time; time.sleep(300)"]
@@ -98,7 +100,6 @@ def test_mongod_runs_transactions_and_a_second_start_finds_its_data_and_its_port
         assert db.shop.orders.find_one() == {"_id": "kept"}
 
 
-@pytest.mark.long
 def test_mongod_comes_back_with_its_data_after_a_kill(tmp_path: Path) -> None:
     with EmbeddedMongo(tmp_path) as mongo:
         port = mongo.port
@@ -111,7 +112,6 @@ def test_mongod_comes_back_with_its_data_after_a_kill(tmp_path: Path) -> None:
             assert db.shop.orders.find_one() == {"_id": "kept"}
 
 
-@pytest.mark.long
 def test_mongod_moves_to_another_port_with_its_data_when_its_own_is_taken(tmp_path: Path) -> None:
     with EmbeddedMongo(tmp_path) as mongo:
         port = mongo.port
@@ -126,9 +126,10 @@ def test_mongod_moves_to_another_port_with_its_data_when_its_own_is_taken(tmp_pa
         with EmbeddedMongo(tmp_path) as moved, client(moved) as db:
             assert moved.port != port
             assert db.shop.orders.find_one() == {"_id": "kept"}
+        with contextlib.suppress(OSError):  # On Linux, closing the socket does not end the thread's `accept`.
+            thief.shutdown(socket.SHUT_RDWR)
 
 
-@pytest.mark.long
 def test_a_port_lost_between_choosing_and_binding_costs_only_another_try(
     tmp_path: Path, taken_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -462,7 +463,6 @@ SERVERS = """
 """
 
 
-@pytest.mark.long
 def test_a_parent_killed_with_9_leaves_no_process_and_the_folder_free(tmp_path: Path) -> None:
     with Parent(SERVERS, tmp_path) as parent:
         pids = parent.pids()
@@ -475,7 +475,6 @@ def test_a_parent_killed_with_9_leaves_no_process_and_the_folder_free(tmp_path: 
         wait_until(lambda: not any(map(alive, pids)), what=f"{pids} end")
 
 
-@pytest.mark.long
 def test_ctrl_c_reaches_the_parent_alone_which_stops_all(tmp_path: Path) -> None:
     with Parent(SERVERS, tmp_path) as parent:
         pids = parent.pids()

@@ -8,6 +8,8 @@ import pytest
 
 from outbox_core.dev.loading import LoadError, discover_app, load_code
 
+pytestmark = pytest.mark.long
+
 APP = "from celery import Celery\napp = Celery('shop')\n"
 INSTALLED = APP + "from outbox_core import install\ninstall(app)\nprint('imported')\n"
 

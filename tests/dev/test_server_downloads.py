@@ -85,7 +85,7 @@ def test_a_wheel_is_used_only_on_platforms_without_a_pinned_build(tmp_path, monk
     assert find_redis() == program
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(programs._PLATFORM != "linux-x86_64", reason="builds are pinned for Linux on x86-64")
 @pytest.mark.parametrize("series", programs.MONGODB_BUILDS)

@@ -22,8 +22,6 @@ from tests.stores.postgres.deployment import postgres_server
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.long
-
 EXAMPLE = ROOT / "examples/django_shop"
 PROJECT = Path(__file__).with_name("project")
 WITHOUT_PSYCOPG = "import sys; sys.modules['psycopg'] = None"
@@ -198,6 +196,7 @@ for result in (jobs.counting.enqueue(), jobs.elsewhere.using(backend="default").
 """
 
 
+@pytest.mark.quick
 def test_a_real_worker_runs_the_example(shop, tmp_path):
     shop.manage("migrate")
     log = tmp_path / "worker.log"
@@ -215,6 +214,7 @@ def test_a_real_worker_runs_the_example(shop, tmp_path):
     assert listed.count('"orders.tasks.ship"') == listed.count('"orders.tasks.send_receipt"') == 1
 
 
+@pytest.mark.soak
 def test_runserver_beat_and_flower_use_djangos_settings(shop, tmp_path):
     shop.manage("migrate")
     web, flower = free_ports(2)
@@ -239,6 +239,7 @@ def test_runserver_beat_and_flower_use_djangos_settings(shop, tmp_path):
     assert shop.sql("SELECT count(*) FROM outbox.calls") == [1]
 
 
+@pytest.mark.soak
 def test_outbox_dev_runs_the_calls_of_a_process_without_its_variables(shop, tmp_path):
     log = tmp_path / "dev.log"
     argv = [PYTHON, "-c", "from outbox_core.cli import main; main()", "dev", "--no-flower"]

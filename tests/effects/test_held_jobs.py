@@ -22,8 +22,6 @@ from tests.harness.faults import FaultyStore, When, transient_at
 from tests.simulation.play import append, drain_whole, run_whole
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.long_on_mongo
-
 LEASE = timedelta(seconds=30)
 RENEWAL = timedelta(seconds=11)
 """A little more than a third of the lease."""

@@ -46,7 +46,6 @@ def test_a_permit_lasts_until_its_effect_is_reclaimed_and_the_lease_cannot_then_
 
 
 @pytest.mark.promise("F01")
-@pytest.mark.long_on_mongo
 def test_a_permit_counts_until_its_claim_can_no_longer_be_written(world):
     world.define(concurrency=1)
     world.append("a b")
@@ -135,6 +134,7 @@ def test_a_damaged_limiter_does_not_stop_its_bot(mongo_harness, field):
         mongo_harness.change("limiters", "work", **{field: value})
 
 
+@pytest.mark.long
 @pytest.mark.promise("F02")
 @pytest.mark.parametrize(("text", "rate"), [("50/s", 50), ("60/m", 1), (0.5, 0.5)])
 def test_a_resumed_task_uses_its_whole_rate_within_the_burst(app, kit, text, rate):

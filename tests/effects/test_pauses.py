@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 
-pytestmark = [pytest.mark.promise("O09"), pytest.mark.long_on_mongo]
+pytestmark = pytest.mark.promise("O09")
 
 TENANT = Scope(PauseKind.TENANT, ACME)
 RULE = Scope(PauseKind.SUBSCRIPTION, ACME, "s")
@@ -260,7 +260,7 @@ def test_what_is_not_there_cannot_be_paused(harness: Harness, runs: Runs) -> Non
     assert resume_work(harness.store, runs.runtime, RULE, said()).changed is False
 
 
-@pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=pytest.mark.soak)])
 def test_many_paused_rows_hide_no_other(mongo_harness: MongoHarness, count: int) -> None:
     runs = Runs(mongo_harness)
     for sub_id, bot_id in (("held", "another"), ("s", "bot")):

@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from outbox_core.events.bots import Run
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
-
 
 @pytest.mark.promise("E25", "E41")
 def test_what_a_slices_end_gave_back_runs_at_the_worker_that_took_it_and_there_alone(harness: Harness) -> None:

@@ -28,8 +28,6 @@ if TYPE_CHECKING:
     from outbox_core.events.bots import Run
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
-
 
 class InterruptAtOnce:
     """Ends what it is told to end before it has begun, and keeps the limits that it was given."""

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 
-pytestmark = pytest.mark.long_on_mongo
-
 
 def alarms(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
@@ -32,7 +30,7 @@ def alarms(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 @pytest.mark.promise("E23", "O04")
 def test_the_alarm_stands_as_a_figure_for_as_long_as_rows_are_passed_over(harness: Harness) -> None:
-    store, meters = harness.acme, StoredMeters(harness.store.metrics, harness.clock)
+    store, meters = harness.acme, StoredMeters(harness.store.metrics, harness.clock, every_s=None)
     older = replace(harness.runtime({}), meters=meters)
     add_subscription(store, subscription(bot_id="y"))
     append(store, older, "a")
@@ -142,7 +140,7 @@ def test_five_thousand_rows_that_nobody_knows_do_not_hide_the_one_behind_them(mo
     hidden(mongo_harness, 5_000)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.promise("E23")
 @pytest.mark.timeout(400)
 def test_a_hundred_thousand_rows_that_nobody_knows_do_not_hide_the_one_behind_them(

@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from outbox_core.events.transaction import OutboxTransaction
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
-
 
 @pytest.mark.promise("E46")
 @pytest.mark.parametrize("when", When)

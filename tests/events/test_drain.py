@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 GRACE = timedelta(seconds=30)
 

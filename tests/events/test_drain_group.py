@@ -15,7 +15,7 @@ from tests.harness.examples import claim, done, materialize, new_effect, subscri
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at
 from tests.simulation.play import append, cursor_of, drain_whole, run_turn, run_whole, until_all_settled
 
-pytestmark = [pytest.mark.promise("E52"), pytest.mark.long_on_mongo]
+pytestmark = pytest.mark.promise("E52")
 LENIENT = TOLERANT.with_options(document_class=RawBSONDocument)
 TENANTS = ["a", "b", "c"]
 CALLS = ["group.read", "effects.materialize", "group.commit", "group.clear_undrained"]

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 SOME = ("a", "b", "c")
 

@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
-
 
 @dataclass(frozen=True, slots=True)
 class Case:

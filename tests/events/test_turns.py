@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 
-pytestmark = pytest.mark.long_on_mongo
 
 BOT = {"bot": lambda run: None}  # noqa: ARG005 - a bot's signature
 

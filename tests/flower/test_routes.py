@@ -49,11 +49,16 @@ def serving(app, **options):
     options = SimpleNamespace(**{**default_options.as_dict(), "address": "127.0.0.1", **options})
 
     async def serve():
-        server, stop = Flower(capp=app, options=options, **settings).listen(port, "127.0.0.1"), asyncio.Event()
+        flower = Flower(capp=app, options=options, **settings)
+        server = flower.listen(port, "127.0.0.1")
+        stop = asyncio.Event()
         started.put((asyncio.get_running_loop(), stop))
         await stop.wait()
         server.stop()
         await server.close_all_connections()
+        if tab := getattr(flower, "outbox_tab", None):
+            tab.pages.shutdown()
+            tab._counting.shutdown()
 
     thread = threading.Thread(target=lambda: asyncio.run(serve()))
     thread.start()
@@ -257,6 +262,7 @@ def test_bad_input_gets_an_error_page(flower):
     assert {client.get(f"/outbox/{page}?id=a|b|c").status_code for page in ("effect", "delivery")} == {404}
 
 
+@pytest.mark.long
 def test_without_mongodb_the_tab_says_so_and_flower_works():
     app, limits = Celery(broker="memory://", set_as_current=False), Limits(op_timeout=timedelta(seconds=0.1))
     unreachable = Settings(mongo_url=f"mongodb://user:hunter22@127.0.0.1:{free_ports(1)[0]}", limits=limits)

@@ -28,7 +28,7 @@ from tests.flower.test_routes import (  # noqa: F401 - fixtures
 )
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.promise("O13")
+pytestmark = [pytest.mark.quick, pytest.mark.promise("O13")]
 
 
 @pytest.fixture

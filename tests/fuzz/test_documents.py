@@ -51,6 +51,7 @@ if TYPE_CHECKING:
 pytestmark = [
     pytest.mark.promise("E08", "E12", "E16", "E24", "E45", "L21"),
     pytest.mark.long,
+    pytest.mark.varied,
     pytest.mark.filterwarnings("ignore:Generating overly large repr"),
 ]
 

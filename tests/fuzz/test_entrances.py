@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 pytestmark = [
     pytest.mark.promise("O06", "O07"),
     pytest.mark.long,
+    pytest.mark.varied,
     pytest.mark.filterwarnings("ignore:Generating overly large repr"),
 ]
 

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.varied,
     pytest.mark.promise("C02"),
     pytest.mark.filterwarnings("ignore:Generating overly large repr"),
 ]

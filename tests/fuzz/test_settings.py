@@ -17,6 +17,7 @@ from tests.fuzz.profile import inputs, tried
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.varied,
     pytest.mark.promise("O06", "O07"),
     pytest.mark.filterwarnings("ignore:Generating overly large repr"),
 ]

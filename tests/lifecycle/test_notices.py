@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 OVER = timedelta(seconds=16)
 

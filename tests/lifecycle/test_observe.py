@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.observers import Observation, Reconciliation
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 LONG = timedelta(minutes=16)
 

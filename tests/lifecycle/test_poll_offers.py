@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 TICK, FAR = timedelta(seconds=20), timedelta(minutes=2)
 

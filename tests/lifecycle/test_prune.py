@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from outbox_core.store import Store, TenantStore
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 DAY, LONG = timedelta(days=1), Limits().lifecycle_retention + timedelta(minutes=1)
 

@@ -46,6 +46,7 @@ def test_its_tests_pass_under_pytest(folder: Path) -> None:
     assert f"{tests} passed" in said
 
 
+@pytest.mark.long
 def test_its_tests_pass_under_unittest(folder: Path) -> None:
     assert re.search(r"^Ran 1 test .*\n\nOK", python(folder, "-m", "unittest", "test_retries"), re.MULTILINE)
 

@@ -116,12 +116,14 @@ class Place:
             **inherited,
             "PYTHONPATH": os.pathsep.join([str(self.tree), str(self._plugins)]),
             "PYTHONDONTWRITEBYTECODE": "1",  # A change within a second that keeps the size would meet the old bytecode.
-            "CI": "true",  # Hypothesis then tries the same examples each time.
+            "PYTHONHASHSEED": "0",
             "TMPDIR": str(self._temporary),
             "MUTANTS_REPORT": str(self._report),
             "MUTANTS_PACKAGES": ",".join(packages),
         }
         options = ["-q", "-p", "no:cacheprovider", "-p", "no:randomly", "-p", "mutants_witness"]
+        options += ["-m", "not soak"]  # The tests of `make test-long` must detect every mutant.
+        options += ["--assert=plain"]  # Rewritten modules could not be cached.
         output = self._temporary / "output"
         with output.open("wb") as out:
             process = subprocess.Popen(

@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from outbox_core.operations.audit.report import AuditReport
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
-
 
 def audited(harness: Harness, first_seq: int = 1, last_seq: int | None = None) -> AuditReport:
     return audit_tenant(harness.acme, harness.runtime(), first_seq=first_seq, last_seq=last_seq)

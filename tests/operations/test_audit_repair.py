@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 SAID = OperatorRequest(by="ann", why="rows are gone", operation="op-1")
 E1, E2 = "acme|e1|s", "acme|e2|s"

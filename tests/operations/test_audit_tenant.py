@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 
     Tamper = Callable[[Harness], object]
 
-pytestmark = pytest.mark.long_on_mongo
-
 
 @pytest.fixture
 def lived_through(harness: Harness) -> Harness:

@@ -56,7 +56,6 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 SAID = OperatorRequest(by="ann", why="mended", operation="op-1")
 OTHER = OperatorRequest(by="bob", why="as well", operation="op-2")

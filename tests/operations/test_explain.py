@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from tests.harness.base import Harness
 
-pytestmark = [pytest.mark.promise("O02"), pytest.mark.long_on_mongo]
+pytestmark = pytest.mark.promise("O02")
 
 LEASE = timedelta(seconds=60)
 AT = datetime(2026, 11, 30, 15, tzinfo=UTC)

@@ -12,7 +12,7 @@ from tests.effects.world import World
 from tests.harness.examples import new_event, said
 from tests.harness.lifecycle import tell_many
 
-pytestmark = pytest.mark.promise("O10")
+pytestmark = [pytest.mark.quick, pytest.mark.promise("O10")]
 HOUR = timedelta(hours=1)
 
 

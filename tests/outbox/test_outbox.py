@@ -177,6 +177,7 @@ def test_a_forked_child_has_a_connection_and_a_worker_name_of_its_own_and_leaves
     assert outbox.runtime.worker != parents
 
 
+@pytest.mark.quick
 @pytest.mark.promise("C02")
 @pytest.mark.parametrize("tenant", [None, 7, "", "a b", ["acme"], {"$gt": ""}, "x" * 65])
 def test_a_message_that_lies_about_its_tenant_is_one_logged_refusal(

@@ -1,13 +1,12 @@
 """The crash matrix on both stores: whatever dies, stalls or wakes wherever, the oracle finds every promise kept.
 
-`make test` runs a fixed sample. `make test-long` and OUTBOX_TEST_CRASH_MATRIX=full run every point on both stores.
-Plain pytest runs every point in memory, and on MongoDB one point for each call.
+`make test` runs a sample in memory. `make test-long` runs every point in memory, and on MongoDB one point for each
+call of every fourth play. `make soak` runs every point of every play on MongoDB.
 """
 
 from __future__ import annotations
 
 import logging
-import os
 from typing import TYPE_CHECKING
 
 import pytest
@@ -22,13 +21,14 @@ from tests.simulation.crash.matrix import READS, Covered, Mode, MongoStage, Poin
 from tests.simulation.crash.plays import MEMORY, MONGO, Play
 from tests.simulation.crash.scene import RUN, SETTLE
 from tests.simulation.crash.summary import note
-from tests.tiers import LONG
+from tests.tiers import SOAK
 
 if TYPE_CHECKING:
     from tests.harness.on_mongo import MongoHarness
     from tests.simulation.crash.matrix import Stage
 
-FULL = LONG or os.environ.get("OUTBOX_TEST_CRASH_MATRIX") == "full"
+ALWAYS_ON_MONGO = {"a caller's session", "delete a card", "park"}
+"""The first cannot run in memory, and the others detect mutants."""
 
 FOR_PEOPLE = "for people: nothing is decided by it"
 NOT_STRUCK = {
@@ -101,27 +101,20 @@ def played(stage: Stage, play: Play, points: list[Point]) -> Covered:
 
 
 def each(store: str) -> list[object]:
-    return [
-        # By this name a part of the suite can be chosen, as of those that have both stores in turn.
-        pytest.param(play, id=f"{store}-{play.name}".replace(" ", "-"), marks=play.mark)
-        for play in PLAYS
-        if store in play.stores
-    ]
+    cases = []
+    for number, play in enumerate(PLAYS):
+        is_sampled = store == MEMORY or play.name in ALWAYS_ON_MONGO or number % 4 == 0
+        marks = [play.mark] if is_sampled else [play.mark, pytest.mark.soak]
+        if store in play.stores:
+            cases.append(pytest.param(play, id=f"{store}-{play.name}".replace(" ", "-"), marks=marks))
+    return cases
 
 
 @pytest.mark.parametrize("play", each(MEMORY))
 def test_a_fixed_sample_of_crash_points_in_memory(request, twin_stage, play):
-    covered = played(twin_stage, play, chosen(play, points_of(twin_stage, play))[::2])
+    covered = played(twin_stage, play, chosen(play, points_of(twin_stage, play))[::4])
     assert covered.points.total() >= 1
     note(request, MEMORY, covered)
-
-
-@pytest.mark.parametrize("play", each(MONGO)[::16])
-def test_a_fixed_sample_of_crash_points_on_mongodb(request, mongo_harness, play):
-    stage = MongoStage(mongo_harness)
-    covered = played(stage, play, chosen(play, points_of(stage, play))[::3])
-    assert covered.points.total() >= 1
-    note(request, MONGO, covered)
 
 
 @pytest.mark.long
@@ -138,19 +131,20 @@ def test_who_dies_or_stalls_at_any_call_leaves_every_promise_kept_on_the_twin(
     note(request, MEMORY, covered)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(3_600 if FULL else 600)
+@pytest.mark.varied
+@pytest.mark.timeout(3_600 if SOAK else 600)
 @pytest.mark.parametrize("play", each(MONGO))
 def test_who_dies_or_stalls_at_a_call_leaves_every_promise_kept_on_mongodb(
     request: pytest.FixtureRequest, mongo_harness: MongoHarness, play: Play
 ) -> None:
     stage = MongoStage(mongo_harness)
     points = points_of(stage, play)
-    covered = played(stage, play, points if FULL else chosen(play, points))
+    covered = played(stage, play, points if SOAK else chosen(play, points))
     assert covered.points.total() >= (2 if play.watchers is None else 1)
     note(request, MONGO, covered)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", [MEMORY, MONGO])
 def test_every_call_of_every_port_is_struck_or_says_why_not(
     request: pytest.FixtureRequest, store: str, twin_stage: TwinStage

@@ -1,6 +1,6 @@
 """Every order of store calls that a cast of processes may make, within a budget; beyond it, as many seeds as asked for.
 
-Plain pytest explores part of each budget and `make test-long` more. OUTBOX_TEST_INTERLEAVINGS=<n> explores the whole
+`make test-long` explores part of each budget and `make soak` more. OUTBOX_TEST_INTERLEAVINGS=<n> explores the whole
 budget and n seeds.
 """
 
@@ -12,13 +12,13 @@ import pytest
 
 from tests.simulation.interleave.cast import CASTS
 from tests.simulation.interleave.explore import Given, Seeded, explore, explore_seeds, play
-from tests.tiers import LONG
+from tests.tiers import SEED, SOAK
 
 ASKED = int(os.environ.get("OUTBOX_TEST_INTERLEAVINGS", "0"))
 ENOUGH, ENOUGH_SEEDS = 160, 8
 """For a run of all tests: with so many schedules every cast of events and effects has left the straight course once."""
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300 + ASKED)]
+pytestmark = [pytest.mark.long, pytest.mark.varied, pytest.mark.timeout(300 + ASKED)]
 
 
 @pytest.mark.promise(
@@ -59,7 +59,7 @@ def test_whatever_the_order_of_their_calls_nothing_that_is_promised_breaks(cast:
     Rescuers that come late (river #1302), renewals slower than the lease (pgqueuer #430), and what was measured here.
     """
     chosen = CASTS[cast]
-    report = explore(cast, most=None if ASKED else chosen.most if LONG else min(chosen.most, ENOUGH))
+    report = explore(cast, most=None if ASKED else chosen.most if SOAK else min(chosen.most, ENOUGH))
     assert report.states > 100
     assert report.whole or report.turns or chosen.most < ENOUGH
 
@@ -67,8 +67,8 @@ def test_whatever_the_order_of_their_calls_nothing_that_is_promised_breaks(cast:
 @pytest.mark.promise("E13", "E14", "E26", "E28", "E36", "E37", "E43", "E46")
 @pytest.mark.parametrize("cast", CASTS)
 def test_by_chance_with_a_death_a_fault_and_time_that_passes_nothing_breaks_either(cast: str) -> None:
-    seeds = ASKED or (CASTS[cast].seeds if LONG else min(CASTS[cast].seeds, ENOUGH_SEEDS))
-    assert explore_seeds(cast, range(seeds)).schedules == seeds
+    seeds = ASKED or (CASTS[cast].seeds if SOAK else min(CASTS[cast].seeds, ENOUGH_SEEDS))
+    assert explore_seeds(cast, range(SEED, SEED + seeds)).schedules == seeds
 
 
 @pytest.mark.parametrize("cast", CASTS)

@@ -10,7 +10,8 @@ from tests.simulation.crash.matrix import MongoStage, TwinStage, _to_rest
 from tests.simulation.crash.step_plays import OF_STEPS
 
 
-@pytest.mark.parametrize("store", ["memory", pytest.param("mongo", marks=[pytest.mark.long, pytest.mark.timeout(600)])])
+@pytest.mark.long
+@pytest.mark.parametrize("store", ["memory", pytest.param("mongo", marks=[pytest.mark.soak, pytest.mark.timeout(600)])])
 @pytest.mark.parametrize(
     "play", [pytest.param(play, id=play.name.replace(" ", "-"), marks=play.mark) for play in OF_STEPS]
 )

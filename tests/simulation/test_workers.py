@@ -11,12 +11,26 @@ from outbox_core.common.limits import Limits
 from tests.simulation.workers.application import TENANTS
 from tests.simulation.workers.server import Chances
 from tests.simulation.workers.simulation import simulated
+from tests.tiers import seeds
 
 pytestmark = [pytest.mark.promise("T02", "T04", "T09", "E26", "E51", "F01", "F03"), pytest.mark.timeout(900)]
 
 ANNOUNCEMENTS = Chances(lost_announcement=0.2, late_announcement=0.2, doubled_announcement=0.2)
 COMMANDS = replace(ANNOUNCEMENTS, slow_command=0.02, failed_command=0.02, lost_response=0.05)
-KINDS = ("plain", "retry", "ordered", "limited", "unique", "transaction", "chain", "chord", "replace", "steps", "event")
+KINDS = (
+    "plain",
+    "retry",
+    "ordered",
+    "limited",
+    "unique",
+    "transaction",
+    "chain",
+    "chord",
+    "replace",
+    "steps",
+    "event",
+    "signal",
+)
 LEASE_S = Limits().effect_lease.total_seconds()
 
 
@@ -62,11 +76,12 @@ def interleave(seed):
         return [(row["_id"], row["state"], row.get("claimed_by")) for row in simulation.server.versions]
 
 
-@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(n, marks=pytest.mark.long) for n in range(10, 200))])
+@pytest.mark.parametrize("seed", seeds(quick=4, long=26, soak=200))
 def test_no_order_of_steps_and_faults_breaks_a_guarantee(seed):
     interleave(seed)
 
 
+@pytest.mark.long
 def test_a_seed_gives_the_same_history_again():
     assert interleave(5) == interleave(5)
 
@@ -104,7 +119,9 @@ def test_a_worker_is_killed_at_some_writes(kind):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", ["killed after", "frozen before", "frozen after"])
+@pytest.mark.parametrize(
+    "fault", ["killed after", "frozen before", pytest.param("frozen after", marks=pytest.mark.soak)]
+)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_worker_fails_at_each_write(kind, fault):
     assert len(list(itertools.takewhile(partial(strike, kind, fault=fault), itertools.count()))) >= 2

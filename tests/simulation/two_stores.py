@@ -23,7 +23,7 @@ from outbox_core.events.store import Allocation, Head
 from outbox_core.lifecycle.consumers import Consumer
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.twin import TwinHarness
-from tests.tiers import LONG
+from tests.tiers import SOAK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -146,7 +146,7 @@ def run_in_lockstep(machine: type[TwoStores], examples: int) -> None:
         settings=settings(
             max_examples=wanted or examples,
             stateful_step_count=30,
-            derandomize=not (wanted or LONG),
+            derandomize=not (wanted or SOAK),
             database=None,
             deadline=None,
             # Shrinking a failure would outlast the test's time; it prints the steps that led there.

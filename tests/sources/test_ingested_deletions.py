@@ -20,7 +20,6 @@ from tests.simulation.observing import Cache, observer, poll_to_rest
 if TYPE_CHECKING:
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 CARD = "gh.issue.7001"
 

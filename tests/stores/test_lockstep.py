@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoDatabases
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.varied]
 
 COLLECTIONS = (
     "event_sequences",

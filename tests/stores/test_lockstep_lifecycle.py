@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.harness.base import Document, Harness
     from tests.harness.on_mongo import MongoDatabases
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.varied]
 
 COLLECTIONS = (
     "lifecycle_sequences",

@@ -1,11 +1,15 @@
 """The in-memory stand-in answers as MongoDB does, and refuses what it does not implement."""
 
+import re
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from pymongo.errors import OperationFailure
 
+from outbox_core.stores.memory.filters import matching
 from outbox_core.stores.mongo.errors import is_contention
+
+pytestmark = pytest.mark.quick
 
 DAY = datetime(2030, 1, 2, tzinfo=UTC)
 VALUES = [None, 0, 2, 2.5, "", "a", "b", True, DAY, [], ["a", 2], {"k": 1}]
@@ -104,3 +108,8 @@ def test_what_is_not_implemented_raises(twin, use):
     values.insert_one({"_id": "one", "v": "a"})
     with pytest.raises(NotImplementedError):
         use(values)
+
+
+@pytest.mark.parametrize("condition", [re.compile("^b"), {"$in": [re.compile("^b")]}, {"$regex": re.compile("^b")}])
+def test_a_pattern_matches_although_it_was_not_encoded(condition):
+    assert [one["v"] for one in matching(DOCUMENTS, {"v": condition}, {})] == ["b"]

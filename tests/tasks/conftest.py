@@ -12,7 +12,6 @@ from click.testing import CliRunner
 
 from outbox_core import DurableTask, install
 from outbox_core.cli import outbox as commands
-from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import deployment, published
 from tests.tasks.flows import Flows
@@ -25,11 +24,11 @@ def _named(function):
 
 
 @pytest.fixture
-def app(mongo_server, mongo_harness):
+def app(app_settings):
     app = Celery("test", broker="memory://", backend="cache+memory://", task_cls=DurableTask, set_as_current=False)
     register = partial(app.task, shared=False)
     app.task = lambda **options: lambda function: register(**options)(_named(function))
-    with closing(install(app, Settings(mongo_url=mongo_server.url, mongo_db=mongo_harness.database.name, hints=False))):
+    with closing(install(app, app_settings)):
         published(app)  # The in-memory broker and result backend are shared by the whole process.
         DummyClient().cache.clear()
         yield app
@@ -72,9 +71,8 @@ def flows(request, app):
 
 
 @pytest.fixture
-def timed(app, request):
+def timed(app, kit):  # noqa: ARG001 - it redirects the app
     """`flows` on the test kit's clock."""
-    request.getfixturevalue("kit")
     return Flows(app)
 
 

@@ -14,21 +14,28 @@ import pytest
 from kombu import pools
 from pymongo import MongoClient
 
-from outbox_core.dev import EmbeddedRedis, Supervisor
+from outbox_core.dev import EmbeddedRedis, Process, Supervisor
 from outbox_core.dev.servers import port_is_open
+from outbox_core.dev.supervisor import STOP_GRACE
 from outbox_core.settings import Settings
+from tests.acceptance.nursery import nursery
 from tests.acceptance.stack import READY_WITHIN, ROOT, SHORT
 from tests.tasks.shop import build
 
 
 class Deployment:
-    def __init__(self, folder, stack, mongo_url, *, rabbit=False, postgres_url=None, **conf):
+    def __init__(self, folder, stack, mongo_url, *, rabbit=False, postgres_url=None, url_options="", **conf):
         self.folder = folder
+        self.fresh = False
+        """Whether Celery starts in a new interpreter, instead of being forked from one that has its imports."""
+        self._stack = stack
         self.redis = stack.enter_context(EmbeddedRedis(folder / "redis"))
         self.database = stack.enter_context(MongoClient(mongo_url))[f"test_{uuid.uuid4().hex}"]
         stack.callback(self.database.client.drop_database, self.database)
         self.supervisor = stack.enter_context(Supervisor())
         stack.callback(self.supervisor.kill_all)
+        if url_options:
+            mongo_url += f"&{url_options}"
         self.environment = {**os.environ, **SHORT, "OUTBOX_MONGO_URL": mongo_url, "OUTBOX_MONGO_DB": self.database.name}
         self.environment["PYTHONPATH"] = f"{folder}{os.pathsep}{ROOT}"
         conf = {"broker": self._rabbit() if rabbit else self.redis.url, "backend": self.redis.url, **conf}
@@ -54,20 +61,31 @@ class Deployment:
         return self.app.tasks[name]
 
     def start(self, argv, ready, cwd=None, within=READY_WITHIN, **variables):
-        log = self.folder / f"{len(list(self.folder.glob('*.log')))}.log"
+        log = self._next_log()
         process = self.supervisor.spawn(
             log.stem, argv, log=log, cwd=cwd or self.folder, env=self.environment | variables
         )
-        process.await_ready(ready if callable(ready) else lambda: ready in log.read_text(), within)
-        return process
+        return _when_ready(process, ready, within)
 
     def celery(self, *words, ready, **variables):
-        return self.start([sys.executable, "-m", "celery", "-A", "tasks", *words], ready, **variables)
+        words = ["-A", "tasks", *words]
+        changes_imports = "gevent" in " ".join(words) or not all(name.startswith("OUTBOX_") for name in variables)
+        if self.fresh or changes_imports:
+            return self.start([sys.executable, "-m", "celery", *words], ready, **variables)
+        log = self._next_log()
+        forked = nursery().start("celery", words, env=self.environment | variables, cwd=self.folder, log=log)
+        process = Process(log.stem, forked, log, STOP_GRACE)
+        self._stack.callback(process.kill)
+        return _when_ready(process, ready, READY_WITHIN)
+
+    def _next_log(self):
+        return self.folder / f"{len(list(self.folder.glob('*.log')))}.log"
 
     def worker(self, *options, **variables):
         return self.celery("worker", "-lINFO", "-c2", "--without-mingle", *options, ready=" ready.", **variables)
 
     def spawn_pool_processes(self):
+        self.fresh = True
         with (self.folder / "tasks.py").open("a") as module:
             module.write("import billiard\nbilliard.set_start_method('spawn', force=True)\n")
             module.write("app.conf.worker_pool_start_method = 'spawn'\napp.conf.worker_proc_alive_timeout = 60\n")
@@ -111,6 +129,11 @@ class Deployment:
             **{f"RABBITMQ_{name}": str(home / name.lower()) for name in files},
         )
         return f"amqp://127.0.0.1:{port}//"
+
+
+def _when_ready(process, ready, within):
+    process.await_ready(ready if callable(ready) else lambda: ready in process.log.read_text(), within)
+    return process
 
 
 def _forget_connections(app):

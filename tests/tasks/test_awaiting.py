@@ -143,6 +143,7 @@ def test_a_thousand_waiters_share_their_reads(stored, divide, mongo_harness):
     assert 2 <= len(commands) <= 50 * (time.monotonic() - began)
 
 
+@pytest.mark.long
 def test_the_event_loop_goes_on_while_mongodb_and_the_broker_do_not_answer():
     with socket.create_server(("127.0.0.1", 0), backlog=100) as silent:
         port = silent.getsockname()[1]

@@ -36,7 +36,7 @@ def states(shop):
     return Counter(row["state"] for row in shop.database["trigger_effects"].find({}, ["state"]))
 
 
-@pytest.mark.alone
+@pytest.mark.soak
 def test_a_backlog_costs_four_workers_few_commands(shop, record_property):
     shop.use_default_limits()
     results = send(shop, "index", range(20_000), queue="later")
@@ -54,7 +54,7 @@ def test_a_backlog_costs_four_workers_few_commands(shop, record_property):
     assert cost <= 0.05
 
 
-@pytest.mark.alone
+@pytest.mark.soak
 def test_four_workers_do_not_split_a_trickle(shop):
     start(shop, 4)
     for number in range(100):
@@ -65,6 +65,7 @@ def test_four_workers_do_not_split_a_trickle(shop):
     assert (sum(sizes), min(sizes[:-1]) >= 15) == (100, True), sizes
 
 
+@pytest.mark.soak
 def test_one_call_in_500_that_kills_its_process_is_the_only_dead_letter(shop):
     results = send(shop, "index", [*range(123), "poison", *range(123, 499)])
     start(shop, 2)
@@ -75,6 +76,7 @@ def test_one_call_in_500_that_kills_its_process_is_the_only_dead_letter(shop):
     assert sorted(completed) == list(range(499))
 
 
+@pytest.mark.alone
 def test_a_killed_worker_loses_no_call_and_uses_no_attempt(shop):
     results = send(shop, "index", [*range(499), "slow"])
     (first,) = start(shop, 1)

@@ -17,7 +17,7 @@ from outbox_core.settings import Settings
 from outbox_core.stores.mongo.effects import store as effect_store
 from tests.tasks.deployment import free_ports, published
 
-pytestmark = pytest.mark.promise("T01")
+pytestmark = [pytest.mark.quick, pytest.mark.promise("T01")]
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ def started(shop, result):
     return result
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
 def test_terminate_cancels_a_coroutine_and_a_shutdown_leaves_the_lifespan(deploy, pool):
     shop = prepared(deploy(backend="outbox"))

@@ -29,6 +29,7 @@ def terminate(shop, result):
     assert shop.app.outbox.find_tasks(result.id).change("terminate", by="operator", why="it hangs").settled
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("stop", "variables"), [(signal.SIGTERM, {}), (signal.SIGQUIT, {}), (signal.SIGTERM, REMAP)], ids=str
 )
@@ -59,6 +60,7 @@ def test_a_crash_during_a_warm_shutdown_uses_an_attempt(shop):
     assert shop.row(result)["attempts"] == 1
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("send", "stop", "variables"),
     [(os.kill, signal.SIGTERM, REMAP), (os.killpg, signal.SIGTERM, REMAP), (os.kill, signal.SIGQUIT, {})],
@@ -138,6 +140,7 @@ def test_a_run_that_resists_is_ended_when_its_claim_is_lost(shop):
     assert [shop.row(result)["attempts"] for result in results] == [0, 0]
 
 
+@pytest.mark.soak
 def test_a_greenlet_that_catches_one_interruption_is_still_ended(shop):
     for name in ("first", "second"):
         shop.worker(f"-n{name}", "-P", "gevent")

@@ -9,7 +9,7 @@ from tests.acceptance.stack import ROOT
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.promise("T22", "T23")]
+pytestmark = [pytest.mark.soak, pytest.mark.promise("T22", "T23")]
 
 EXAMPLE = ROOT / "examples/catalog"
 

@@ -109,6 +109,7 @@ def write(task_id, **_):
 """
 
 
+@pytest.mark.soak
 def test_processes_that_are_forked_while_the_worker_writes_to_a_log_can_use_it(deploy, replica_set):
     shop = deploy(replica_set)
     with (shop.folder / "tasks.py").open("a") as module:

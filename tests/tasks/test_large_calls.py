@@ -274,7 +274,7 @@ def test_workers_run_large_calls_and_drop_expired_ones(deploy):
     assert expired.state == "REVOKED"
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_a_chain_with_a_group_of_ten_thousand(deploy):
     shop = deploy()

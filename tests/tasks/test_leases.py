@@ -81,6 +81,7 @@ def refusing_writes(replica_set):
     return failing(replica_set.primary().client, ["update"], refused(14031), times=None)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.promise("E32", "T09")
 @pytest.mark.parametrize("stall", [without_majority, locked_for_a_snapshot, refusing_writes])
 def test_running_tasks_survive_a_time_in_which_only_reads_succeed(replica_set, shop, stall):
@@ -96,6 +97,7 @@ def test_running_tasks_survive_a_time_in_which_only_reads_succeed(replica_set, s
     assert_undisturbed(shop, results)
 
 
+@pytest.mark.soak
 @pytest.mark.promise("E32")
 @pytest.mark.parametrize(("delay_s", "locks"), [(0.15, False), (0.025, True)])
 def test_many_claims_keep_their_leases_while_mongodb_is_slow_or_one_is_locked(replica_set, shop, delay_s, locks):
@@ -130,6 +132,7 @@ def test_a_claim_that_could_not_be_read_back_is_released_by_its_own_worker(repli
     assert "never reached it" in first.log.read_text()
 
 
+@pytest.mark.soak_variants
 @pytest.mark.promise("F01", "F03")
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_a_worker_that_is_cut_off_ends_its_limited_and_ordered_runs_before_they_are_repeated(replica_set, shop, pool):
@@ -153,6 +156,7 @@ def test_a_worker_that_is_cut_off_ends_its_limited_and_ordered_runs_before_they_
     assert attempts == {"limited": 0, "ordered": 0, "plain": 1}
 
 
+@pytest.mark.soak
 @pytest.mark.promise("F02")
 def test_a_backlog_of_expired_calls_uses_no_rate(shop):
     with (shop.folder / "tasks.py").open("a") as module:

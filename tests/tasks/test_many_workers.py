@@ -56,6 +56,7 @@ def test_a_burst_reaches_every_free_process_without_a_poll(deploy):
         assert max(map(waited_s, rows)) < 0.5
 
 
+@pytest.mark.soak
 @pytest.mark.promise("E51")
 def test_tasks_and_etas_are_divided_among_the_workers_and_claimed_once(deploy):
     shop = deploy()
@@ -93,6 +94,7 @@ def test_a_worker_that_is_full_of_ordinary_tasks_leaves_durable_ones_to_a_free_w
         assert waited_s(row) < 3  # The full worker may not have learned yet that the other is free.
 
 
+@pytest.mark.soak_variants
 @pytest.mark.promise("E30", "E42", "O08", "O09")
 @pytest.mark.parametrize(("new", "old"), [(3, 0), (2, 1)])
 def test_priority_tenants_and_pauses_apply_across_workers(deploy, new, old):

@@ -89,7 +89,7 @@ def test_slow_computed_arguments_delay_no_other_schedule(deploy):
     wait_until(lambda: len(calls(shop)["after"]) >= 4)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_after_an_outage_of_every_worker_the_latest_occurrence_runs_once(deploy):
     shop = prepared(deploy())
     worker = shop.worker()
@@ -103,7 +103,7 @@ def test_after_an_outage_of_every_worker_the_latest_occurrence_runs_once(deploy)
     assert gaps(calls(shop)["steady"]) == {1, missed + 1}
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(CHAOS_S + 400)
 def test_under_faults_and_a_rolling_deployment_no_occurrence_is_doubled_or_missed(deploy, replica_set, record_property):
     shop = prepared(deploy(replica_set))

@@ -39,6 +39,7 @@ def await_state(shop, results, state="done", timeout=60):
     wait_until(lambda: shop.database["trigger_effects"].count_documents(query) == len(results), timeout)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("fault", "seconds", "message"),
     [
@@ -87,6 +88,7 @@ def test_a_time_limit_that_the_pool_has_lost_still_ends_the_run(shop):
     assert "has passed its time limit" in logged(workers)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
 def test_healthy_pools_are_left_alone(shop, pool):
     workers = start_workers(shop, "-P", pool, "--max-tasks-per-child=10")
@@ -116,6 +118,7 @@ def test_a_result_that_is_partly_read_outlives_the_connection(shop):
     assert "Connection to broker lost" in logged(workers)
 
 
+@pytest.mark.soak
 def test_each_task_runs_once_while_a_read_only_broker_causes_reconnects(shop):
     workers = start_workers(shop, "-c3")
     results = []

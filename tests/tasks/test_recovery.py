@@ -81,6 +81,7 @@ def test_a_killed_workers_transaction_delays_only_its_own_task(shop):
     assert shop.database["inserted"].count_documents({}) == 1
 
 
+@pytest.mark.soak
 def test_sigkill_after_sigterm_uses_no_attempt_even_in_a_transaction(deploy):
     shop = deploy()
     first = shop.worker("-nfirst")
@@ -141,6 +142,7 @@ def server(tmp_path):
         yield server
 
 
+@pytest.mark.soak
 def test_nothing_runs_again_after_a_two_minute_outage_of_mongodb(server, deploy):
     shop = deploy(server)
     shop.use_default_limits()
@@ -158,6 +160,7 @@ def test_nothing_runs_again_after_a_two_minute_outage_of_mongodb(server, deploy)
     assert [len(pids(shop, result)) for result in results] == [1, 1, 1]
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
 def test_work_continues_while_the_broker_is_down(deploy, pool):
     shop = deploy(backend=None)
@@ -187,6 +190,7 @@ def test_a_task_that_is_running_when_the_broker_stops_is_settled(deploy):
     assert len(pids(shop, result)) == 1
 
 
+@pytest.mark.soak
 def test_the_pool_survives_kills_while_it_is_registered_again(deploy):
     shop = deploy(backend=None)
     worker = shop.worker("-c4", OUTBOX_MAX_EFFECT_ATTEMPTS="100")

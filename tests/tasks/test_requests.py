@@ -24,6 +24,7 @@ def has_ended(pid):
         return True
 
 
+@pytest.mark.quick
 def test_a_task_is_inspected_terminated_and_limited_like_any_other(deploy):
     shop = deploy()
     shop.worker()
@@ -90,7 +91,7 @@ def test_each_pool_runs_chains_retries_and_ordinary_tasks(deploy, pool, broker):
     assert (shop.row(last)["state"], shop.row(last)["claims"]) == ("done", 1)
 
 
-@pytest.mark.long
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("option", ["--max-tasks-per-child=1", "--max-memory-per-child=1"])
 def test_processes_are_recycled_after_each_task(deploy, option):
     shop = deploy()
@@ -136,7 +137,7 @@ def test_a_stamp_revokes_running_and_waiting_tasks(deploy):
     assert shop.add.delay(1, 2).get(30) == 3
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("prefetch", [True, False])
 @pytest.mark.parametrize(("count", "seconds"), [(300, 0.2), (9_000, 0.002)])
 def test_ordinary_tasks_progress_beside_a_durable_backlog(deploy, prefetch, count, seconds):

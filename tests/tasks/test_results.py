@@ -204,6 +204,7 @@ def test_a_result_that_cannot_be_stored_is_an_error_and_the_task_is_not_repeated
     assert (row(shop, result)["claims"], shop.unfinished()) == (1, {})
 
 
+@pytest.mark.long
 def test_an_exception_that_is_too_large_is_shortened(shop):
     def fail(_task):
         raise ValueError("x" * MAX_TASK_RESULT_BYTES)

@@ -134,6 +134,7 @@ def test_a_new_version_applies_at_once_and_an_old_one_only_after_a_rollback(flee
     assert len({at for _, at in runs}) == 32
 
 
+@pytest.mark.long
 def test_versions_that_differ_in_every_process_do_not_alternate(fleet, runs):
     for number in range(60):
         fleet.start(f"w{number}", {"a": entry(number)})

@@ -358,7 +358,7 @@ def test_a_restore_holds_the_missed_occurrence_for_review(app, report, stored, c
     assert firing(app).fire_all() == 0
 
 
-@pytest.mark.parametrize("count", [2_000, pytest.param(100_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [2_000, pytest.param(100_000, marks=pytest.mark.soak)])
 def test_schedules_that_are_not_due_cost_an_idle_worker_nothing(app, report, stored, mongo_harness, count):
     database = mongo_harness.database
 

@@ -372,12 +372,13 @@ def test_bad_input_fails_the_task_with_one_error(timed, kit, says):
     assert len(kit.effects()) == 1
 
 
-@pytest.mark.timeout(600)  # The steps use 30 seconds of CPU, which a parallel run shares with other tests.
-def test_the_number_of_steps_is_limited(timed, kit):
+def test_the_number_of_steps_is_limited(timed, kit, monkeypatch):
+    assert limits.MAX_STEPS == 2_000
+    monkeypatch.setattr("outbox_core.tasks.steps.log.MAX_STEPS", 50)
     timed._task("endless", lambda self: [self.step.run("turn", timed.do, 1) for _ in range(10**6)]).delay()
     kit.drain_and_run_all()
-    kit.assert_dead("endless", says="at most 2000 steps")
-    assert len(timed.runs) == limits.MAX_STEPS
+    kit.assert_dead("endless", says="at most 50 steps")
+    assert len(timed.runs) == 50
 
 
 def test_a_name_cannot_change_its_kind(timed, kit):

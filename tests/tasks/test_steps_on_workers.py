@@ -75,6 +75,7 @@ def test_more_tasks_than_the_pool_holds_take_every_kind_of_step(shop, name, pool
     assert sorted(one["task"] for one in shop.database["written"].find()) == sorted(result.id for result in results)
 
 
+@pytest.mark.soak_variants
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_suspension_is_neither_a_failure_nor_a_retry_in_events_and_signals(shop, pool):
     worker = shop.worker("--task-events", f"--pool={pool}")

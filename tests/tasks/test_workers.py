@@ -23,6 +23,7 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.timeout(240)
 
 
+@pytest.mark.quick
 @pytest.mark.promise("T01", "T06")
 def test_without_beat_work_starts_after_a_callers_commit_and_after_a_countdown(deploy):
     shop = deploy(task_serializer="pickle", accept_content=["pickle"], result_accept_content=["json"])
@@ -127,7 +128,7 @@ def test_a_client_without_the_outbox_can_revoke_and_terminate(deploy):
     wait_until(lambda: shop.row(running).get("outcome") == "revoked")
 
 
-@pytest.mark.long
+@pytest.mark.soak_variants
 @pytest.mark.promise("T07")
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "spawn"])
 def test_async_tasks_share_a_loop_and_have_time_limits(deploy, pool):
@@ -225,11 +226,12 @@ def run_dev(shop, app, cwd):
     return dev
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.promise("T07")
 def test_the_example_shop_with_fastapi_and_beanie(deploy):
     shop, example, (port,) = deploy(), ROOT / "examples/shop", free_ports(1)
     del shop.environment["PYTHONPATH"]
+    shop.fresh = True
     dev = run_dev(shop, "tasks", example)
     shop.start([sys.executable, "-m", "uvicorn", "web:api", f"--port={port}"], "Uvicorn running", example)
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=30) as client:
@@ -239,6 +241,7 @@ def test_the_example_shop_with_fastapi_and_beanie(deploy):
     assert f"Receipt for order {order}" in (shop.folder / "dev/logs/worker.log").read_text()
 
 
+@pytest.mark.quick
 def test_the_readme_example(deploy):
     shop = deploy()
     for name, source in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL):

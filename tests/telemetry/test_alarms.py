@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from tests.harness.base import Harness
 
-pytestmark = [pytest.mark.promise("O04"), pytest.mark.long_on_mongo]
+pytestmark = pytest.mark.promise("O04")
 
 
 @pytest.fixture

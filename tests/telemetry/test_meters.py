@@ -53,7 +53,7 @@ class Kept:
         return sum(sum(one.values()) for one in self.counts)
 
 
-def meters(kept: Kept, every_s: float = 3_600.0) -> StoredMeters:
+def meters(kept: Kept, every_s: float | None = None) -> StoredMeters:
     return StoredMeters(kept, MovableClock(), every_s=every_s)
 
 
@@ -97,7 +97,7 @@ def test_what_was_never_sent_is_handed_on_later(alarms: int) -> None:
 
 def test_an_alarm_that_was_not_stored_is_told_again_and_a_stored_one_once_a_minute() -> None:
     kept, clock = Kept(), MovableClock()
-    telling = StoredMeters(kept, clock, every_s=3_600.0)
+    telling = StoredMeters(kept, clock, every_s=None)
     kept.fails_before = 1
     telling.alarm(Alarm.DEAD_EVENT, "acme", "it broke")
     telling.flush()

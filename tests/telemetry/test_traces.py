@@ -42,8 +42,6 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 
-pytestmark = pytest.mark.long_on_mongo
-
 
 class Traced:
     """What was exported, and the surroundings of a process that exports it."""

@@ -44,6 +44,8 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from tests.harness.base import Document, Harness
 
+pytestmark = pytest.mark.quick
+
 KEY, OLD_KEY = b"k" * 32, b"o" * 24
 SECRET, OLD_SECRET = ("whsec_" + base64.b64encode(key).decode() for key in (KEY, OLD_KEY))
 HANG_UP = 0
@@ -205,7 +207,6 @@ def test_a_flaky_receiver_gets_it_again_under_the_same_id_and_a_retry_after_cost
     assert len({json.dumps({**body, "timestamp": ""}) for body in bodies}) == 1
 
 
-@pytest.mark.long_on_mongo
 @pytest.mark.promise("E33")
 @pytest.mark.scenario(13)
 def test_a_retry_after_is_waited_for_and_no_longer(harness: Harness, receiver: Receiver) -> None:
@@ -274,12 +275,10 @@ def test_a_rule_that_cannot_work_or_an_address_that_is_not_public_parks_at_once(
     twin: Harness, wrong: dict[str, Any], said: str
 ) -> None:
     attempts, real_connect = [], socket.socket.connect
-    earlier_threads = set(threading.enumerate()) - {threading.current_thread()}
 
     def connect(sock, address):
-        # The patch is process-wide, and threads of other tests reconnect in the background.
-        thread = threading.current_thread()
-        if thread in earlier_threads or thread.name.startswith("pymongo_"):
+        # The patch is process-wide, and the session's MongoDB clients monitor their server in the background.
+        if threading.current_thread().name.startswith("pymongo_"):
             return real_connect(sock, address)
         attempts.append(address)
         raise OSError

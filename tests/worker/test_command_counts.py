@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from tests.harness.on_mongo import MongoHarness
 
+pytestmark = pytest.mark.quick
+
 
 def work_as_a_worker(harness: MongoHarness, runtime: Runtime, tenants: list[str]) -> list[int]:
     """Drain, claim, and run and settle with a worker's shared commands. Returns the commands that each step sent."""

@@ -11,7 +11,7 @@ from outbox_core.settings import parse_settings
 from outbox_core.worker.cutoff import Cutoff
 from tests.worker.test_lease_recovery import LEASE, Worker
 
-pytestmark = [pytest.mark.long_on_mongo, pytest.mark.promise("F01", "F03")]
+pytestmark = pytest.mark.promise("F01", "F03")
 
 
 def start(worker, **fields):

@@ -21,8 +21,6 @@ from tests.harness.faults import FaultyStore, When, transient_at
 from tests.simulation.play import append, drain_whole
 from tests.stores.mongo.test_query_plans import profiled
 
-pytestmark = pytest.mark.long_on_mongo
-
 LEASE = timedelta(seconds=30)
 
 

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from outbox_core.events.drain import DrainReport
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 GRACE = timedelta(seconds=30)
 

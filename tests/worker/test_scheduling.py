@@ -13,8 +13,6 @@ from tests.harness.faults import Fault, FaultyStore, When
 from tests.simulation.play import append, drain_whole, run_turn, run_whole
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.long_on_mongo
-
 
 def logged(harness, bot, events, **limits):
     if harness.name == "mongo":

@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from outbox_core.events.bots import Run
     from tests.harness.base import Harness
 
-pytestmark = pytest.mark.long_on_mongo
 
 LEASE = timedelta(seconds=60)
 

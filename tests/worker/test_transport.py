@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
     from outbox_core.dev import EmbeddedRedis
 
+pytestmark = pytest.mark.quick
+
 
 # kombu is typed in part alone.
 connect: Any = Connection

@@ -1,8 +1,7 @@
-"""Generated programs keep the rules for workflows. `OUTBOX_TEST_PROGRAMS=7,8` runs the programs of these seeds."""
+"""Generated programs keep the rules for workflows."""
 
 import json
 import logging
-import os
 from contextlib import closing
 
 import pytest
@@ -11,6 +10,7 @@ from celery import Celery
 from outbox_core import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.tiers import seeds
 from tests.workflows import interpreter
 from tests.workflows.driver import KitDriver
 from tests.workflows.oracle import violations
@@ -18,9 +18,8 @@ from tests.workflows.programs import generate
 
 pytestmark = pytest.mark.promise("T14", "T16", "T17", "T18")
 
-QUICK = 80
-PARTS = 20
-PROGRAMS = 5_000
+PART_SIZE = 20
+FAILED_BEFORE = [663, 2367]  # In both, a hold during a run applies to the next call.
 
 
 @pytest.fixture
@@ -41,25 +40,19 @@ def judged(caplog):
             app.outbox.tasks.is_leaving = driver.is_leaving
             entries = driver.run()
         found = violations(program, entries, exact=True)
-        if found and "OUTBOX_TEST_PROGRAMS" in os.environ:
+        if found:
             print(json.dumps(program), *entries, sep="\n")  # noqa: T201 - shown with the failure
         return found
 
     with closing(install(app, Settings(mongo_url="mongodb://127.0.0.1:1", hints=False))):
-        yield lambda seeds: {seed: found for seed in seeds if (found := run(seed))}
+        yield lambda chosen: {seed: found for seed in chosen if (found := run(seed))}
 
 
-def test_a_sample_of_programs_keeps_the_rules(judged):
-    chosen = os.environ.get("OUTBOX_TEST_PROGRAMS")
-    assert judged(map(int, chosen.split(",")) if chosen else range(QUICK)) == {}
+@pytest.mark.parametrize("part", seeds(quick=1, long=7, soak=240))
+def test_a_sample_of_programs_keeps_the_rules(judged, part):
+    assert judged(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
 
 
-def test_a_hold_during_a_run_applies_to_the_next_call(judged):
-    assert judged([663, 2367]) == {}
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("part", range(PARTS))
-def test_many_programs_keep_the_rules(judged, part):
-    assert judged(range(QUICK + part, QUICK + PROGRAMS, PARTS)) == {}
+@pytest.mark.parametrize("seed", FAILED_BEFORE)
+def test_a_program_that_has_failed_before_keeps_the_rules(judged, seed):
+    assert judged([seed]) == {}

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 _COMPARISONS = {"$gt": operator.gt, "$gte": operator.ge, "$lt": operator.lt, "$lte": operator.le}
 _NEGATIONS = {"$ne": "$eq", "$nin": "$in"}
+_PATTERNS = (Regex, re.Pattern)
 
 
 def matching(documents: Iterable[Document], query: Document, variables: Variables) -> list[Document]:
@@ -102,7 +103,7 @@ def _scalar_test(name: str, operand: Any) -> Test:
     if name == "$type":
         return is_number if operand == "number" else lambda value: type_name(value) == operand
     if name == "$regex":
-        return _one_of([operand if isinstance(operand, Regex) else Regex(operand)])
+        return _one_of([operand if isinstance(operand, _PATTERNS) else Regex(operand)])
     if name in {"$eq", "$in"}:
         return _one_of(operand if name == "$in" else [operand])
     raise NotImplementedError(f"the query operator {name}")
@@ -110,13 +111,13 @@ def _scalar_test(name: str, operand: Any) -> Test:
 
 def _one_of(operands: list[Any]) -> Test:
     keys = {order(operand) for operand in operands}
-    patterns = [_compiled(operand) for operand in operands if isinstance(operand, Regex)]
+    patterns = [_compiled(operand) for operand in operands if isinstance(operand, _PATTERNS)]
     if not patterns:
         return lambda value: order(or_null(value)) in keys
     return lambda value: order(or_null(value)) in keys or (type(value) is str and _is_found(patterns, value))
 
 
-def _compiled(regex: Regex[str]) -> re.Pattern[str]:
+def _compiled(regex: Regex[str] | re.Pattern[str]) -> re.Pattern[str]:
     """Python has another name for the end of a text."""
     return re.compile(regex.pattern.replace("\\z", "\\Z"), regex.flags)
 

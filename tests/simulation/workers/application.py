@@ -5,7 +5,7 @@ from itertools import count
 
 from celery import Celery, chord
 
-from outbox_core import DurableTask, OutboxError, install
+from outbox_core import DurableTask, OutboxError, TransientError, install
 from outbox_core.settings import Settings
 from tests.oracle.task_checks import Run
 
@@ -21,6 +21,7 @@ class Application:
         self.random = random
         self.runs = []
         self.expected = []
+        self.occurrences = {}
         self.events = {tenant: {} for tenant in TENANTS}
         self._numbers = count()
         self.app = Celery("simulated", broker="memory://", backend="outbox", task_cls=DurableTask, set_as_current=False)
@@ -96,6 +97,15 @@ class Application:
         def become(task, x):
             raise task.replace(add.s(x, 1) | add.s(1))
 
+        @task()
+        def periodic(task):
+            with noted():
+                self.occurrences[task.request.id] = task.request.scheduled_for
+
+        @task()
+        def approval(task):
+            return task.step.wait_for("approved")
+
         def step(name):
             with noted(name):
                 return 1
@@ -124,17 +134,35 @@ class Application:
             "replace": [(self.become.s(1), 3)],
             "steps": [(self.workflow.s(), 4)],
             "event": [],
+            "signal": [],
         }
 
     def send(self, kind, tenant):
         """Make one kind of call. One that raises may or may not have been stored."""
         if kind == "event":
             self._append(tenant)
+        if kind == "signal":
+            self._approve(tenant)
         for signature, expected in self.calls()[kind]:
             try:
                 self.expected.append((signature.apply_async(tenant=tenant), expected))
             except OutboxError:
                 continue
+
+    def _approve(self, tenant):
+        """Start a task, and send its signal when it has had time to begin waiting."""
+        task_id = f"approval-{next(self._numbers)}"
+        result = self._until_answered(lambda: self.approval.apply_async(task_id=task_id, tenant=tenant))
+        self.scheduler.sleep(1.5)
+        self._until_answered(lambda: self.app.outbox.signal(task_id, "approved", "yes", signal_id="1", tenant=tenant))
+        self.expected.append((result, "yes"))
+
+    def _until_answered(self, call):
+        while True:
+            try:
+                return call()
+            except TransientError:
+                self.scheduler.sleep(0.1)
 
     def _append(self, tenant):
         event_id = f"event-{next(self._numbers)}"

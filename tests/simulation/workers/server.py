@@ -12,7 +12,7 @@ from zlib import crc32
 from pymongo.errors import AutoReconnect, ExecutionTimeout, NetworkTimeout
 
 from outbox_core.stores.memory import expressions
-from outbox_core.stores.memory.collection import Collection
+from outbox_core.stores.memory.collection import Collection, _sent
 from outbox_core.stores.memory.driver import Session
 from outbox_core.stores.memory.pipelines import Pipeline
 from tests.simulation.workers.threads import Event
@@ -165,7 +165,7 @@ class Stream:
     def __init__(self, server, collection, pipeline, max_await_time_ms, **_options):
         self._server = server
         self._collection = collection.name
-        self._pipeline = pipeline
+        self._pipeline = _sent(pipeline)
         self._await_s = max_await_time_ms / 1000
         self._arrivals = []
         self._order = itertools.count()

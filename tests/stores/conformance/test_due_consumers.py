@@ -32,7 +32,6 @@ def level(harness: Harness, name: str = "cache") -> None:
 
 
 @pytest.mark.promise("L15")
-@pytest.mark.long_on_mongo
 def test_a_consumer_with_something_to_observe_is_offered_once_until_its_hold_is_over(harness: Harness) -> None:
     tell_many(harness.acme, 2)
     register(harness.acme)
@@ -44,7 +43,6 @@ def test_a_consumer_with_something_to_observe_is_offered_once_until_its_hold_is_
     assert due(harness) == [("acme", "cache")]
 
 
-@pytest.mark.long_on_mongo
 @pytest.mark.promise("L15")
 @pytest.mark.scenario(22)
 def test_an_idle_consumer_is_put_off_longer_and_longer_up_to_the_cap_and_never_offered(harness: Harness) -> None:

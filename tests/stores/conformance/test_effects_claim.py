@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import Claim
     from tests.harness.base import Harness
 
+pytestmark = pytest.mark.quick
+
 LEASE = timedelta(seconds=60)
 OVER = timedelta(seconds=61)
 

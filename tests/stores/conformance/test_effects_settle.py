@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.states import Edge
     from tests.harness.base import Harness
 
+pytestmark = pytest.mark.quick
+
 LEASE = timedelta(seconds=60)
 OVER = timedelta(seconds=61)
 DELAY = timedelta(minutes=7)
@@ -79,7 +81,6 @@ def test_each_edge_writes_what_the_table_says(harness: Harness, edge: Edge) -> N
 
 
 @pytest.mark.promise("E33")
-@pytest.mark.long_on_mongo
 def test_waiting_since_keeps_the_first_time_a_bot_asked_to_be_retried_later(harness: Harness) -> None:
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     first = claim(harness.acme, 1, LEASE)

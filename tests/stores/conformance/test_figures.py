@@ -146,7 +146,6 @@ def test_what_no_cursor_passed_is_counted_with_the_age_of_its_first_event(harnes
     assert (seen.undrained, seen.oldest_undrained, seen.undrained_tenants) == ({}, {}, 0)
 
 
-@pytest.mark.long_on_mongo
 def test_a_tenant_that_stands_is_not_hidden_by_many_that_woke_a_moment_ago(harness: Harness) -> None:
     append(harness.acme, "e1")
     harness.advance(timedelta(minutes=10))
@@ -162,7 +161,6 @@ def test_a_tenant_that_stands_is_not_hidden_by_many_that_woke_a_moment_ago(harne
     assert (seen.undrained_tenants, sum(seen.undrained.values())) == (1_102, 1_102)
 
 
-@pytest.mark.long_on_mongo
 def test_a_tick_that_nobody_takes_is_overdue(harness: Harness) -> None:
     dispatch_drains(harness.store, harness.runtime())
     assert harness.store.metrics.read(TOP).ticks_overdue["drain"] == timedelta(0)

@@ -24,7 +24,6 @@ def test_the_servers_time_is_told_as_it_is_whatever_a_processes_clock_says(harne
     assert told.tzinfo is not None
 
 
-@pytest.mark.long_on_mongo
 def test_of_any_number_of_beats_one_gets_the_tick(harness: Harness) -> None:
     tick = harness.store.maintenance.tick_due
     with ThreadPoolExecutor(8) as pool:

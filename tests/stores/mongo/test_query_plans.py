@@ -75,7 +75,7 @@ def stages(plan: dict[str, Any]) -> list[str]:
 
 @pytest.mark.promise("E25")
 @pytest.mark.scenario(56)
-@pytest.mark.parametrize("live", [6_000, pytest.param(60_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("live", [6_000, pytest.param(60_000, marks=pytest.mark.soak)])
 def test_claiming_settling_renewing_and_releasing_examine_only_their_own_rows(
     mongo_harness: MongoHarness, live: int
 ) -> None:

@@ -110,32 +110,27 @@ def test_a_second_run_does_nothing(databases: Databases) -> None:
 
 @pytest.mark.long
 @pytest.mark.promise("L20")
-@pytest.mark.parametrize("step", STEPS, ids=lambda step: step.name)
-def test_a_step_whose_process_died_before_it_was_recorded_is_done_again(
-    databases: Databases, step: schema.SchemaStep
-) -> None:
+def test_a_step_whose_process_died_before_it_was_recorded_is_done_again(databases: Databases) -> None:
     database = databases("died")
     apply_steps(database)
     whole = described(database)
-    database[RECORD].delete_one({"_id": step.number})
-    others = {each.name for other in STEPS if other.number != step.number for each in other.collections}
-    for collection in step.collections:
-        if collection.name in others or collection is step.collections[0]:
-            for model in collection.indexes:
-                if (name := model.document["name"]) in database[collection.name].index_information():
-                    database[collection.name].drop_index(name)
-        else:
-            database[collection.name].drop()
-    assert list(pending_steps(database)) == [step.name]
-    assert list(apply_steps(database)) == [step.name]
-    assert described(database) == whole
+    for step in STEPS:
+        database[RECORD].delete_one({"_id": step.number})
+        others = {each.name for other in STEPS if other.number != step.number for each in other.collections}
+        for collection in step.collections:
+            if collection.name in others or collection is step.collections[0]:
+                for model in collection.indexes:
+                    if (name := model.document["name"]) in database[collection.name].index_information():
+                        database[collection.name].drop_index(name)
+            else:
+                database[collection.name].drop()
+        assert list(pending_steps(database)) == [step.name]
+        assert list(apply_steps(database)) == [step.name]
+        assert described(database) == whole
 
 
 @pytest.mark.promise("L20")
-@pytest.mark.parametrize("step", STEPS, ids=lambda step: step.name)
-def test_a_step_is_recorded_only_once_it_is_done(
-    databases: Databases, monkeypatch: pytest.MonkeyPatch, step: schema.SchemaStep
-) -> None:
+def test_a_step_is_recorded_only_once_it_is_done(databases: Databases, monkeypatch: pytest.MonkeyPatch) -> None:
     database = databases("interrupted")
     whole = schema._ensure
 
@@ -145,9 +140,10 @@ def test_a_step_is_recorded_only_once_it_is_done(
         whole(into, collection)
 
     monkeypatch.setattr(schema, "_ensure", ensure)
-    with pytest.raises(KeyboardInterrupt):
-        apply_steps(database)
-    assert list(pending_steps(database)) == [each.name for each in STEPS if each.number >= step.number]
+    for step in STEPS:
+        with pytest.raises(KeyboardInterrupt):
+            apply_steps(database)
+        assert list(pending_steps(database)) == [each.name for each in STEPS if each.number >= step.number]
 
 
 @pytest.mark.promise("E16", "E39")

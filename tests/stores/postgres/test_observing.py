@@ -11,7 +11,7 @@ from outbox_core.common.limits import Limits
 from tests.stores.postgres.harness import PostgresHarness
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.promise("L24")
+pytestmark = [pytest.mark.quick, pytest.mark.promise("L24")]
 LISTENERS = "FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"
 
 

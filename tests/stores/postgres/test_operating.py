@@ -14,6 +14,8 @@ from outbox_core.telemetry.meters import Alarm
 from tests.stores.conformance.test_dead_letters import parked
 from tests.tasks.deployment import free_ports
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def cli(pg):

@@ -1,0 +1,98 @@
+"""The test suite's own checks: stages, leaked threads and processes, and guarantees without a passing test."""
+
+import os
+import subprocess
+import sys
+from xml.etree import ElementTree as ET
+
+import pytest
+
+from tests.acceptance.stack import ROOT
+from tests.promises import problems
+
+pytestmark = pytest.mark.long
+
+LEAKING = """
+import subprocess, threading, time
+import pymongo, pytest
+
+kept = []
+
+def start_thread(seconds):
+    threading.Thread(target=time.sleep, args=[seconds], daemon=True).start()
+
+@pytest.fixture(scope="session")
+def shared():
+    with subprocess.Popen(["sleep", "60"]) as process:
+        yield
+        process.kill()
+
+@pytest.fixture(scope="module")
+def careless():
+    start_thread(60)
+
+def test_thread(): start_thread(60)
+def test_process(): kept.append(subprocess.Popen(["sleep", "60"]))
+def test_orphan(): subprocess.run("sleep 60 &", shell=True)
+def test_client(): kept.append(pymongo.MongoClient("127.0.0.1:1"))
+def test_closed_client(): pymongo.MongoClient("127.0.0.1:1").close()
+def test_ending_thread(): start_thread(0.01)
+def test_shared(shared): ...
+def test_module(careless): ...
+"""
+
+PROMISING = """
+import pytest
+
+@pytest.mark.promise("A01")
+def test_quick(): ...
+
+@pytest.mark.long
+@pytest.mark.promise("A02")
+def test_long(): ...
+
+@pytest.mark.promise("A03")
+def test_skipped(): pytest.skip()
+
+@pytest.mark.xfail
+@pytest.mark.promise("A04")
+def test_known_failure(): assert False
+
+@pytest.mark.soak
+@pytest.mark.promise("A05")
+def test_soak(): ...
+
+@pytest.mark.alone
+def test_interrupted(): raise KeyboardInterrupt
+"""
+
+
+def run_stage(folder, tests, stage, *options):
+    (folder / "test_it.py").write_text(tests)
+    report = folder / f"{stage}.xml"
+    plugins = ["-ptests.leaks", "-ptests.promises", "-ptests.tiers", "-pxdist"]
+    subprocess.run(
+        [sys.executable, "-m", "pytest", *plugins, f"--stage={stage}", f"--junitxml={report}", *options],
+        cwd=folder,
+        env={**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        check=False,
+    )
+    return report
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="orphans are found only on Linux")
+def test_a_test_that_leaves_a_thread_or_a_process_fails(tmp_path):
+    report = run_stage(tmp_path, LEAKING, "quick", "-oleak_timeout=1")
+    failed = {case.get("name") for case in ET.parse(report).findall(".//testcase[error]")}  # noqa: S314 - our own
+    assert failed == {"test_thread", "test_process", "test_orphan", "test_client", "test_module"}
+    assert problems([report], []) == ["the stage quick has not passed; run `make stage-quick`"]
+
+
+def test_only_a_test_that_passed_in_a_stage_shows_a_guarantee(tmp_path):
+    reports = [run_stage(tmp_path, PROMISING, "quick", "-n1"), run_stage(tmp_path, PROMISING, "stores")]
+    found = problems(reports, ["A01", "A02", "A03", "A04", "A05"])
+    assert found == [f"the guarantee {one} has no passing test" for one in ("A03", "A04", "A05")]
+
+
+def test_a_stage_that_was_interrupted_or_has_not_run_has_not_passed(tmp_path):
+    assert len(problems([run_stage(tmp_path, PROMISING, "alone"), tmp_path / "stores.xml"], [])) == 2

@@ -1,0 +1,93 @@
+"""The public API accepts everything that the last release's did, as far as signatures show. Uses griffe."""
+
+import griffe
+import pytest
+
+from tests.acceptance.stack import ROOT
+from tests.acceptance.test_scaling import extract_release
+
+LAST_RELEASE = "c5231b32"
+
+PUBLIC = {
+    "common.limits": ["Limits"],
+    "dev": None,
+    "django.backend": ["OutboxBackend"],
+    "errors": None,
+    "pytest_plugin": None,
+    "settings": ["Settings"],
+    "testing": None,
+    "webhook": None,
+}
+"""The documented modules besides the package itself, with their names. None is all that a module exports."""
+
+
+def load(folder):
+    return griffe.load("outbox_core", search_paths=[folder], try_relative_path=False, allow_inspection=False)
+
+
+def public_paths(package):
+    """The package imports its names lazily, so they are read from its imports for type checkers."""
+    yield from (name for name, member in package.members.items() if member.is_alias and not member.runtime)
+    for module, names in PUBLIC.items():
+        exported = (name for name, member in package[module].members.items() if member.is_public)
+        yield from (f"{module}.{name}" for name in names or exported)
+
+
+def api(package, paths):
+    """Return a module with only these objects, wherever they are defined."""
+    module = griffe.Module("api")
+    for path in paths:
+        try:
+            member = package[path]
+            target = member.final_target if member.is_alias else member
+        except (KeyError, griffe.AliasResolutionError):
+            continue
+        alias = griffe.Alias(path.replace(".", ":"), target, parent=module)
+        alias.public = True
+        module.members[alias.name] = alias
+    return module
+
+
+def is_visible(breakage):
+    """An attribute's expression is not a part of the API. A base class is only if users catch it."""
+    if breakage.kind is griffe.BreakageKind.CLASS_REMOVED_BASE:
+        return breakage.obj.name.endswith("Error")
+    return breakage.kind is not griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE
+
+
+def breakages(old, new, paths):
+    found = griffe.find_breaking_changes(api(old, paths), api(new, paths))
+    return sorted(f"{one.obj.path}: {one.kind.value}" for one in found if is_visible(one))
+
+
+def test_nothing_of_the_last_release_is_removed_or_changed(tmp_path):
+    released = load(extract_release(tmp_path, LAST_RELEASE))
+    paths = list(public_paths(released))
+    assert {"Outbox", "install", "testing.OutboxTest", "errors.OutboxError", "dev.EmbeddedMongo"} <= set(paths)
+    assert len(api(released, paths).members) == len(paths)
+    assert breakages(released, load(ROOT), paths) == []
+
+
+SAMPLE = "class Base:\n    def send(self, name, *, tenant=None): ...\n\nclass Outbox(Base): ...\n"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reported"),
+    [
+        ("tenant=None", "tenant=None, queue=None", []),
+        ("Base", "Sending", []),
+        ("class Outbox", "class Other", ["Public object was removed"]),
+        ("def send", "def publish", ["Public object was removed"]),
+        ("tenant=None", "customer=None", ["Parameter was removed"]),
+        ("tenant=None", "tenant", ["Parameter is now required"]),
+    ],
+)
+def test_a_break_is_reported_and_a_move_to_another_module_is_not(tmp_path, old, new, reported):
+    packages = []
+    for module, text in {"before": SAMPLE, "after": SAMPLE.replace(old, new)}.items():
+        folder = tmp_path / module / "outbox_core"
+        folder.mkdir(parents=True)
+        (folder / "__init__.py").write_text(f"from outbox_core.{module} import Outbox")
+        (folder / f"{module}.py").write_text(text)
+        packages.append(load(folder.parent))
+    assert [line.partition(": ")[2] for line in breakages(*packages, ["Outbox"])] == reported
