@@ -8,6 +8,8 @@ READY := .venv/.ready
 
 # Without bytecode each of the hundreds of processes that tests start would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
+# A stage must not pass because the shell selects a part of it.
+unexport PYTEST_ADDOPTS OUTBOX_TEST_SOAK_SEED
 
 setup: $(READY)
 
@@ -63,21 +65,22 @@ stage-simulation: TEST_PROCESSES = 2
 stage-processes: TEST_PROCESSES = 5
 stage-alone stage-soak: override TEST_PROCESSES = 0
 
-# Seeds and order are fixed. The report has each test's duration.
+# Seeds are fixed, and each file runs in order in one process. The report has the commit and each test's duration.
 stage-%: servers postgres
 	@rm -f $(REPORTS)/$*.*
-	PYTHONHASHSEED=0 $(BIN)/pytest --stage=$* --junitxml=$(REPORTS)/$*.xml -n $(TEST_PROCESSES) --dist worksteal \
-		--randomly-seed=0 --randomly-dont-reorganize
+	PYTHONHASHSEED=0 $(BIN)/pytest --stage=$* --junitxml=$(REPORTS)/$*.xml -n $(TEST_PROCESSES) \
+		--dist loadfile --no-loadscope-reorder --randomly-seed=0 --randomly-dont-reorganize \
+		-o junit_suite_name=$$(git describe --always --dirty)
 
 # Random inputs, exhaustive and timing tests, one at a time, for MINUTES. Each round has a new seed.
-# SEED=7 runs the round of that seed, and TESTS=path selects tests.
+# SEED=7 runs the round of that seed up to its first failure, however long that takes, and TESTS=path selects tests.
 MINUTES ?= 30
 soak: servers postgres
 	@end=$$(($$(date +%s) + 60 * $(MINUTES))); \
 	while [ $$(date +%s) -lt $$end ]; do \
 		seed=$(or $(SEED),$$(date +%s)); \
-		echo "To repeat this round: make soak SEED=$$seed"; \
-		OUTBOX_TEST_SOAK_SEED=$$seed PYTHONHASHSEED=$$seed $(BIN)/pytest -q --stage=soak --until=$$end \
+		echo "To repeat this round: make soak SEED=$$seed TESTS='$(TESTS)'"; \
+		OUTBOX_TEST_SOAK_SEED=$$seed PYTHONHASHSEED=$$seed $(BIN)/pytest -q --stage=soak $(if $(SEED),--exitfirst,--until=$$end) \
 			--randomly-seed=$$seed --hypothesis-seed=$$seed $(TESTS) || exit; \
 		$(if $(SEED),break;) \
 	done

@@ -17,6 +17,9 @@ _PR_SET_CHILD_SUBREAPER = 36
 _PER_PROCESS = ("outbox-async_", "outbox-asyncio", "asyncio_", "outbox-events_")
 """The threads that the outbox starts once in a process, and that wait for work until it exits."""
 
+parents = {os.getpid()}
+"""The processes that start programs for tests."""
+
 _known_threads = set()
 _known_pids = set()
 _module_fixtures = []
@@ -90,7 +93,13 @@ def _require_ended(timeout_s):
 
 def _new_threads():
     new = [thread for thread in threading.enumerate() if thread not in _known_threads]
-    return [thread for thread in new if not thread.name.startswith(_PER_PROCESS) and not _is_closed_monitor(thread)]
+    return [thread for thread in new if not _waits_for_work(thread) and not _is_closed_monitor(thread)]
+
+
+def _waits_for_work(thread):
+    frame = sys._current_frames().get(thread.ident)
+    is_idle = frame is None or frame.f_code.co_name in {"_worker", "select"}
+    return thread.name.startswith(_PER_PROCESS) and is_idle
 
 
 def _is_closed_monitor(thread):
@@ -100,10 +109,12 @@ def _is_closed_monitor(thread):
 
 
 def _new_processes():
-    children = []
+    running = []
     for pid in set(psutil.pids()) - _known_pids:
-        with suppress(ChildProcessError, psutil.NoSuchProcess):
-            ended, _status = os.waitpid(pid, os.WNOHANG)  # It raises unless the process is a child of this one.
-            if not ended:
-                children.append(psutil.Process(pid))
-    return children
+        with suppress(ChildProcessError):
+            os.waitpid(pid, os.WNOHANG)  # Nothing else waits for an orphan that has ended.
+        with suppress(psutil.Error):
+            process = psutil.Process(pid)
+            if process.ppid() in parents and process.status() != psutil.STATUS_ZOMBIE:
+                running.append(process)
+    return running

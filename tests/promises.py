@@ -49,8 +49,12 @@ def problems(reports, guarantees):
 
 def main(folder):
     guarantees = guaranteed(Path(__file__).parents[1])
-    if found := problems([Path(folder, f"{stage}.xml") for stage in RELEASE_STAGES], guarantees):
+    reports = [Path(folder, f"{stage}.xml") for stage in RELEASE_STAGES]
+    if found := problems(reports, guarantees):
         sys.exit("\n".join(found))
+    for report in reports:
+        suite = ET.parse(report).find("testsuite").attrib  # noqa: S314 - pytest wrote it
+        sys.stdout.write(f"{report.stem}: {suite['tests']} tests in {float(suite['time']):.0f} s at {suite['name']}\n")
     sys.stdout.write(f"All stages have passed, and each of the {len(guarantees)} guarantees has a passing test.\n")
 
 

@@ -60,13 +60,15 @@ def stage_of(item):
 
 
 def _is_selected(item, stage):
-    if stage == "soak" and (item.get_closest_marker("hypothesis") or item.get_closest_marker("varied")):
+    if stage == "release":
+        return stage_of(item) in RELEASE_STAGES
+    if stage == "soak" and SOAK and (item.get_closest_marker("hypothesis") or item.get_closest_marker("varied")):
         return True
     return stage_of(item) == stage
 
 
 def pytest_addoption(parser):
-    parser.addoption("--stage", choices=[*RELEASE_STAGES, "soak"], help="run only the tests of this stage")
+    parser.addoption("--stage", choices=[*RELEASE_STAGES, "release", "soak"], help="run only the tests of this stage")
     parser.addoption("--until", type=float, help="start no test after this Unix time")
 
 
@@ -76,6 +78,8 @@ def pytest_collection_modifyitems(config, items):
         selected = {item: None for item in items if _is_selected(item, stage)}
         config.hook.pytest_deselected(items=[item for item in items if item not in selected])
         items[:] = selected
+    if stage == "release":  # A run that stops at its first failure then often starts no server.
+        items.sort(key=needs_server)
     if SOAK:  # A short run then samples every kind of test.
         random.Random(SEED).shuffle(items)  # noqa: S311 - a repeatable order
 

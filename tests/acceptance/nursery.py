@@ -1,6 +1,6 @@
 """Starts programs from a process that has imported what they import: two of three seconds of each start are imports.
 
-`python -m tests.acceptance.nursery` reads requests on stdin, a JSON line each, and answers each with a line: for
+It imports its arguments, reads requests on stdin, a JSON line each, and answers each with a line: for
 {"module", "words", "env", "cwd", "log"} it forks, and the child runs the module as `python -m` does, the leader of a
 session of its own; {"ended": pid} is answered with the exit code, or null. What it started ends with its stdin.
 """
@@ -75,13 +75,14 @@ class Born(subprocess.Popen[bytes]):
 class Nursery:
     """The far end: one for a process of tests."""
 
-    def __init__(self) -> None:
+    def __init__(self, imported: Sequence[str]) -> None:
         self._lock = threading.Lock()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.acceptance.nursery"],
+            [sys.executable, "-P", __file__, *imported],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd=ROOT,
+            env={"PYTHONHASHSEED": "0", **os.environ, "PYTHONPATH": str(ROOT)},
             start_new_session=True,
         )
 
@@ -106,12 +107,13 @@ class Nursery:
 
 
 @cache
-def nursery() -> Nursery:
+def nursery(imported: Sequence[str] = IMPORTED) -> Nursery:
     """Return the one of this process."""
-    from tests.leaks import kept_for_the_session  # noqa: PLC0415 - the forked programs must not import pytest
+    from tests import leaks  # noqa: PLC0415 - the forked programs must not import pytest
 
-    with kept_for_the_session():
-        made = Nursery()
+    with leaks.kept_for_the_session():
+        made = Nursery(imported)
+    leaks.parents.add(made._process.pid)
     atexit.register(made.close)
     return made
 
@@ -155,12 +157,13 @@ def _become(request: Mapping[str, Any]) -> None:
     os.environ.update(request["env"])
     sys.path[0] = request["cwd"]
     sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    sys.dont_write_bytecode = "PYTHONDONTWRITEBYTECODE" in os.environ
     sys.argv = [request["module"], *request["words"]]
     runpy.run_module(request["module"], run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":
-    for name in IMPORTED:
+    for name in sys.argv[1:]:
         importlib.import_module(name)
     gc.freeze()
     if (job := _wait_for_a_birth()) is not None:

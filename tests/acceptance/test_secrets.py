@@ -182,14 +182,10 @@ def rules(stack: Stack, planted: Planted) -> None:
     patiently(lambda: add_subscription(stack.outbox.tenant("acme"), rule))
 
 
-def each_format(*first: str) -> list[object]:
-    """Return the formats of logs: `first` in every run, and each."""
-    every = ("plain", "json", "console")
-    return [pytest.param(name, marks=() if name in first else pytest.mark.long) for name in every]
+LOG_FORMATS = ["json", "plain", "console"]
 
 
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("log_format", each_format("plain", "json"))
+@pytest.mark.parametrize("log_format", LOG_FORMATS)
 def test_no_secret_is_logged_stored_or_exported_by_a_worker_whatever_fails(
     log_format: str, guarded: Stack, planted: Planted, own_broker: EmbeddedRedis, collector: Collector
 ) -> None:
@@ -222,7 +218,7 @@ def test_no_secret_is_logged_stored_or_exported_by_a_worker_whatever_fails(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("log_format", each_format("plain"))
+@pytest.mark.parametrize("log_format", LOG_FORMATS)
 def test_no_secret_is_told_by_a_process_that_is_refused_or_finds_nobody(
     log_format: str, guarded: Stack, planted: Planted
 ) -> None:
@@ -255,7 +251,7 @@ def test_no_secret_is_told_by_a_process_that_is_refused_or_finds_nobody(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("log_format", each_format("json"))
+@pytest.mark.parametrize("log_format", LOG_FORMATS)
 def test_no_secret_is_told_of_a_collector_that_is_away(log_format: str, guarded: Stack, planted: Planted) -> None:
     stack, away = guarded, f"http://ada:{planted.token}@{HOST}:{free_port()}/"
     rules(stack, planted)

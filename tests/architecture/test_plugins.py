@@ -15,6 +15,7 @@ pytestmark = pytest.mark.long
 LEAKING = """
 import subprocess, threading, time
 import pymongo, pytest
+from tests.acceptance.nursery import nursery
 
 kept = []
 
@@ -34,6 +35,8 @@ def careless():
 def test_thread(): start_thread(60)
 def test_process(): kept.append(subprocess.Popen(["sleep", "60"]))
 def test_orphan(): subprocess.run("sleep 60 &", shell=True)
+def test_forked(tmp_path):
+    nursery(()).start("timeit", ["import time; time.sleep(60)"], env={}, cwd=tmp_path, log=tmp_path / "log")
 def test_client(): kept.append(pymongo.MongoClient("127.0.0.1:1"))
 def test_closed_client(): pymongo.MongoClient("127.0.0.1:1").close()
 def test_ending_thread(): start_thread(0.01)
@@ -84,7 +87,7 @@ def run_stage(folder, tests, stage, *options):
 def test_a_test_that_leaves_a_thread_or_a_process_fails(tmp_path):
     report = run_stage(tmp_path, LEAKING, "quick", "-oleak_timeout=1")
     failed = {case.get("name") for case in ET.parse(report).findall(".//testcase[error]")}  # noqa: S314 - our own
-    assert failed == {"test_thread", "test_process", "test_orphan", "test_client", "test_module"}
+    assert failed == {"test_thread", "test_process", "test_orphan", "test_forked", "test_client", "test_module"}
     assert problems([report], []) == ["the stage quick has not passed; run `make stage-quick`"]
 
 

@@ -13,12 +13,15 @@ PUBLIC = {
     "dev": None,
     "django.backend": ["OutboxBackend"],
     "errors": None,
+    "operations.tasks.query": ["TaskQuery"],
     "pytest_plugin": None,
     "settings": ["Settings"],
+    "tasks.protocols": ["TaskSteps", "AsyncTaskSteps"],
+    "tasks.steps.api": ["Steps", "AsyncSteps"],
     "testing": None,
     "webhook": None,
 }
-"""The documented modules besides the package itself, with their names. None is all that a module exports."""
+"""What users import from other modules than the package, or get from a call. None is all that a module exports."""
 
 
 def load(folder):

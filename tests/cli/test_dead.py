@@ -233,7 +233,7 @@ outbox.close()
 ROWS, RATE = 5_000, 1_000
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.promise("O01")
 @pytest.mark.scenario(19)
 @pytest.mark.timeout(300)

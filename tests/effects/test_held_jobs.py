@@ -31,8 +31,6 @@ class Worker:
     """Holds one claim of `count` effects for each tenant. Nothing happens in the background."""
 
     def __init__(self, harness, count, *faults, tenants=(ACME,), **bot):
-        if harness.name == "mongo":
-            harness.local_clock.freeze()
         self.harness, self.ran, self.jobs = harness, [], []
         bots = {"bot": Bot(bot_id="bot", function=lambda run: self.ran.append(run.effect_id), **bot)}
         self.runtime = runtime = harness.runtime(bots, effect_lease=LEASE)

@@ -190,7 +190,7 @@ def test_an_array_is_split_into_its_items(items):
         list(_items(io.BytesIO(raw[:-1]), 10_000))
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.usefixtures("named_database")
 @pytest.mark.parametrize("form", ["cloudevents", "github"])
 @pytest.mark.parametrize(("depth", "message"), [(1, "10,000 invalid items"), (2, "the item at byte 1 is over")])

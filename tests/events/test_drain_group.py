@@ -25,8 +25,6 @@ class Deployment:
     """Three tenants that have each run one event, and have a second with the same id to drain."""
 
     def __init__(self, harness, **limits):
-        if harness.name == "mongo":
-            harness.local_clock.freeze()
         self.harness, self.ran = harness, []
         self.runtime = harness.runtime({"bot": self.bot}, adaptive=True, **limits)
         self.stores = {tenant: harness.store.tenant(tenant) for tenant in TENANTS}

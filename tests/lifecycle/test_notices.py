@@ -164,10 +164,9 @@ def test_a_batch_ends_with_its_slice_and_what_was_observed_is_acknowledged(
 ) -> None:
     store, cache = harness.acme, Cache()
     watched(store, harness.runtime(), 3)
-    cache.on_call = lambda _: harness.advance(2 * harness.limits.slice_time) if harness.name == "memory" else None
+    cache.on_call = lambda _: harness.clock.advance(2 * harness.limits.slice_time)
     one = observer(cache, idempotent=not transactional, transactional=transactional)
-    slices = timedelta(seconds=1) if harness.name == "memory" else timedelta(microseconds=1)
-    report = observe_lifecycle(store, harness.runtime(slice_time=slices), one)
+    report = observe_lifecycle(store, harness.runtime(slice_time=timedelta(seconds=1)), one)
     assert (report.observed, report.more, len(cache.told), cursor(store)) == (1, True, 1, 1)
 
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from itertools import pairwise
+from multiprocessing import resource_tracker
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -25,6 +26,7 @@ from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.base import ACME
 from tests.harness.lifecycle import tell_many
 from tests.harness.surroundings import KnownBots
+from tests.leaks import kept_for_the_session
 from tests.simulation.observing import Cache, cursor, delete, observer, put_cards, restore
 
 if TYPE_CHECKING:
@@ -132,6 +134,8 @@ def test_two_processes_that_delete_one_card_at_once_make_one_event_and_are_told_
 ) -> None:
     store, cards = mongo_harness.acme, [f"c{number}" for number in range(24)]
     put_cards(store, *cards)
+    with kept_for_the_session():  # Python starts this helper once, and it ends with the process.
+        resource_tracker.ensure_running()
     context = multiprocessing.get_context("spawn")
     gate, told = context.Barrier(2), context.Queue()
     arguments = (mongo_server.url, mongo_harness.database.name, cards, gate, told)

@@ -10,7 +10,6 @@ import sys
 import tempfile
 import threading
 import time
-from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import contextmanager
 from pathlib import Path
@@ -63,9 +62,10 @@ def try_all(root: Path, files: Sequence[str], mutants: Sequence[Mutant], jobs: i
             free.put(Place(Path(folder) / str(number), root, files))
         with ThreadPoolExecutor(jobs) as pool:
             try:
-                if not _is_sound(pool, free, mutants, stop):
-                    return 2
                 results = _try_each(pool, free, mutants, stop)
+                failed = sorted({result.what for result in results.values() if result.verdict is Verdict.KILLED})
+                if not _is_sound(pool, free, mutants, [failed[job::jobs] for job in range(jobs)], stop):
+                    return 2
             finally:
                 stop.set()
                 pool.shutdown(cancel_futures=True)
@@ -74,23 +74,22 @@ def try_all(root: Path, files: Sequence[str], mutants: Sequence[Mutant], jobs: i
 
 
 def _is_sound(
-    pool: ThreadPoolExecutor, free: SimpleQueue[Place], mutants: Sequence[Mutant], stop: threading.Event
+    pool: ThreadPoolExecutor,
+    free: SimpleQueue[Place],
+    mutants: Sequence[Mutant],
+    parts: Sequence[Sequence[str]],
+    stop: threading.Event,
 ) -> bool:
-    """Say whether the tests pass without any change: where one fails, its failing with one would say nothing."""
+    """Return whether the tests that failed with a mutant pass without one. Otherwise their failure shows nothing."""
     packages = sorted({top_level(mutant.file) for mutant in mutants})
-    chosen: dict[str, set[str]] = defaultdict(set)
-    for mutant in mutants:
-        chosen[mutant.only].update(mutant.tests)
 
-    def try_part(only: str, tests: set[str]) -> Result:
-        # A file that stands there whole includes its tests.
-        words = sorted(test for test in tests if "::" not in test or test.partition("::")[0] not in tests)
+    def try_part(tests: Sequence[str]) -> Result:
         with _borrowed(free, stop) as place:
-            return place.try_unchanged([*words, *(["-k", only] if only else [])], packages, stop, _UNCHANGED_TIMEOUT_S)
+            return place.try_unchanged(tests, packages, stop, _UNCHANGED_TIMEOUT_S)
 
-    _console.print("the tests that are to notice them, on the code as it is …")
+    _console.print("the tests that detected them, on the code as it is …")
     started = time.monotonic()
-    for trial in as_completed([pool.submit(try_part, only, tests) for only, tests in chosen.items()]):
+    for trial in as_completed([pool.submit(try_part, tests) for tests in parts if tests]):
         result = trial.result()
         if result.verdict is not Verdict.SURVIVED:
             _console.print(f"they do not pass, so nothing can be said: {result.what}", style="bold red", markup=False)

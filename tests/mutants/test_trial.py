@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.long
 
 FILES = {
-    "pytest.ini": "[pytest]\naddopts = -p no:valkey -p no:xdist -p no:anyio -p no:hypothesispytest\n",
+    "pytest.ini": "[pytest]\n",
+    "conftest.py": "def pytest_addoption(parser):\n    parser.addoption('--stage')\n",
     "sums/__init__.py": "def add(a, b):\n    return a + b\n",
     "test_sums.py": "from sums import add\n\n\ndef test_add():\n    assert add(2, 3) == 5\n",
 }
@@ -78,9 +79,7 @@ def test_a_survivor_and_a_change_that_is_no_program_are_told_and_fail_the_run(
     assert {path.name for path in tree.rglob("*") if path.is_file()} == {name.rpartition("/")[2] for name in FILES}
 
 
-def test_tests_that_fail_without_any_change_end_the_run_before_it_says_anything(
-    tree: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_tests_that_fail_without_any_change_detect_no_mutant(tree: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tree / "sums" / "__init__.py").write_text("def add(a, b):\n    return a + b\n\n\nadd = None\n", "utf-8")
     assert try_all(tree, list(FILES), [changed_to("return a - b")], jobs=1) == 2
     assert "nothing can be said" in capsys.readouterr().out

@@ -10,7 +10,6 @@ import py_compile
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from dataclasses import dataclass
 from enum import Enum
@@ -18,6 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psutil
+
+from tests.acceptance.nursery import nursery
 
 if TYPE_CHECKING:
     import threading
@@ -27,6 +28,20 @@ if TYPE_CHECKING:
 
 RUN_TIMEOUT_S = 240.0
 TEST_TIMEOUT_S = 90.0
+
+_LIBRARIES = (
+    "pytest",
+    "hypothesis",
+    "pymongo",
+    "pydantic_settings",
+    "celery.app.trace",
+    "celery.worker.request",
+    "rich.table",
+    "httpx",
+    "psutil",
+    "redis",
+)
+"""They are imported once for all trials. The project's own modules must come from each trial's copy."""
 
 _GOODBYE_S = 15.0
 _POLL_S = 0.1
@@ -116,32 +131,22 @@ class Place:
             **inherited,
             "PYTHONPATH": os.pathsep.join([str(self.tree), str(self._plugins)]),
             "PYTHONDONTWRITEBYTECODE": "1",  # A change within a second that keeps the size would meet the old bytecode.
-            "PYTHONHASHSEED": "0",
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
             "TMPDIR": str(self._temporary),
             "MUTANTS_REPORT": str(self._report),
             "MUTANTS_PACKAGES": ",".join(packages),
         }
-        options = ["-q", "-p", "no:cacheprovider", "-p", "no:randomly", "-p", "mutants_witness"]
-        options += ["-m", "not soak"]  # The tests of `make test-long` must detect every mutant.
+        options = ["-q", "-p", "no:cacheprovider", "-p", "pytest_timeout", "-p", "mutants_witness"]
+        options += ["--stage=release"]  # The tests of `make test-long` must detect every mutant.
         options += ["--assert=plain"]  # Rewritten modules could not be cached.
         output = self._temporary / "output"
-        with output.open("wb") as out:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "pytest", *options, *words],
-                cwd=self.tree,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
-            give_up, code = time.monotonic() + timeout_s, None
-            with _ended(process):
-                while code is None and time.monotonic() < give_up:
-                    if stop.is_set():
-                        raise StoppedError
-                    with contextlib.suppress(subprocess.TimeoutExpired):
-                        code = process.wait(_POLL_S)
+        process = nursery(_LIBRARIES).start("pytest", [*options, *words], env=environment, cwd=self.tree, log=output)
+        give_up, code = time.monotonic() + timeout_s, None
+        with _ended(process):
+            while code is None and time.monotonic() < give_up:
+                if stop.wait(_POLL_S):
+                    raise StoppedError
+                code = process.poll()
         return code, output.read_text("utf-8", "replace")[-2_000:]
 
     def _judge(self, code: int | None, said: str) -> tuple[Verdict, str]:

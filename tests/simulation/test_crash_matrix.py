@@ -1,13 +1,14 @@
 """The crash matrix on both stores: whatever dies, stalls or wakes wherever, the oracle finds every promise kept.
 
 `make test` runs a sample in memory. `make test-long` runs every point in memory, and on MongoDB one point for each
-call of every fourth play. `make soak` runs every point of every play on MongoDB.
+call of a quarter of the plays. `make soak` runs every point of every play on MongoDB.
 """
 
 from __future__ import annotations
 
 import logging
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 import pytest
 
@@ -102,8 +103,8 @@ def played(stage: Stage, play: Play, points: list[Point]) -> Covered:
 
 def each(store: str) -> list[object]:
     cases = []
-    for number, play in enumerate(PLAYS):
-        is_sampled = store == MEMORY or play.name in ALWAYS_ON_MONGO or number % 4 == 0
+    for play in PLAYS:
+        is_sampled = store == MEMORY or play.name in ALWAYS_ON_MONGO or crc32(play.name.encode()) % 4 == 0
         marks = [play.mark] if is_sampled else [play.mark, pytest.mark.soak]
         if store in play.stores:
             cases.append(pytest.param(play, id=f"{store}-{play.name}".replace(" ", "-"), marks=marks))

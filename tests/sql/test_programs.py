@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 import psycopg
 import pytest
 
+from tests.tiers import SEED
 from tests.waiting import wait_until
 from tests.workflows.driver import Driver
 from tests.workflows.interpreter import FileLedger, register_with_files
@@ -19,7 +20,7 @@ from tests.workflows.programs import generate
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600), pytest.mark.promise("T15", "T16", "T17", "T18")]
 
-SEEDS = range(10_000, 10_060)
+SEEDS = range(SEED + 10_000, SEED + 10_060)
 
 
 class Workers:

@@ -60,7 +60,6 @@ def test_a_crash_during_a_warm_shutdown_uses_an_attempt(shop):
     assert shop.row(result)["attempts"] == 1
 
 
-@pytest.mark.soak_variants
 @pytest.mark.parametrize(
     ("send", "stop", "variables"),
     [(os.kill, signal.SIGTERM, REMAP), (os.killpg, signal.SIGTERM, REMAP), (os.kill, signal.SIGQUIT, {})],

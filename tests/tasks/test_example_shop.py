@@ -78,6 +78,7 @@ def counts(shop):
     return [shop.database[name].count_documents({}) for name in ("gateway_charges", "reservations", "shipments")]
 
 
+@pytest.mark.soak
 def test_an_order_is_charged_reserved_and_shipped_once_although_its_worker_is_killed_at_each_step(shop, web):
     shop.environment["OUTBOX_TRANSACTIONAL_TIME_LIMIT"] = "5s"  # A transaction's lease outlasts this.
     (shop.folder / "stalling.py").write_text(STALLING)

@@ -96,7 +96,7 @@ def test_a_worker_that_is_full_of_ordinary_tasks_leaves_durable_ones_to_a_free_w
 
 @pytest.mark.soak_variants
 @pytest.mark.promise("E30", "E42", "O08", "O09")
-@pytest.mark.parametrize(("new", "old"), [(3, 0), (2, 1)])
+@pytest.mark.parametrize(("new", "old"), [(2, 1), (3, 0)])
 def test_priority_tenants_and_pauses_apply_across_workers(deploy, new, old):
     shop = deploy()
     outbox = shop.app.outbox

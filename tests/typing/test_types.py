@@ -33,8 +33,7 @@ def run(folder, paths, *words):
     return subprocess.run(argv, cwd=folder, env=environment, capture_output=True, text=True, check=False).stdout
 
 
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("stubs", [(), ("stubs",)], ids=["alone", "celery-types"])
+@pytest.mark.parametrize("stubs", [(), pytest.param(("stubs",), marks=pytest.mark.soak)], ids=["alone", "celery-types"])
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
 def test_exactly_the_wrong_lines_are_reported(tools, tmp_path, checker, stubs):
     (tmp_path / "calls.py").write_text(CALLS)

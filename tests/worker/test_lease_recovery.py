@@ -26,8 +26,6 @@ LEASE = timedelta(seconds=30)
 
 class Worker:
     def __init__(self, harness, name, *faults):
-        if harness.name == "mongo":
-            harness.local_clock.freeze()
         self.harness = harness
         runtime = harness.runtime({"bot": Bot(bot_id="bot", function=print)}, effect_lease=LEASE)
         self.runtime = replace(runtime, worker=name)

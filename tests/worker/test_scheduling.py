@@ -15,8 +15,6 @@ from tests.waiting import wait_until
 
 
 def logged(harness, bot, events, **limits):
-    if harness.name == "mongo":
-        harness.local_clock.freeze()
     runtime = harness.runtime({"bot": bot}, adaptive=True, **limits)
     add_subscription(harness.acme, subscription("s"))
     append(harness.acme, runtime, *(f"e{number}" for number in range(events)))

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from tests.harness.on_mongo import MongoHarness
 
-pytestmark = pytest.mark.long
 
 EACH = 400
 """How many rows there are in each state, and how many of them share each moment."""

@@ -122,7 +122,7 @@ def test_workers_beat_and_flower(pg, start, redis_server, tmp_path, app, variabl
     assert not [word for word in ("Mongo", "Traceback") if word in worker.log.read_text() + beat.log.read_text()]
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_the_demo():
     output = subprocess.check_output([sys.executable, "-m", "examples.postgres.demo"], cwd=ROOT, text=True)
     assert output.count("matches the table") == 2
