@@ -197,7 +197,7 @@ class OutboxTest:
             if self.now >= end:
                 return list(attempted.values())
             times = [*self._due_times(), *self._permit_times(), *self._occurrences(), *self._pause_ends()]
-            self.advance(min([end, *(at for at in times if at and at > self.now)]) - self.now)
+            self.advance(min([end, *(at for at in times if at > self.now)]) - self.now)
 
     def _due_times(self) -> list[datetime]:
         return [due for one in self._documents() if (due := _due(one))]
