@@ -30,6 +30,7 @@ def stack(tmp_path, monkeypatch, mongo_server, redis_server, database_name):
         yield stack
 
 
+@pytest.mark.long
 @pytest.mark.promise("C01", "L05")
 def test_events_reach_their_bot_and_deletions_their_observer(stack):
     stack.fresh = True

@@ -30,7 +30,7 @@ def application(stack):
     return stack.outbox
 
 
-@pytest.mark.quick
+@pytest.mark.long
 @pytest.mark.promise("E42", "C11")
 def test_one_event_occupies_six_processes_and_a_quick_bot_runs_beside_them(stack, application):
     for number in range(6):

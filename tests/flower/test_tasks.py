@@ -104,6 +104,7 @@ def test_the_first_page_warns_about_missing_workers(client, outbox, send):
     assert "shop@web-1" in loaded(client, "/outbox/workers")
 
 
+@pytest.mark.long
 def test_no_page_waits_for_a_slow_count(client, outbox, send, monkeypatch):
     send("a")
     finish = threading.Event()

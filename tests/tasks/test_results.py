@@ -316,6 +316,7 @@ def test_without_install_the_backend_says_so():
         Celery(backend="outbox", set_as_current=False).AsyncResult("id").get(1)
 
 
+@pytest.mark.long
 def test_a_large_result_and_that_of_a_task_with_many_children_are_kept(shop):
     def fan_out(self):
         self.request.children.extend(shop.app.AsyncResult(f"{number:0120}") for number in range(40_000))

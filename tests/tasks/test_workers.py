@@ -241,7 +241,7 @@ def test_the_example_shop_with_fastapi_and_beanie(deploy):
     assert f"Receipt for order {order}" in (shop.folder / "dev/logs/worker.log").read_text()
 
 
-@pytest.mark.quick
+@pytest.mark.long
 def test_the_readme_example(deploy):
     shop = deploy()
     for name, source in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL):

@@ -112,6 +112,7 @@ def test_an_alarm_that_was_not_stored_is_told_again_and_a_stored_one_once_a_minu
     assert [one.text for one in kept.conditions] == ["it broke", "it broke again"]
 
 
+@pytest.mark.long
 def test_neither_labels_nor_alarms_grow_without_end() -> None:
     kept = Kept()
     hostile = meters(kept)

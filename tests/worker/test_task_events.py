@@ -9,7 +9,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.promise("O14"), pytest.mark.timeout(240)]
 
 
-@pytest.mark.quick
+@pytest.mark.long
 @pytest.mark.parametrize("rabbit", [False, pytest.param(True, id="rabbitmq", marks=pytest.mark.long)])
 def test_flower_turns_events_on_and_lists_tasks_and_bots_but_no_ticks(tmp_path, mongo_server, rabbit):
     (port,) = free_ports(1)

@@ -14,6 +14,8 @@ import pytest
 from beat_schedule import TICKS
 from outbox_core.common.limits import Limits
 
+pytestmark = pytest.mark.long
+
 
 def of_a_fresh_process(program: str, **environment: str) -> Any:
     """Tasks read the environment at their import, so each question is asked of a process of its own."""

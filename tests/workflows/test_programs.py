@@ -53,6 +53,7 @@ def test_a_sample_of_programs_keeps_the_rules(judged, part):
     assert judged(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", FAILED_BEFORE)
 def test_a_program_that_has_failed_before_keeps_the_rules(judged, seed):
     assert judged([seed]) == {}

@@ -33,6 +33,7 @@ def expire(harness):
     assert harness.acme.effects.reclaim()
 
 
+@pytest.mark.long
 @pytest.mark.promise("E25", "E26")
 def test_of_eight_claimers_and_a_thousand_rows_no_row_is_claimed_twice(harness: Harness) -> None:
     written = materialize(harness.acme, 1_000, now=harness.now())

@@ -518,6 +518,7 @@ def test_every_call_of_every_port_is_tried() -> None:
     assert set(ATTACKS) == calls
 
 
+@pytest.mark.long
 @pytest.mark.promise("L21")
 @pytest.mark.parametrize("call", sorted(ATTACKS))
 def test_a_handle_neither_returns_nor_changes_what_is_another_tenants(harness: Harness, call: str) -> None:

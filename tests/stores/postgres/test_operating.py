@@ -32,6 +32,7 @@ def park(pg, tenant="acme"):
     parked(pg.outbox.lifecycle.tenant(tenant), 2)
 
 
+@pytest.mark.long
 def test_concurrent_migrations_apply_each_step_once(pg):
     with ThreadPoolExecutor(4) as pool:
         outboxes = [pg.open(postgres_url=pg.server.url, postgres_schema="other") for _ in range(4)]
