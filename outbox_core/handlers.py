@@ -166,11 +166,13 @@ def observer(
     transactional: bool = False,
     idempotent: bool = False,
     time_limit: Duration | None = None,
+    all_tenants: bool = False,
 ) -> Callable[[_Function], _Function]:
     """Register `function(observation)` as a consumer's observer. It receives an `Observation`.
 
     `start` is where a new consumer begins: "beginning", or "latest", which requires `reconcile`. `reconcile` is called
-    with a `Reconciliation` when the stream cannot supply the full history.
+    with a `Reconciliation` when the stream cannot supply the full history. With `all_tenants`, workers register the
+    consumer for each tenant that has an event.
 
     A transactional observer writes only through `observation.transaction`, and processes each event exactly once. Other
     observers may receive one event twice, or a whole batch if `idempotent` is set. Raises ConfigurationError if the id
@@ -188,6 +190,7 @@ def observer(
             reconcile=reconcile,
             transactional=transactional,
             idempotent=idempotent,
+            all_tenants=all_tenants,
             time_limit=_time_limit(f"observer {consumer_id!r}", time_limit),
         )
         if handler.start is Start.LATEST and reconcile is None:

@@ -21,6 +21,8 @@ from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.bots import Bot
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.handlers import Registry, observers, projectors, registry
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.ticks import register_if_new
 from outbox_core.outbox import Outbox
 from outbox_core.runtime import Runtime
 from outbox_core.settings import Settings
@@ -87,6 +89,7 @@ class LocalOutbox(Outbox):
         super().__init__(settings, hints=self._turns, offers=self._turns, stopping=lambda: False, tasks=tasks)
         self.stores_directly = True
         self.entries = Entries()
+        self.before_draining: Callable[[], None] = lambda: None
         self._resources = PerProcess(self._open, survives_patch=True)  # The data exists nowhere else.
 
     def settle_all(self) -> None:
@@ -104,11 +107,13 @@ class LocalOutbox(Outbox):
         reached = dict[str, int]()
         for _ in range(_MAX_ROUNDS):
             end_timed_pauses(self.store, self.runtime)
-            progressed = fire_schedules(self.store, self.runtime) > 0
+            progressed = self._observe()
+            progressed |= fire_schedules(self.store, self.runtime) > 0
             progressed |= Firing(self.store, self.runtime, self.entries).fire_all() > 0
             for tenant in maintenance.tenants_to_unblock():
                 unblock(self.tenant(tenant), self.runtime.hints)
             for tenant in sorted({*maintenance.undrained_tenants("", _ALL_TENANTS), *maintenance.due_tenants()}):
+                self.before_draining()
                 drained = self.drain_tenant(tenant)
                 report = self.run_slice(tenant)
                 if drained is not None and drained.reached_seq != reached.get(tenant):
@@ -124,6 +129,16 @@ class LocalOutbox(Outbox):
             if not progressed:
                 return
         raise OutboxError("endless loop: new work keeps being created; check for a bot that triggers itself")
+
+    def _observe(self) -> bool:
+        """Deliver to the followers and to the observers of all tenants. Returns whether an observer has more to do."""
+        self._own_followers.catch_up()
+        more = False
+        for observer in (one for one in observers if one.all_tenants):
+            for store in map(self.tenant, self.store.maintenance.lifecycle_tenants("", _ALL_TENANTS)):
+                register_if_new(store, observer)
+                more |= observe_lifecycle(store, self.runtime, observer).more
+        return more
 
     @property
     def twin(self) -> MemoryStore:

@@ -26,6 +26,7 @@ from outbox_core.worker.api import WorkerMethods
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
     from outbox_core.boards.api import Boards
     from outbox_core.common.limits import Limits
@@ -34,16 +35,17 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.api import Consumers, Rows
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.lifecycle.observers import Observation, Reconciliation
     from outbox_core.local import BotsGiven, LocalOutbox, ProjectorsGiven
     from outbox_core.sources.deliveries import Ignored
     from outbox_core.sources.ingest import Ingested
 
 
 class Outbox(
+    EventMethods,
     TaskMethods,
     SignalMethods,
     ScheduleMethods,
-    EventMethods,
     OperatorMethods,
     TaskOperatorMethods,
     ScheduleOperatorMethods,
@@ -118,6 +120,19 @@ class Outbox(
         from outbox_core.lifecycle.api import Consumers
 
         return Consumers(renewed(lambda: self.lifecycle.tenant(as_id(tenant))))
+
+    def follow(
+        self, tenant: Id, observe: Callable[[Observation], object], *, reconcile: Callable[[Reconciliation], object]
+    ) -> AbstractContextManager[None]:
+        """Return a context manager in which this process observes a tenant's deletions and restores, in order.
+
+        `reconcile` is called before the block begins, and its errors then propagate. It is called again if events
+        were missed or `observe` has raised. Nothing is stored, so any number of processes can follow.
+        """
+        from outbox_core.lifecycle.following import Follower
+
+        follower = Follower(lambda: self.lifecycle.tenant(as_id(tenant)), self.runtime, observe, reconcile)
+        return self._own_followers.following(follower)
 
     def rows(self, tenant: Id = DEFAULT_TENANT) -> Rows:
         """Return the API that deletes and restores a tenant's rows in the table OUTBOX_POSTGRES_TABLE."""

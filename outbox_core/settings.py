@@ -46,6 +46,7 @@ _DATABASE = re.compile(r"[A-Za-z0-9_-]{1,63}", re.ASCII)
 _HOST = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\.?", re.ASCII)
 _SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
 _SHORTEST_KEY, _LONGEST_KEY = 24, 64
+_HEADER_VALUE = re.compile(r"(?!whsec_)[!-~]([ -~]*[!-~])?")
 _SECRETS_FORM = 'must be a JSON object of names and secrets, for example {"shop": "whsec_…"}'
 _SWITCH = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
 
@@ -141,7 +142,7 @@ def _github_secret(value: object) -> object:
 
 
 def _webhook_secrets(value: object) -> object:
-    """Read {"name": "whsec_…"} or {"name": ["whsec_new…", "whsec_old…"]}, and never echo a secret."""
+    """Read {"name": "whsec_…"} or {"name": ["whsec_new…", "whsec_old…"]} or {"name": {"header": "…"}}. Echo none."""
     if not isinstance(value, str):
         return value
     try:
@@ -155,8 +156,15 @@ def _webhook_secrets(value: object) -> object:
         by_name[name] = tuple(secrets) if isinstance(secrets, list) else (secrets,)
         if not is_id(name):
             raise ValueError(f"{safe_repr(name)} is not a valid secret name; use up to 64 of A-Z a-z 0-9 . _ -")
-        if not by_name[name] or not all(_is_webhook_secret(secret) for secret in by_name[name]):
-            raise ValueError(f"{name}: a secret must be whsec_ followed by 24 to 64 random bytes in Base64")
+        if isinstance(secrets, dict) and secrets.keys() == {"header"}:
+            by_name[name] = (secrets["header"],)
+            if not isinstance(secrets["header"], str) or not _HEADER_VALUE.fullmatch(secrets["header"]):
+                raise ValueError(f"{name}: a header's value must be one line of ASCII, and not a signing secret")
+        elif not by_name[name] or not all(_is_webhook_secret(secret) for secret in by_name[name]):
+            raise ValueError(
+                f"{name}: a secret must be whsec_ followed by 24 to 64 random bytes in Base64; "
+                'write a header\'s value as {"header": "…"}'
+            )
     return by_name
 
 
@@ -378,7 +386,7 @@ def secrets_of(settings: Settings) -> Iterator[str]:
     if settings.github_secret is not None:
         yield settings.github_secret.get_secret_value()
     for signing in (secret.get_secret_value() for secrets in settings.webhook_secrets.values() for secret in secrets):
-        yield from (signing, signing.removeprefix(_SECRET_PREFIX))
+        yield from (signing, signing.removeprefix(_SECRET_PREFIX).rpartition(" ")[2])  # Also without "Bearer ".
     for variable in _OTEL_HEADERS:
         for header in os.environ.get(variable, "").split(","):
             value = header.partition("=")[2].strip()

@@ -23,7 +23,14 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import WorkerStore
     from outbox_core.events.model import Event, LogEntry, Undecodable
     from outbox_core.events.schedules import ScheduleStore
-    from outbox_core.events.store import Cursor, DrainProgress, EventLog, JournalEntry, SubscriptionStore
+    from outbox_core.events.store import (
+        Cursor,
+        DeclarationStore,
+        DrainProgress,
+        EventLog,
+        JournalEntry,
+        SubscriptionStore,
+    )
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
@@ -103,6 +110,10 @@ class Store(Protocol):
     @property
     def task_schedules(self) -> TaskScheduleStore:
         """The schedules of tasks, of all tenants."""
+
+    @property
+    def declarations(self) -> DeclarationStore:
+        """The subscriptions that tasks declare for all tenants."""
 
     @property
     def workers(self) -> WorkerStore:

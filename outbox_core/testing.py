@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
+from weakref import WeakSet
 
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.effects.admission import Admission
@@ -26,11 +27,13 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.events.append import Appended
+    from outbox_core.events.subscribing import NamedTask
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.local import BotsGiven, ProjectorsGiven
 
 _START = datetime(2030, 1, 1, tzinfo=UTC)
 _PAGE = 1_000
+_loaded_apps: WeakSet[Any] = WeakSet()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,6 +102,7 @@ class OutboxTest:
         if app is not None and not hasattr(app, "outbox"):
             raise ConfigurationError("OutboxTest: the app has no outbox; call install(app) first")
         self._app = app
+        self._task_count = 0
         self._redirections = ExitStack()
         self.tenant = tenant
         self._clock = MemoryClock(start, frozen=True)
@@ -113,6 +117,7 @@ class OutboxTest:
         )
         self._sql = KitCalls(self.outbox, None if app is None else app.outbox)
         self.outbox.test_calls = self._sql
+        self.outbox.before_draining = self._declare
 
     def __enter__(self) -> Self:
         if (app := self._app) is not None:
@@ -120,6 +125,7 @@ class OutboxTest:
             self._redirections.enter_context(_results_in_memory(app))
             self._redirections.callback(app.outbox_installation.tasks.lifespan.leave)
             self._add_entries(app)
+            self._declare()
         self._redirections.enter_context(self._sql.watching())
         return self
 
@@ -128,14 +134,29 @@ class OutboxTest:
             self.outbox.entries, _reasons = app.outbox_installation.read_entries()
             EntrySync(self.outbox.store, self.outbox.runtime, self.outbox.entries).sync()
 
+    def _declare(self) -> None:
+        """Store the subscriptions of new tasks. The code that publishes an event does not import its subscribers."""
+        if (app := self._app) is None:
+            return
+        if self.outbox.twin.storage.documents("board_events") and app not in _loaded_apps:
+            app.loader.import_default_modules()
+            _loaded_apps.add(app)
+        if len(app.tasks) != self._task_count:
+            self._task_count = len(app.tasks)
+            self.outbox.declare_subscriptions()
+
     def __exit__(self, *exc: object) -> None:
         self._redirections.close()
 
     # Actions
 
-    def subscribe(self, sub_id: str, bot_id: str, **rule: Any) -> Subscription:  # noqa: ANN401 - as Outbox.subscribe
+    def subscribe(self, sub_id: str, bot_id: str | NamedTask, **rule: Any) -> Subscription:  # noqa: ANN401 - as Outbox.subscribe
         """Create a subscription for the test's tenant; keywords as in `Outbox.subscribe`."""
         return self.outbox.subscribe(self.tenant, sub_id, bot_id, **rule)
+
+    def publish(self, type: str, data: object = None, **fields: Any) -> str:  # noqa: A002, ANN401 - as Outbox.publish
+        """Publish an event, by default for the test's tenant; keywords as in `Outbox.publish`."""
+        return self.outbox.publish(type, data, **{"tenant": self.tenant, **fields})
 
     def append(self, **event: Any) -> Appended:  # noqa: ANN401 - as Outbox.append
         """Append an event to the test's tenant; keywords as in `Outbox.append`."""
@@ -150,6 +171,7 @@ class OutboxTest:
         """Move the clock forward without running anything. Raises ValueError if `delta` is negative."""
         delta = _duration(delta, "advance")
         self._sql.collect()
+        self._declare()
         self._clock.advance(delta)
 
     def drain_and_run_all(self) -> list[Ran]:
@@ -200,7 +222,13 @@ class OutboxTest:
             self.advance(min([end, *(at for at in times if at > self.now)]) - self.now)
 
     def _due_times(self) -> list[datetime]:
-        return [due for one in self._documents() if (due := _due(one))]
+        return [*(due for one in self._documents() if (due := _due(one))), *self._observer_retries()]
+
+    def _observer_retries(self) -> list[datetime]:
+        automatic = {observer.consumer_id for observer in self.outbox.runtime.observers if observer.all_tenants}
+        consumers = self.outbox.twin.storage.documents("lifecycle_consumer_cursors").values()
+        failing = [one["failing"] for one in consumers if one["consumer_id"] in automatic and one.get("failing")]
+        return [one["next_attempt_at"] for one in failing if one["next_attempt_at"] > self.now]
 
     def _permit_times(self) -> list[datetime]:
         store = self.outbox.store
@@ -241,10 +269,11 @@ class OutboxTest:
         """The dead-lettered effects."""
         return [effect for effect in self._all_effects() if effect.dead]
 
-    def events(self, type: str | None = None) -> list[Event]:  # noqa: A002 - the event field's name
-        """Return the events of the test's tenant in order, optionally filtered by type."""
+    def events(self, type: str | None = None, *, tenant: str | None = None) -> list[Event]:  # noqa: A002 - the event field's name
+        """Return the events of a tenant, by default the test's, in order, optionally filtered by type."""
+        self._sql.collect()
         found: list[Event] = []
-        log = self.outbox.tenant(self.tenant).log
+        log = self.outbox.tenant(tenant or self.tenant).log
         after = 0
         while entries := log.read_after(after, _PAGE):
             found += [entry for entry in entries if isinstance(entry, Event)]

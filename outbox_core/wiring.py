@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, TypeVar
@@ -31,8 +31,10 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.hints import Hints
     from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.lifecycle.following import Followers
     from outbox_core.lifecycle.store import LifecycleDatabase
     from outbox_core.store import Store
+    from outbox_core.stores.listening import SharedListener
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.stores.mongo.retention import EventRetention
     from outbox_core.stores.postgres.store import PostgresStore
@@ -55,6 +57,7 @@ class ProcessResources:
     postgres: PostgresStore | None = None
     retention: EventRetention | None = None
     finder: WorkFinder | None = None
+    card_listener: SharedListener | None = None
 
     def close(self) -> None:
         """Flush the metrics and close the connection."""
@@ -102,6 +105,7 @@ class Wiring(OutboxBase):
         self._schema_ready: set[type] = set()
         self._placement = ConsumerLocation(self._postgres_holds_consumers)
         self._resources = PerProcess(self._open)
+        self._followers = PerProcess(self._new_followers)
 
     @cached_property
     def _settings(self) -> Settings:
@@ -235,7 +239,7 @@ class Wiring(OutboxBase):
         if waits and self._waiting_rows.add(self.postgres.calls, self.runtime, list(payloads())):
             return True
         if waits is not False:
-            self._waiting_rows.warn(self.runtime, "a call or signal may overtake one that waits for the relay")
+            self._waiting_rows.warn(self.runtime, "a call, signal or event may overtake one that waits for the relay")
         return False
 
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
@@ -267,16 +271,23 @@ class Wiring(OutboxBase):
         postgres = self._observed_postgres if self._settings.postgres_notify else None
         if postgres is not None:
             return postgres.watch_tenants(wake)
-        stop_listening = self.listen(lambda event: wake(event.tenant_id))
-        if self.is_lifecycle_known or not self._settings.postgres_notify:
-            return stop_listening
-        stop_watching = self.postgres.watch_tenants(wake)
+        undo = ExitStack()
+        undo.callback((self._substitute or self).listen(lambda event: wake(event.tenant_id)))
+        if (listener := self._process.card_listener) is not None:
+            undo.callback(listener.watch(wake))
+        if self._settings.postgres_notify and not self.is_lifecycle_known:
+            undo.callback(self.postgres.watch_tenants(wake))
+        return undo.close
 
-        def stop_both() -> None:
-            stop_listening()
-            stop_watching()
+    @property
+    def _own_followers(self) -> Followers:
+        """The followers in this process."""
+        return (self._substitute or self)._followers.get()  # noqa: SLF001 - the same class
 
-        return stop_both
+    def _new_followers(self) -> Followers:
+        from outbox_core.lifecycle.following import Followers
+
+        return Followers(self.watch_lifecycle)
 
     def flush_meters(self) -> None:
         """Write this process's buffered metrics, if it has connected."""
@@ -347,6 +358,7 @@ class Wiring(OutboxBase):
     def _open(self) -> ProcessResources:
         from outbox_core.stores.mongo.client import POOL_SIZE, connect, may_interrupt
         from outbox_core.stores.mongo.finding import WorkFinder
+        from outbox_core.stores.mongo.lifecycle.listening import CardListener
         from outbox_core.stores.mongo.retention import EventRetention
         from outbox_core.stores.mongo.store import MongoStore
         from outbox_core.telemetry.stored_meters import StoredMeters
@@ -356,7 +368,7 @@ class Wiring(OutboxBase):
         entropy = SystemEntropy()
         spans = _spans(settings.traces)
         postgres = open_postgres(settings)
-        store = retention = finder = None
+        store = retention = finder = card_listener = None
         disconnect: Callable[[], None] = lambda: None  # noqa: E731 - replaced below
         if postgres is None or settings.uses_mongo:
             url = settings.mongo_url.get_secret_value()
@@ -367,6 +379,7 @@ class Wiring(OutboxBase):
             disconnect = database.client.close
             meters = StoredMeters(store.metrics, clock)
             finder = WorkFinder(database, settings.limits.op_timeout)
+            card_listener = CardListener(database, settings.limits.op_timeout) if settings.hints else None
             if settings.event_retention:
                 retention = EventRetention(database, settings.event_retention, settings.limits.prune_batch)
         else:
@@ -389,7 +402,7 @@ class Wiring(OutboxBase):
             scope=self._scope,
             tasks=self.tasks,
         )
-        return ProcessResources(store, runtime, meters, disconnect, postgres, retention, finder)
+        return ProcessResources(store, runtime, meters, disconnect, postgres, retention, finder, card_listener)
 
 
 def open_postgres(settings: Settings) -> PostgresStore | None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 from outbox_core.boards.changes import (
     CardEventDraft,
     as_deleted,
+    change_board,
     change_card,
     change_columns,
     enter_column,
@@ -31,7 +32,6 @@ from outbox_core.boards.validation import (
 from outbox_core.common.ids import Id, as_id, fitting_id, require_id
 from outbox_core.effects.model import STATE_DELETE, STATE_RENAME, WATCHDOG
 from outbox_core.errors import BoardNotFoundError, InvalidInputError
-from outbox_core.events.transaction import retry_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -54,6 +54,7 @@ class CauseKeywords(TypedDict, total=False):
     reason: str
     run_id: str
     event_id: str
+    session: object
 
 
 class Boards:
@@ -83,7 +84,7 @@ class Boards:
         return self._store.cards.listed(_board(board_id), after=_card(after), limit=limit)
 
     def create_board(self, board_id: Id, columns: Iterable[str]) -> Board:
-        """Create a board with the columns in the given order. Idempotent for an identical board."""
+        """Create a board with the columns in the given order. Idempotent if it has these columns."""
         board = Board(
             tenant_id=self._store.tenant_id,
             board_id=require_id(as_id(board_id), "board"),
@@ -95,13 +96,13 @@ class Boards:
                 found = self._store.boards.get(board.board_id, transaction.transaction)
             except BoardNotFoundError:
                 return self._store.boards.put(board, transaction.transaction)
-            if found.columns != board.columns or found.binding is not None:
+            if found.columns != board.columns:
                 raise InvalidInputError(
                     f"board {board.board_id!r} already exists; its columns are {', '.join(found.columns)}"
                 )
             return found
 
-        return retry_transaction(self._store, self._runtime, body)
+        return change_board(self._store, self._runtime, body)
 
     def bind(self, board_id: Id, kind: str, target: str) -> Board:
         """Mirror the board's moves to `target` with the projector registered for `kind`. Idempotent.
@@ -124,7 +125,7 @@ class Boards:
                 return board
             return self._store.boards.put(replace(board, binding=binding), transaction.transaction)
 
-        return retry_transaction(self._store, self._runtime, body)
+        return change_board(self._store, self._runtime, body)
 
     def rename_column(
         self, board_id: Id, column: str, name: str, *, author: str = "", run_id: str = ""

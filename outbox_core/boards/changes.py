@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from outbox_core.boards.model import CARD_TYPE, Board
 from outbox_core.common.ids import fitting_id
@@ -13,6 +14,7 @@ from outbox_core.effects.model import BOARD, Attributes, Snapshot
 from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.transaction import retry_transaction, run_once
+from outbox_core.events.unjoined import warn_if_in_transaction
 from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
 from outbox_core.lifecycle.observers import forbid_in_observer
 
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
 
+
+_T = TypeVar("_T")
 
 _EXCERPT_CHARS = 2_000
 
@@ -70,6 +74,8 @@ def change_card(
     Propagates errors from `decide`. Raises InvalidInputError if the event id belongs to another card, and
     TransientError if the store is unavailable for GAP_GRACE.
     """
+    if cause.session is None:
+        warn_if_in_transaction("a card's change", "pass session= in a MongoDB transaction, or change it in a task")
     event_id = cause.event_id or runtime.entropy.token()
     recorder = LifecycleRecorder(store, runtime)
 
@@ -80,6 +86,7 @@ def change_card(
             return after, []
         stored = store.cards.put(after, transaction.transaction)
         recorder.record(transaction, before, stored, cause.author, cause.reason)
+        transaction.on_commit(recorder.notify)
         ids = [event_id, *(fitting_id(f"{event_id}.{draft.action}") for draft in drafts[1:])]
         for draft_id, draft in zip(ids, drafts, strict=True):
             event = _card_event(draft_id, cause, draft, before, stored)
@@ -87,9 +94,8 @@ def change_card(
             transaction.append_event(event, new=draft_id == event_id)
         return stored, ids
 
-    once = run_once(store, runtime, event_id, lambda transaction: stored_card(store, card_id, transaction), write)
+    once = run_once(store, runtime, event_id, partial(stored_card, store, card_id), write, cause.session)
     if once.written is not None:
-        recorder.notify()
         card, ids = once.written
         return CardChanged(card, tuple(once.published[draft_id].seq for draft_id in ids))
     # The card is read again: the transaction may have begun before the one that appended the event.
@@ -276,6 +282,12 @@ def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
             )
         return attempts[-1]
 
+    return change_board(store, runtime, body)
+
+
+def change_board(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
+    """Run the change of a board in a transaction of its own."""
+    warn_if_in_transaction("a board's change", "change it in a task, or after the commit")
     return retry_transaction(store, runtime, body)
 
 

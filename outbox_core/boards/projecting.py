@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.boards.projectors import Projection
 from outbox_core.common.user_code import require_finished
 from outbox_core.effects.outcomes import Delivered, Failed, PassedOver
-from outbox_core.effects.running import attempt, outcome_from_exception, running
+from outbox_core.effects.running import acting_for, attempt, outcome_from_exception, running
 
 if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Outcome
@@ -50,6 +50,7 @@ def project_move(runtime: Runtime, job: EventJob, event: Event) -> Outcome:
     try:
         with (
             attempt(runtime, effect, binding.kind),
+            acting_for(effect.tenant_id),
             running(runtime, job, binding.kind, runtime.limits.effect_time_limit),
         ):
             require_finished(projector.function(projection), "the projector")

@@ -26,13 +26,14 @@ class Cause:
 
     `reason` is free text, except that reasons reserved for automated changes are rejected. A change with a
     `run_id` reports on a run and launches no bots. An `event_id` makes the change idempotent; without one,
-    each call is a new change. Raises InvalidInputError.
+    each call is a new change. It joins the transaction of a MongoDB `session`. Raises InvalidInputError.
     """
 
     author: str = ""
     reason: str = ""
     run_id: str = ""
     event_id: str = ""
+    session: object = None
 
     def __post_init__(self) -> None:
         for name in ("author", "run_id", "event_id"):

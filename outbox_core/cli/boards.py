@@ -61,6 +61,9 @@ def add_board(*, tenant: str, board_id: str, columns: tuple[str, ...], as_json: 
     )
 
 
+boards.add_command(boards.commands["add"], "create")
+
+
 @tenant_command(boards, "list")
 def list_boards(*, tenant: str, as_json: bool) -> None:
     """List a tenant's boards, ordered by id.
@@ -208,8 +211,8 @@ _CARD_FIELDS = (
 _card_id = click.argument("card_id", metavar="CARD")
 _board_option = click.option("--board", "board_id", required=True, metavar="BOARD", help="Board id.")
 _change_options = stacked(
-    click.option("--author", default="", metavar="WHO", help="Author to record in the event."),
-    click.option("--reason", default="", metavar="TEXT", help="Reason to record in the event."),
+    click.option("--author", "--by", default="", metavar="WHO", help="Author to record in the event."),
+    click.option("--reason", "--why", default="", metavar="TEXT", help="Reason to record in the event."),
     click.option(
         "--run-id", default="", metavar="ID", help="Bot run making the change. If set, no bots are triggered."
     ),

@@ -45,6 +45,7 @@ _OWN_APP = "if you use install(app), run `celery -A APP outbox doctor` instead"
 def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bool, as_json: bool) -> None:
     """Create or update collections, tables and indexes by applying pending migrations. Safe to run repeatedly.
 
+    Under `celery -A APP`, it also stores the subscriptions that tasks declare with on=.
     On Atlas, --roles prints the Atlas CLI commands that create the roles.
 
     \b
@@ -85,7 +86,11 @@ def _apply(outbox: Outbox) -> list[str]:
     """Unlike a worker's start, also look for missing validators when no step is pending."""
     applied = complete_schema(mongo_database(outbox)) if outbox.settings.uses_mongo else ()
     migrated = outbox.postgres.maintenance.ensure_schema(strict=True) if outbox.settings.postgres_url else ()
-    return [*applied, *migrated, *outbox.ensure_schema()]
+    steps = [*applied, *migrated, *outbox.ensure_schema()]
+    if app := celery_app():
+        app.loader.import_default_modules()
+        outbox.declare_subscriptions()
+    return steps
 
 
 def _print_extra(extra: dict[str, list[str]]) -> None:
@@ -145,6 +150,7 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
                      subscriptions, that the app does not have
     periodic checks  a check that never ran, or is a minute overdue
     schedules        with periodic=True: the entries that depend on beat
+    subscriptions    with on=: a subscription that is not stored or active
     alarms           active alarms
     relay            with PostgreSQL: an unreachable server, a missing table
                      or privilege, or calls that have waited ten seconds

@@ -225,7 +225,8 @@ def _subscription_lines(found: SubscriptionExplanation) -> Iterator[str]:
     yield f"subscription {found.sub_id} {found.verdict}"
     if found.rule is not None:
         yield f"runs {found.rule.bot_id}, created at {moment(found.rule.created_at)}; {_terms(found.rule)}"
-        yield f"applies to events stored since the log was at sequence number {found.rule.horizon.highest}"
+        since = f"the log was at sequence number {found.rule.horizon.highest}"
+        yield f"applies to events stored since {moment(found.rule.created_at) if found.rule.declared else since}"
     if found.looked_at:
         yield f"events {found.first_seq} to {found.last_seq}: {found.matched} matched"
     for reason in found.reasons:

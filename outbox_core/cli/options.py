@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import parse_duration
 from outbox_core.common.terminal import login, say
 from outbox_core.effects.model import DEFAULT_TENANT
@@ -32,6 +33,9 @@ def stacked(*options: Decorator) -> Decorator:
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document on stdout.")
 tenant_option = click.option("--tenant", required=True, metavar="TENANT", help="Tenant id.")
+declared_or_tenant_option = click.option(
+    "--tenant", default=ALL_TENANTS, metavar="TENANT", help="Tenant id. Omit it for what tasks declare for all tenants."
+)
 default_tenant_option = click.option(
     "--tenant", default=DEFAULT_TENANT, show_default=True, metavar="TENANT", help="Tenant id."
 )

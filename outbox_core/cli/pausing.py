@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.opening import mongo_database, opened
-from outbox_core.cli.options import by_or_login_option, json_option, require_why, stacked, tenant_option
+from outbox_core.cli.options import (
+    by_or_login_option,
+    declared_or_tenant_option,
+    json_option,
+    require_why,
+    stacked,
+    tenant_option,
+)
 from outbox_core.cli.output import counted, echo, instant_text, print_json, print_table
 from outbox_core.common.terminal import say
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
@@ -61,7 +68,7 @@ def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 
 
 @pause.command("subscription")
-@tenant_option
+@declared_or_tenant_option
 @click.argument("sub_id", metavar="ID")
 @pause_options
 def pause_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
@@ -113,7 +120,7 @@ def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 
 
 @resume.command("subscription")
-@tenant_option
+@declared_or_tenant_option
 @click.argument("sub_id", metavar="ID")
 @resume_options
 def resume_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:

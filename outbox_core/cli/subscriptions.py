@@ -7,6 +7,7 @@ import json
 import sys
 from codecs import BOM_UTF8
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,17 +15,21 @@ import click
 from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, ValidationError
 
 from outbox_core.cli.opening import load_handlers, opened, warn_if_unknown_tenant
-from outbox_core.cli.options import stacked, tenant_command
+from outbox_core.cli.options import declared_or_tenant_option, stacked, tenant_command
 from outbox_core.cli.output import print_json, print_result, print_table
+from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
+from outbox_core.events.declaring import remove_declared
 from outbox_core.events.subscribing import (
     add_subscription,
     check_handler,
     enable_subscription,
     require_storable,
+    target_of,
     unmatchable_terms,
     update_subscription,
+    with_route,
 )
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
 from outbox_core.handlers import registry
@@ -126,8 +131,9 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
         _require_reachable(sub)
     with opened() as outbox:
         if not allow_unknown_bot:
-            _require_bot(outbox, sub)
-        added = add_subscription(outbox.tenant(tenant), sub)
+            load_handlers(outbox)
+        check = (lambda _: None) if allow_unknown_bot else partial(_require_bot, outbox)
+        added = add_subscription(outbox.tenant(tenant), with_route(sub, outbox.tasks), check)
     stored = added.rule
     state = "matches" if stored.enabled else "is disabled; once enabled, it matches"
     unchanged = "" if added.fresh else " unchanged:"
@@ -170,9 +176,9 @@ def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **
     print_result({"subscription": _subscription_document(stored)}, text, as_json=as_json)
 
 
-@tenant_command(subscriptions, "list")
+@tenant_command(subscriptions, "list", declared_or_tenant_option)
 def list_subscriptions(*, tenant: str, as_json: bool) -> None:
-    """List a tenant's subscriptions, ordered by id.
+    """List a tenant's subscriptions by id, and then those that tasks declare for all tenants.
 
     \b
     JSON: {"subscriptions": [{FILE's fields of `add`, "paused",
@@ -180,7 +186,9 @@ def list_subscriptions(*, tenant: str, as_json: bool) -> None:
     "paused" is true if the subscription or its bot is paused.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        subs = outbox.tenant(tenant).subscriptions.all()
+        subs = outbox.subscriptions(tenant)
+        if not subs and tenant == ALL_TENANTS:
+            raise click.UsageError("no task declares a subscription; give --tenant to list those of a tenant")
         if not subs:
             warn_if_unknown_tenant(outbox, tenant)
     if as_json:
@@ -191,10 +199,11 @@ def list_subscriptions(*, tenant: str, as_json: bool) -> None:
 
 
 def _table_row(sub: Subscription) -> tuple[object, ...]:
-    enabled = "no"
+    enabled = "not yet" if sub.declared else "no"
     if sub.enabled:
         enabled = "paused" if sub.paused else "yes"
-    return sub.sub_id, sub.bot_id, sub.mode, enabled, sub.horizon.highest + 1, _describe_filters(sub)
+    start = "all tenants" if sub.declared else sub.horizon.highest + 1
+    return sub.sub_id, sub.bot_id, sub.mode, enabled, start, _describe_filters(sub)
 
 
 @tenant_command(subscriptions, "disable")
@@ -226,18 +235,22 @@ def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     _print_changed(sub_id, "enabled", changed=changed, as_json=as_json)
 
 
-@tenant_command(subscriptions, "remove")
+@tenant_command(subscriptions, "remove", declared_or_tenant_option)
 @_sub_id
 def remove(*, tenant: str, sub_id: str, as_json: bool) -> None:
     """Remove a subscription.
 
     Its queued effects are dropped when a worker reaches them. Exits with 1 if it does not exist.
 
+    The queued work of a subscription that a task declares still runs. It returns if a worker starts that declares it.
+
     \b
     JSON: {"sub_id", "changed": true}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        if not outbox.tenant(tenant).subscriptions.remove(sub_id):
+        if tenant == ALL_TENANTS:
+            remove_declared(outbox.store, sub_id)
+        elif not outbox.tenant(tenant).subscriptions.remove(sub_id):
             raise SubscriptionNotFoundError(f"tenant {tenant} has no subscription {sub_id!r}")
     _print_changed(sub_id, "removed", changed=True, as_json=as_json)
 
@@ -287,7 +300,7 @@ def _require_bot(outbox: Outbox, sub: Subscription) -> None:
         available = ", ".join(sorted(bot.bot_id for bot in registry)) or "none: OUTBOX_BOTS names no module"
         raise InvalidInputError(
             f"unknown bot {sub.bot_id!r}; available: {available} "
-            "(for a durable task, use `celery -A APP outbox`; if only workers define it, pass --allow-unknown-bot)"
+            "(for those of your app, use `celery -A APP outbox`; if only workers define it, pass --allow-unknown-bot)"
         )
 
 
@@ -380,9 +393,9 @@ def _parse_vars(pairs: Iterable[str]) -> dict[str, Any]:
 
 def _subscription(tenant: str, given: _SubscriptionInput) -> Subscription:
     subscription = Subscription(
-        tenant_id=tenant,
+        tenant_id=require_id(tenant, "tenant"),
         sub_id=given.id,
-        bot_id=given.bot,
+        bot_id=target_of(given.bot, {})[0],
         match=Match(**given.match.model_dump()),
         repo=given.repo,
         mode=given.mode,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from contextlib import AbstractContextManager
 
 
@@ -36,6 +37,9 @@ class CallersTransaction(Transaction, Protocol):
 
     def has_ended(self) -> bool:
         """Return whether it has committed or aborted. No I/O; any thread may call it."""
+
+    def on_end(self, *, committed: Callable[[], None] | None = None, failed: Callable[[], None] | None = None) -> None:
+        """Call `committed` after the commit, or `failed` after an abort or a commit that raised. Neither may raise."""
 
 
 class OwnTransactions(Protocol):

@@ -21,7 +21,7 @@ from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks import framework
 from outbox_core.tasks.sending.calls import RANK
 from outbox_core.tasks.serialization import decode_message, decode_outline
-from outbox_core.tasks.sql.rows import SqlSignal, decode_row, texts_about
+from outbox_core.tasks.sql.rows import decode_row, texts_about
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def _unrelayed(app: Any, result_id: str) -> Any:
         cursor.execute(f'SELECT "{schema}".django_calls(%s)', [texts_about(result_id, None)[0]])
         contents = [decode_row(payload, timedelta(0)) for (payload,) in cursor.fetchall()]
     for calls in contents:
-        for call in () if isinstance(calls, SqlSignal) else calls:
+        for call in calls if isinstance(calls, list) else ():
             if call.task_id == result_id:
                 return _result(app, result_id, call.bot_id, call.message, relayed=False)
     return None

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 MAX_QUEUE_CHARS = 200
 _LIMIT = "#limit:"
 _LARGE = "#large:"
+LAUNCH_KEYS = "#launch|"
+"""Begins the ordering keys of the launches of tasks."""
 
 MAX_PRIORITY = 255
 _MAX_ATTEMPTS = 1_000

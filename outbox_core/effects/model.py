@@ -9,11 +9,11 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import ALL_TENANTS, dead_event_key, launch_key, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
-from outbox_core.common.payload import require_json
+from outbox_core.common.payload import require_json, stored_text
 from outbox_core.effects import states
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue, large_queue
@@ -129,8 +129,8 @@ class Attributes:
 
     @property
     def machine_caused(self) -> bool:
-        """Whether the change was automatic, and so launches nothing."""
-        return self.reason in MACHINE_REASONS
+        """Whether a card's change was automatic, and so launches nothing."""
+        return self.source == BOARD and self.reason in MACHINE_REASONS
 
     @property
     def concerns_card(self) -> bool:
@@ -165,6 +165,12 @@ def expired_twice(document: Mapping[str, Any]) -> bool:
     """Return `Effect.expired_twice` for a stored effect."""
     attempts = document.get("attempts")
     return document.get("runs_alone") is True and isinstance(attempts, int) and attempts >= SUSPECT_ATTEMPTS
+
+
+def subscription_of(document: Mapping[str, Any]) -> str:
+    """Return the subscription of a stored launch or task. A called task has TASKS."""
+    origin = document.get("origin")
+    return stored_text(origin if isinstance(origin, dict) else document, "sub_id")
 
 
 def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
@@ -332,6 +338,15 @@ class Unique:
     caller: str = ""
 
 
+class Origin(NamedTuple):
+    """The subscription and event that a task runs for. It is `dependent` if removing the subscription drops it."""
+
+    sub_id: str
+    event_id: str
+    seq: int
+    dependent: bool = False
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewTask:
     """A call to be stored. `message` holds its arguments and options, which only the task's handler interprets.
@@ -343,7 +358,7 @@ class NewTask:
     a task that was. A retry has `new_arguments` if the task has chosen others than those of its run.
 
     `members` are the chords' members that cannot succeed unless this call does. See `chords` for `chord_write`.
-    `launch_id` is the effect of the subscription that made the call. `continues` are the replaced tasks whose ids a
+    It has an `origin` if a subscription has made the call. `continues` are the replaced tasks whose ids a
     later task of its chain takes over. `chunks` are those of `message` and `chord_write` that are not stored yet.
     """
 
@@ -367,7 +382,7 @@ class NewTask:
     chord_write: ChordWrite | None = None
     key: OrderingKey | None = None
     unique: Unique | None = None
-    launch_id: str = ""
+    origin: Origin | None = None
     place: Place | None = field(default=None, compare=False)
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)
     chunks: tuple[Chunk, ...] = field(default=(), compare=False, repr=False)
@@ -425,6 +440,7 @@ class StoredCall:
 
     debounce_key: str = ""
     continues: tuple[str, ...] = ()
+    origin: Origin | None = None
 
 
 @dataclass(frozen=True, slots=True)

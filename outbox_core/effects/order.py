@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from outbox_core.common.ids import TASKS
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ def parse_position(text: str, order: str, sub_id: str | None = None) -> EffectPo
         raise InvalidInputError(
             f"after: {text!r} is a cursor for the list {parsed[1]!r}, not {order!r}; use the same filters as before"
         )
-    if sub_id is not None and parsed[4] not in {None, sub_id}:
+    if sub_id is not None and parsed[4] not in {None, sub_id, TASKS}:
         raise InvalidInputError(
             f"after: {text!r} is a cursor for subscription {parsed[4]}; use the same filters as before"
         )

@@ -12,7 +12,7 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Protocol
 
-from outbox_core.common.ids import ALL_TENANTS, as_id, is_built_in, join_key, require_id, task_bot_id
+from outbox_core.common.ids import ALL_TENANTS, as_id, is_built_in, is_id, join_key, require_id, task_bot_id
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -38,6 +38,8 @@ class PauseKind(StrEnum):
 TASK_KINDS = (PauseKind.BOT, PauseKind.PATTERN, PauseKind.QUEUE)
 """The kinds that select tasks, in one tenant or in all. A task is paused by name as a bot is."""
 
+HOLDING_TASKS = (*TASK_KINDS, PauseKind.SUBSCRIPTION)
+
 _NAMES = {PauseKind.PATTERN: re.compile(r"[^\s|\[\]]{1,200}"), PauseKind.QUEUE: re.compile(r"[^|#]{1,255}")}
 
 AUDIT_PAUSED = "pause:paused"
@@ -53,7 +55,10 @@ PAUSE_COPY_AGE = timedelta(milliseconds=1_250)
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The target of a pause. `name` is "" for a tenant; `tenant_id` is "" for one of TASK_KINDS in all tenants."""
+    """The target of a pause. `name` is "" for a tenant; `tenant_id` is "" for one of TASK_KINDS in all tenants.
+
+    It is ALL_TENANTS for a declared subscription in all tenants.
+    """
 
     kind: PauseKind
     tenant_id: str = ""
@@ -62,7 +67,8 @@ class Scope:
     def __post_init__(self) -> None:
         for field in ("tenant_id", "name"):
             object.__setattr__(self, field, as_id(getattr(self, field)))
-        if self.kind not in TASK_KINDS or self.tenant_id:
+        is_declared = self.kind is PauseKind.SUBSCRIPTION and self.tenant_id == ALL_TENANTS
+        if not is_declared and (self.kind not in TASK_KINDS or self.tenant_id):
             require_id(self.tenant_id, "tenant")
         if self.kind in _NAMES:
             if not _is_name(self.kind, self.name):
@@ -78,8 +84,12 @@ class Scope:
             return f"tenant {self.tenant_id}"
         if self.kind in _NAMES:
             return self.as_tasks
-        tenants = f"of tenant {self.tenant_id}" if self.tenant_id else "for all tenants"
+        tenants = f"of tenant {self.tenant_id}" if is_id(self.tenant_id) else "for all tenants"
         return f"{self.kind.value} {self.name} {tenants}"
+
+    def applies_to(self, tenant_id: str) -> bool:
+        """Return whether it is a pause in this tenant, or in all."""
+        return self.tenant_id in {tenant_id, "", ALL_TENANTS}
 
     @property
     def as_tasks(self) -> str:
@@ -195,7 +205,7 @@ def holds_tenant(pauses: Iterable[Scope]) -> bool:
 
 def may_hold_tasks(scopes: Iterable[Scope], tenant_id: str) -> bool:
     """Return whether any scope can cover the tenant's tasks."""
-    return any(scope.kind in TASK_KINDS and scope.tenant_id in {tenant_id, ""} for scope in scopes)
+    return any(scope.kind in HOLDING_TASKS and scope.applies_to(tenant_id) for scope in scopes)
 
 
 class PauseStore(Protocol):

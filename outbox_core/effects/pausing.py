@@ -13,7 +13,7 @@ from outbox_core.common.ids import TASKS, is_id
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.pauses import PAUSE_COPY_AGE, TASK_KINDS, PauseKind, holds
+from outbox_core.effects.pauses import HOLDING_TASKS, PAUSE_COPY_AGE, PauseKind, holds
 from outbox_core.effects.workers import default_queue
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, OutboxError
 
@@ -121,9 +121,9 @@ def resume_work(
             hint_queue(runtime.hints, scope.tenant_id)
         case PauseKind.CONSUMER:
             runtime.hints.wake(scope.tenant_id)
-        case PauseKind.SUBSCRIPTION:
-            subscriptions = [(scope.tenant_id, scope.name)]
-        case PauseKind.BOT | PauseKind.PATTERN | PauseKind.QUEUE:
+        case PauseKind.SUBSCRIPTION if is_id(scope.tenant_id):
+            subscriptions = [(scope.tenant_id, TASKS), (scope.tenant_id, scope.name)]
+        case PauseKind.SUBSCRIPTION | PauseKind.BOT | PauseKind.PATTERN | PauseKind.QUEUE:
             subscriptions = resumable_subscriptions(store, runtime, [scope], patience=timeout)
     released = release_paused(store, runtime, subscriptions, patience=timeout, tell=tell)
     return Resumed(changed=True, rows=released.rows)
@@ -200,7 +200,7 @@ def _release_some(deployment: Store, store: TenantStore, sub_id: str) -> int:
         pauses = store.subscriptions.pauses()
         if holds(pauses, sub_id, bot_id=""):
             return 0
-        but = [pause for pause in pauses if pause.kind in (TASK_KINDS if sub_id == TASKS else (PauseKind.BOT,))]
+        but = [pause for pause in pauses if pause.kind in (HOLDING_TASKS if sub_id == TASKS else (PauseKind.BOT,))]
         has_queues = any(pause.kind is PauseKind.QUEUE for pause in but)
         default = default_queue(deployment.workers.all()) if has_queues else ""
         return store.effects.resume(sub_id, EFFECTS_PER_WRITE, but, default)

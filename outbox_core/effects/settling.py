@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.ending import follow_ons_of_revoked, storing_revoked
-from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot
 from outbox_core.effects.hints import hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
 from outbox_core.effects.outcomes import DropReason, Failed, settlement
 from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Job, Stores
-    from outbox_core.effects.model import Claim, NewTask
+    from outbox_core.effects.model import Claim, Effect, NewTask
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
@@ -180,13 +180,13 @@ class OutcomeWriter:
     def _pass_on(self, written: Sequence[Finished]) -> None:
         """Announce the work that these outcomes made due, and pass on their ordering keys."""
         runtime = self._runtime
-        with_keys: dict[str, list[str]] = defaultdict(list)
+        with_keys: dict[str, list[Effect]] = defaultdict(list)
         with_permits: dict[tuple[str, str], None] = {}
         for one in written:
             effect = one.job.effect
             settled = one.settlement
             if effect.ordering_key or (settled.placement and settled.placement.key):
-                with_keys[effect.tenant_id].append(effect.effect_id)
+                with_keys[effect.tenant_id].append(effect)
             if settled.placement and not settled.placement.key:
                 hint_queue(runtime.hints, effect.tenant_id, settled.placement.queue)
             elif settled.edge in (RETRY, RETRY_LATER, RETRY_TASK, SUSPEND):
@@ -202,7 +202,10 @@ class OutcomeWriter:
                 with_permits[effect.tenant_id, effect.queue] = None
         for tenant_id, queue in with_permits:
             hint_permit(runtime.hints, tenant_id, queue)
-        for tenant_id, effect_ids in with_keys.items():
+        for tenant_id, effects in with_keys.items():
+            # An ordered launch has also settled others, and has stored their tasks.
+            has_group = any(effect.ordering_key.startswith(LAUNCH_KEYS) for effect in effects)
+            effect_ids = [] if has_group else [effect.effect_id for effect in effects]
             self.unblocked_queues |= unblock(self._stores(tenant_id), runtime.hints, effect_ids)
 
     def _report_unread(self, written: Sequence[Finished]) -> None:

@@ -118,6 +118,7 @@ BORN_CLAIMED = Edge(name="born_claimed", sources=(), target=State.CLAIMED, fence
 BORN_PAUSED = Edge(name="born_paused", sources=(), target=State.PAUSED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="O09")  # noqa: E501
 BORN_DEAD = Edge(name="born_dead", sources=(), target=State.FAILED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="E08")  # noqa: E501
 CLAIM = Edge(name="claim", sources=_PENDING, guard=Guard.DUE, target=State.CLAIMED, fence=Fence.MINT, not_before=NotBefore.LEASE, due_at=Flag.SET, promise="E25")  # noqa: E501
+JOIN_CLAIM = Edge(name="join_claim", sources=UNFINISHED, target=State.CLAIMED, fence=Fence.MINT, not_before=NotBefore.LEASE, due_at=Flag.SET, promise="F03")  # noqa: E501
 RECLAIM = Edge(name="reclaim", sources=_CLAIMED, guard=Guard.LEASE_OVER, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.SPEND, not_before=NotBefore.DUE_AT, runs_alone=Flag.SET, remembered=True, promise="E28")  # noqa: E501
 RENEW = Edge(name="renew", sources=_CLAIMED, target=State.CLAIMED, not_before=NotBefore.LEASE, promise="E32")
 MARK_CONSUMED = Edge(name="mark_consumed", sources=_CLAIMED, target=State.CLAIMED, consumed=Flag.SET, promise="E36")

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import (
         Attributes,
         Claim,
+        Effect,
         Enqueued,
         NewEffect,
         NewTask,
@@ -233,6 +234,17 @@ class EffectStore(EffectWriter, Protocol):
 
         With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks.
         """
+
+    def ordered_launches(
+        self, transaction: Transaction, sub_ids: Collection[str], keys: Collection[str], limit: int
+    ) -> Sequence[Effect]:
+        """Return these subscriptions' first ordered launches whose delay has passed, as a claim would read them.
+
+        Blocked ones are found if their key is held by one of those, or is in `keys`.
+        """
+
+    def join_claim(self, transaction: Transaction, claim: Claim, effect_ids: Sequence[str]) -> None:
+        """Add unfinished launches to a claim, which fences out any other. The transaction must also settle them."""
 
     def key_holder(self, key: str) -> Mapping[str, Any] | None:
         """Return the `_id` and `state` of the effect that holds an ordering key."""

@@ -32,6 +32,10 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     earlier = expiry(waiting["created_at"], json.loads(waiting["message"]).get("expires"))
     expires = max(own, earlier) if own and earlier else None
     if unique.debounce is not None:
+        if call.origin:
+            if call.origin.seq < (waiting.get("origin") or {}).get("seq", 0):  # The newest event wins.
+                return fields
+            fields["origin"] = call.origin._asdict()
         fields["not_before"] = _debounced_start(waiting, call, unique, now)
         fields["message"] = _expiring(call.message, expires) if own else call.message
         if is_large(call.message):

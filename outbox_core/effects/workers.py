@@ -16,6 +16,9 @@ SILENT_AFTER = 3 * RECORD_INTERVAL
 MEMBER_FOR = 1.5 * RECORD_INTERVAL
 """How long other workers leave a share of the new work to a worker after its last report."""
 
+GONE_AFTER = timedelta(minutes=1)
+"""A schedule or subscription from the code ends once no worker has reported it for this long."""
+
 WORKER_TTL = timedelta(days=1)
 
 
@@ -26,7 +29,8 @@ class WorkerReport:
     `queues` are those that it consumes now. `tasks` are the stored names of its durable tasks. `running` also counts
     the `ordinary` tasks. `topics` are the kinds of new work that it can watch for, and it is `full` if it has had no
     free process for a while. If it is `periodic`, `schedules` are the versions of its `app`'s entries.
-    `limits` are those that its code gives to tasks and bots.
+    `limits` are those that its code gives to tasks and bots. `declared` are the versions of its tasks' subscriptions,
+    or None in a release that has none.
     """
 
     worker_id: str
@@ -45,6 +49,7 @@ class WorkerReport:
     periodic: bool = False
     schedules: Sequence[str] = ()
     limits: Mapping[str, Quota] = field(default_factory=dict)
+    declared: Sequence[str] | None = ()
 
     def consumes(self, queue: str) -> bool:
         """Return whether the worker takes a queue's tasks. "" is the default queue."""

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from outbox_core.base import OutboxBase
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.common.payload import to_json
+from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.append import append_events, append_in_session, check_event, new_event
-from outbox_core.events.model import NewEvent
+from outbox_core.events.append import append_events, append_in_session, check_event, event_of_fields, new_event, traced
+from outbox_core.events.model import NewEvent, TenantEvent
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.events.unjoined import warn_if_in_transaction
+from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sql.rows import is_sql_session
 
 if TYPE_CHECKING:
@@ -24,27 +26,62 @@ if TYPE_CHECKING:
 
     from outbox_core.events.append import Appended
     from outbox_core.events.schedules import Schedule
+    from outbox_core.events.subscribing import NamedTask
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.tasks.registry import Tasks
 
 
 _logger = logging.getLogger("outbox.bootstrap")
 
 _T = TypeVar("_T")
 
-_EVENT_FIELDS = tuple(inspect.signature(new_event).parameters)[1:]
 _ANY_TIME = datetime(2000, 1, 1, tzinfo=UTC)
 
 
-def _refuse_sql(session: object) -> None:
-    if is_sql_session(session):
-        raise InvalidInputError(
-            "session: an event cannot be appended in a SQL transaction; call a task in it that appends the event"
-        )
+def _check_transaction(session: object) -> None:
+    if session is None:
+        warn_if_in_transaction("append", "use outbox.publish instead")
+    elif is_sql_session(session):
+        raise InvalidInputError("session: an event cannot be appended in a SQL transaction; use outbox.publish")
 
 
-class EventMethods(OutboxBase):
-    """Appends events, and manages subscriptions and schedules."""
+class EventMethods(TaskMethods):
+    """Publishes events, and manages subscriptions and schedules."""
+
+    def publish(
+        self,
+        type: str,  # noqa: A002 - the event field's name
+        data: object = None,
+        *,
+        tenant: Id | None = None,
+        session: object = None,
+        **fields: Any,  # noqa: ANN401 - as new_event
+    ) -> str:
+        """Publish an event and return its id. It has the tenant, transaction and batch that a task's call would have.
+
+        `fields` are the other keywords of `append`. Raises InvalidInputError, with nothing written, or TransientError.
+        """
+        runtime = self.runtime
+        tenant_id = require_id(current_tenant.get() if tenant is None else as_id(tenant), "tenant")
+        event = event_of_fields(runtime.entropy, {**fields, "type": type, "data": data}, "publish")
+        check_event(event, runtime.limits)
+        with runtime.spans.append(tenant_id, [event]) as carrier:
+            self._submit([TenantEvent(tenant_id, traced([event], carrier)[0])], session)
+        return event.event_id
+
+    async def apublish(
+        self,
+        type: str,  # noqa: A002 - the event field's name
+        data: object = None,
+        *,
+        tenant: Id | None = None,
+        session: object = None,
+        **fields: Any,  # noqa: ANN401 - as new_event
+    ) -> str:
+        """Like `publish`, without blocking the event loop. `session` may be asynchronous."""
+        async with self.batch(session).without_awaits():
+            return self.publish(type, data, tenant=tenant, **fields)
 
     def append(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as new_event
         """Append one event, given as the keywords of `events.append.new_event`.
@@ -65,36 +102,29 @@ class EventMethods(OutboxBase):
 
         Append last, because the tenant's drain waits for the transaction to end.
         """
-        _refuse_sql(session)
+        _check_transaction(session)
+        return self._append(tenant, events, session)
+
+    def _append(self, tenant: Id, events: object, session: object) -> Sequence[Appended]:
         if not isinstance(events, Iterable):
             raise InvalidInputError(f"events: expected a list of events, not {events!r:.80}")
-        new_events = [event if isinstance(event, NewEvent) else self._new_event(event) for event in events]
+        entropy = self.runtime.entropy
+        new_events = [one if isinstance(one, NewEvent) else event_of_fields(entropy, one, "events") for one in events]
         if session is None:
             return append_events(self.tenant(tenant), self.runtime, new_events)
         return append_in_session(self.tenant(tenant), self.runtime, new_events, session)
 
     async def aappend(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as append
         """Like `append`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
-        _refuse_sql(session)
-        return await self._in_thread(lambda usable: self.append(tenant, session=usable, **event), session)
+        appended = await self.aappend_many(tenant, [new_event(self.runtime.entropy, **event)], session=session)
+        return appended[0]
 
     async def aappend_many(
         self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
     ) -> Sequence[Appended]:
         """Like `append_many`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
-        _refuse_sql(session)
-        return await self._in_thread(lambda usable: self.append_many(tenant, events, session=usable), session)
-
-    def _new_event(self, fields: object) -> NewEvent:
-        if not isinstance(fields, Mapping):
-            raise InvalidInputError(f"events: expected a dict of event fields, not {fields!r:.80}")
-        if unknown := [name for name in fields if name not in _EVENT_FIELDS]:
-            raise InvalidInputError(
-                f"events: unknown event field {unknown[0]!r:.40}; valid fields: {', '.join(_EVENT_FIELDS)}"
-            )
-        if "type" not in fields:
-            raise InvalidInputError("events: an event needs a type")
-        return new_event(self.runtime.entropy, **fields)
+        _check_transaction(session)
+        return await self._in_thread(partial(self._append, tenant, events), session)
 
     def hint(self, tenant: Id) -> None:
         """Tell your own `hints` object that the tenant has new events. Celery workers do not need this."""
@@ -112,7 +142,7 @@ class EventMethods(OutboxBase):
         self,
         tenant: Id,
         sub_id: Id,
-        bot_id: str,
+        bot_id: str | NamedTask,
         *,
         repo: str = "",
         mode: str = "direct",
@@ -123,7 +153,7 @@ class EventMethods(OutboxBase):
         delay: Duration = 0,
         **match: Sequence[str],
     ) -> Subscription:
-        """Create a subscription that launches a bot for matching events appended from now on.
+        """Create a subscription that runs a bot or durable task for matching events appended from now on.
 
         The match terms are `sources`, `types`, `actions`, `repos`, `authors`, `subject_states` and `labels`. An event
         must have all the labels and one value of each other term. An empty term matches everything.
@@ -133,17 +163,18 @@ class EventMethods(OutboxBase):
         launch, so the bot launches once each time they are added. `delay`, such as "10m", counts from the append.
 
         Idempotent, so it can be called on every start. Raises InvalidInputError if a different subscription has the id,
-        a term is invalid, or the bot is registered in this process and does not accept the arguments.
+        a term is invalid, or the subscription is new and this process knows that its bot or task could never run.
         """
         from outbox_core.events import subscribing  # noqa: PLC0415 - a program that only sends does not need it
         from outbox_core.events.subscriptions import Match, Subscription  # noqa: PLC0415 - as above
 
+        name, tasks = subscribing.target_of(bot_id, self.runtime.tasks)
         terms: dict[str, Any] = {name: _as_tuple(values) for name, values in match.items()}
         try:
             subscription = Subscription(
                 tenant_id=as_id(tenant),
                 sub_id=as_id(sub_id),
-                bot_id=bot_id,
+                bot_id=name,
                 match=Match(**terms),
                 repo=repo,
                 mode=mode,
@@ -156,8 +187,15 @@ class EventMethods(OutboxBase):
             )
         except TypeError:
             raise InvalidInputError(f"match: no such term among {', '.join(terms)}; see Outbox.subscribe") from None
-        self._check_subscription(subscription)
-        return subscribing.add_subscription(self.tenant(tenant), subscription).rule
+        routed = subscribing.with_route(subscription, tasks)
+        return subscribing.add_subscription(self.tenant(tenant), routed, partial(self._check_subscription, tasks)).rule
+
+    def declare_subscriptions(self) -> None:
+        """Store the subscriptions that the imported tasks declare with `on=`, as a worker does when it starts."""
+        from outbox_core.events.declaring import SubscriptionSync  # noqa: PLC0415 - as in subscribe
+
+        if self._has_store and self.runtime.tasks.keys():
+            SubscriptionSync(self.store, self.runtime).sync()
 
     def update_subscription(self, tenant: Id, sub_id: Id, **changes: Any) -> Subscription:  # noqa: ANN401 - as subscribe
         """Change a subscription in place, keeping its queued effects, and return it.
@@ -169,13 +207,14 @@ class EventMethods(OutboxBase):
         from outbox_core.events.subscribing import update_subscription  # noqa: PLC0415 - as in subscribe
 
         fields = {name: to_json(value, name) if name == "vars" else _as_tuple(value) for name, value in changes.items()}
+        check = partial(self._check_subscription, self.runtime.tasks)
         sub_id = require_id(as_id(sub_id), "subscription id")
-        return update_subscription(self.store, self.runtime, as_id(tenant), sub_id, fields, self._check_subscription)
+        return update_subscription(self.store, self.runtime, as_id(tenant), sub_id, fields, check)
 
-    def _check_subscription(self, subscription: Subscription) -> None:
+    def _check_subscription(self, tasks: Tasks, subscription: Subscription) -> None:
         from outbox_core.events.subscribing import check_handler, unmatchable_terms  # noqa: PLC0415 - as in subscribe
 
-        check_handler(subscription, self.runtime.tasks)
+        check_handler(subscription, tasks)
         for reason in unmatchable_terms(subscription):
             _logger.warning(
                 "tenant %s: subscription %s will not match: %s", subscription.tenant_id, subscription.sub_id, reason
@@ -230,4 +269,5 @@ class EventMethods(OutboxBase):
 
 def _as_tuple(values: Any) -> Any:  # noqa: ANN401 - validated by Subscription
     """Convert an iterable other than a string or mapping to a tuple. Other values are left for validation."""
-    return tuple(values) if isinstance(values, Iterable) and not isinstance(values, str | Mapping) else values
+    is_single = isinstance(values, str | Mapping) or callable(values)  # The proxy of a task looks iterable.
+    return tuple(values) if isinstance(values, Iterable) and not is_single else values

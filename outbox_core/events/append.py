@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import Id, as_id
@@ -18,7 +20,7 @@ from outbox_core.errors import EventConflictError, InvalidInputError, OutboxErro
 from outbox_core.events.model import Event, NewEvent
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
@@ -81,6 +83,22 @@ def new_event(  # noqa: PLR0913 - one keyword per event field
         trace={} if trace is None else trace,
         occurred_at=occurred_at,
     )
+
+
+_EVENT_FIELDS = tuple(inspect.signature(new_event).parameters)[1:]
+
+
+def event_of_fields(entropy: Entropy, fields: object, what: str) -> NewEvent:
+    """Build an event from a mapping of the keywords of `new_event`. Raises InvalidInputError, naming `what`."""
+    if not isinstance(fields, Mapping):
+        raise InvalidInputError(f"{what}: expected a dict of event fields, not {fields!r:.80}")
+    if unknown := [name for name in fields if name not in _EVENT_FIELDS]:
+        raise InvalidInputError(
+            f"{what}: unknown event field {unknown[0]!r:.40}; valid fields: {', '.join(_EVENT_FIELDS)}"
+        )
+    if "type" not in fields:
+        raise InvalidInputError(f"{what}: an event needs a type")
+    return new_event(entropy, **fields)
 
 
 def _as_data(data: object) -> Mapping[str, Any]:
@@ -155,8 +173,8 @@ def append_in_session(
     """Append events in the caller's open transaction. They become visible only if it commits.
 
     Returns one `Appended` per event; an id that the transaction already sees gets its original sequence number.
-    Append last: the drain waits at the allocated sequence numbers until the transaction ends, or for GAP_GRACE if it
-    aborts. The hint is sent when the transaction has ended.
+    Append last: the drain waits at the allocated sequence numbers until the transaction ends, or for GAP_GRACE if its
+    process dies. The hint is sent when the transaction has ended.
 
     Raises InvalidInputError for an invalid event or session, ContentionError if a conflict aborted the transaction and
     it must be retried, and TransientError. Allocated sequence numbers are then tombstoned immediately.
@@ -179,12 +197,14 @@ def _append_in_session(
         new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
         if new_events:
             numbered = number_events(store.tenant_id, new_events, store.log.allocate(len(new_events)))
+            fill = partial(tombstone_unused_sequences, store, [event.seq for event in numbered])
             try:
                 store.log.insert(numbered, transaction)
             except OutboxError:
                 # If the insert did succeed, the tombstone waits for the transaction and cannot replace its event.
-                tombstone_unused_sequences(store, [event.seq for event in numbered])
+                fill()
                 raise
+            transaction.on_end(failed=fill)
             appended |= as_appended({event.event_id: event.seq for event in numbered})
             hint_when(runtime.hints, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
     warn_if_reused(store, events, appended)

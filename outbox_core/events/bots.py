@@ -12,7 +12,7 @@ from outbox_core.effects.flow import DEFAULT_RETRIES, NO_FLOW, Flow, RetryPolicy
 from outbox_core.effects.holds import HoldTime, no_limit
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from datetime import timedelta
 
     from outbox_core.common.limits import Limits
@@ -80,6 +80,16 @@ class Bot:
 
     def __post_init__(self) -> None:
         require_id(self.bot_id, "bot id")
+
+    @property
+    def check_vars(self) -> Callable[[Mapping[str, Any]], None] | None:
+        """Refuses the vars of a new subscription. This and the next belong to a built-in function, under any id."""
+        return getattr(self.function, "outbox_check_vars", None)
+
+    @property
+    def shares_pool(self) -> bool:
+        """Whether each of its subscriptions may use only a part of a worker's pool."""
+        return getattr(self.function, "outbox_shares_pool", False) is True
 
     def limit(self, limits: Limits) -> timedelta:
         """Return the time limit of one attempt."""

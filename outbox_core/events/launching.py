@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 from uuid import NAMESPACE_URL, uuid5
 
@@ -12,10 +13,10 @@ from outbox_core.boards.model import without_labels
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.event_loop import run_coroutine
-from outbox_core.effects.flow import DEFAULT_RETRIES, RetryPolicy, limited_bot
+from outbox_core.effects.flow import DEFAULT_RETRIES, Placement, RetryPolicy, limited_bot
 from outbox_core.effects.holds import HoldTime, hold_limit
 from outbox_core.effects.job import Job
-from outbox_core.effects.model import PROJECTION
+from outbox_core.effects.model import PROJECTION, Origin
 from outbox_core.effects.outcomes import (
     ENQUEUED,
     PROMOTED,
@@ -43,11 +44,10 @@ from outbox_core.errors import (
     CardNotFoundError,
     ClaimLostError,
     EventConflictError,
-    InvalidInputError,
     TransientError,
     UnclearCommitError,
 )
-from outbox_core.events.bots import Run, launch_arguments
+from outbox_core.events.bots import Run, event_argument, launch_arguments
 from outbox_core.events.matching import placement_of
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
@@ -212,8 +212,17 @@ def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
     if subscription.mode != DIRECT:
         return PassedOver(f"this worker does not know the mode {subscription.mode!r}")
     if not (runtime.bots.get(subscription.bot_id) or runtime.tasks.get(subscription.bot_id)):
-        return PassedOver(f"this worker does not know the bot {subscription.bot_id!r}")
+        return _for_other_workers(runtime, job)
     return missing_event(job)
+
+
+def _for_other_workers(runtime: Runtime, job: EventJob) -> Outcome:
+    """Move the launch of an unknown task to that task's queue, if it was stored before the queue was known."""
+    subscription = job.subscription
+    if subscription.route and subscription.route.queue != job.effect.queue and not missing_event(job):
+        placement = placement_of(runtime, subscription, job.event, keyed=not job.effect.ordering_key)
+        return Rerouted(placement or Placement())
+    return PassedOver(f"this worker does not know the bot {subscription.bot_id!r}")
 
 
 def run_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Outcome | None:
@@ -239,7 +248,7 @@ def prepare_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Launch | 
             return None
     bot = runtime.bots.get(subscription.bot_id)
     if bot is None:
-        return _launch_task(runtime, job)
+        return launch_task(runtime, job)
 
     def hold(until: HoldTime) -> None:
         hold_limit(stores(effect.tenant_id), bot.flow.quota(bot.bot_id), f"bot {bot.bot_id}", until, job.now())
@@ -276,6 +285,11 @@ def _current_subscription(effect: Effect, context: ExecutionContext) -> Subscrip
         return Dropped(DropReason.SUBSCRIPTION_NOT_FOUND)
     if isinstance(subscription, str):
         return Failed(f"the subscription cannot be read: {subscription}", error_class="UnreadableSubscription")
+    # The stored launches of a declared subscription run, whatever has become of it.
+    return subscription if subscription.declared else _if_still_wanted(effect, subscription)
+
+
+def _if_still_wanted(effect: Effect, subscription: Subscription) -> Subscription | Dropped:
     if not subscription.enabled:
         return Dropped(DropReason.SUBSCRIPTION_DISABLED)
     if not effect.consume_marked and mismatch(subscription, effect.attributes) is not None:
@@ -298,16 +312,17 @@ def _consume_labels(store: TenantStore, runtime: Runtime, job: EventJob) -> Outc
 
     A crash before the commit consumes nothing; after it, the next claim finds the mark.
     """
+    return _update_card(store, runtime, job, partial(remove_labels, store, job))
 
-    def consume(card: Card, transaction: Transaction) -> Dropped | None:
-        updated = without_labels(card, job.subscription.consume_labels)
-        if updated is None:
-            return Dropped(DropReason.LABEL_SPENT)
-        store.cards.put(updated, transaction)
-        store.effects.mark_consumed(transaction, job.claim, job.effect.effect_id)
-        return None
 
-    return _update_card(store, runtime, job, consume)
+def remove_labels(store: TenantStore, job: EventJob, card: Card, transaction: Transaction) -> Dropped | None:
+    """Remove the subscription's labels from a card, and mark the launch."""
+    updated = without_labels(card, job.subscription.consume_labels)
+    if updated is None:
+        return Dropped(DropReason.LABEL_SPENT)
+    store.cards.put(updated, transaction)
+    store.effects.mark_consumed(transaction, job.claim, job.effect.effect_id)
+    return None
 
 
 def promote_card(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome:
@@ -441,7 +456,7 @@ def _in_transaction(store: TenantStore, runtime: Runtime, job: EventJob, launch:
     return outcome
 
 
-def _launch_task(runtime: Runtime, job: EventJob) -> Outcome:
+def launch_task(runtime: Runtime, job: EventJob) -> Outcome:
     """End a launch by enqueuing its subscription's task, which then runs with its own queue and retries."""
     effect = job.effect
     subscription = job.subscription
@@ -450,11 +465,15 @@ def _launch_task(runtime: Runtime, job: EventJob) -> Outcome:
         return PassedOver(f"this worker does not know the task {subscription.bot_id!r}")
     task_id = str(uuid5(NAMESPACE_URL, effect.effect_id))
     now = job.now()
+    args = [event_argument(job.event)] if subscription.declared else []
     try:
-        task = handler.call(effect.tenant_id, task_id, launch_arguments(subscription, job.event))
-    except InvalidInputError as error:
-        return Failed(str(error), definitive=True, error_class=type(error).__name__)
-    job.result.follow_ons.append(replace(task, trace=effect.trace, launch_id=effect.effect_id))
+        with acting_for(effect.tenant_id):
+            task = handler.call(effect.tenant_id, task_id, args, launch_arguments(subscription, job.event))
+    except Exception as error:  # noqa: BLE001 - routers and key functions are user code
+        return replace(failure_from_exception(error), definitive=True)
+    # Other calls may be merged into a unique task.
+    origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent=not (subscription.declared or task.unique))
+    job.result.follow_ons.append(replace(task, trace=effect.trace, origin=origin))
     run = RunRecord(
         bot_id=task.bot_id, args=subscription.vars, started_at=now, finished_at=now, result={"task_id": task_id}
     )

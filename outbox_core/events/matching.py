@@ -11,13 +11,13 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key
-from outbox_core.effects.flow import NO_FLOW, Placement
+from outbox_core.common.limits import duration_text
+from outbox_core.effects.flow import LAUNCH_KEYS, NO_FLOW, OrderingKey, Placement
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect
 from outbox_core.effects.outcomes import bounded, bounded_error_class
 from outbox_core.errors import TransientError
-from outbox_core.events.bots import launch_arguments
 from outbox_core.events.model import Event, Tombstone, Undecodable
-from outbox_core.events.subscriptions import DIRECT, mismatch
+from outbox_core.events.subscriptions import DIRECT, Route, mismatch
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
@@ -55,9 +55,6 @@ _UNTRACED: AbstractContextManager[Mapping[str, str]] = nullcontext(MappingProxyT
 
 _log = logging.getLogger("outbox.drain")
 
-_LAUNCHES = "#launch"
-"""All tasks share their keys, so their launches do too."""
-
 
 def effects_for_event(
     event: Event,
@@ -83,7 +80,7 @@ def effects_for_event(
     effects.extend(
         _new_effect(event, LAUNCH, trace, subscription, again=again)
         for subscription in subscriptions
-        if not subscription.horizon.covers(event.seq) and mismatch(subscription, attributes) is None
+        if not subscription.began_after(event) and mismatch(subscription, attributes) is None
     )
     return tuple(effects), ""
 
@@ -403,7 +400,7 @@ def read_match_context(
     all_attributes = [entry.attributes for entry in entries if isinstance(entry, Event)]
     cards = {attributes.subject for attributes in all_attributes if _needs_card(attributes)}
     boards = {attributes.snapshot.board for attributes in all_attributes if attributes.tells_of_move}
-    with_flow = {bot_id for bot_id in {one.bot_id for one in enabled} if runtime.flow(bot_id) is not NO_FLOW}
+    with_flow = {bot_id for bot_id in {one.bot_id for one in enabled} if _has_flow(runtime, bot_id)}
     return MatchContext(
         enabled=enabled,
         index=index_of(enabled),
@@ -411,6 +408,11 @@ def read_match_context(
         bindings=store.boards.bindings(boards) if boards else {},
         with_flow={one.sub_id: one for one in enabled if one.bot_id in with_flow},
     )
+
+
+def _has_flow(runtime: Runtime, bot_id: str) -> bool:
+    bot = runtime.bots.get(bot_id)
+    return bot is None or bot.flow is not NO_FLOW
 
 
 def _raise_alarm(store: TenantStore, runtime: Runtime, error: str) -> None:
@@ -421,19 +423,23 @@ def _raise_alarm(store: TenantStore, runtime: Runtime, error: str) -> None:
 
 
 def placement_of(runtime: Runtime, subscription: Subscription, event: Event, *, keyed: bool = True) -> Placement | None:
-    """Return where a launch waits, or None for the default. Errors of the `ordering_key` function propagate.
-
-    The launch of a task only enqueues it, so it needs the task's order but not its queue or limits.
-    """
-    bot_id = subscription.bot_id
-    flow = runtime.flow(bot_id)
-    if flow is NO_FLOW or subscription.mode != DIRECT:
+    """Return where a launch waits, or None for the default. Errors of a bot's `ordering_key` function propagate."""
+    if subscription.mode != DIRECT:
         return None
-    is_bot = runtime.bots.get(bot_id) is not None
-    function = flow.ordering_key
-    key = None
-    if keyed and function:
-        value = function(event.copy()) if is_bot else function(**launch_arguments(subscription, event))
-        key = flow.key(bot_id if is_bot else _LAUNCHES, value)
-    queue = flow.stored_queue(flow.queue, bot_id) if is_bot else ""
-    return Placement(queue, -flow.priority, key, event.seq) if queue or flow.priority or key else None
+    bot = runtime.bots.get(subscription.bot_id)
+    if bot is not None:
+        flow = bot.flow
+        key = flow.key(bot.bot_id, flow.ordering_key(event.copy())) if keyed and flow.ordering_key else None
+        placement = Placement(flow.stored_queue(flow.queue, bot.bot_id), -flow.priority, key, event.seq)
+    else:
+        task = runtime.tasks.get(subscription.bot_id)
+        route = task.route if task else subscription.route or Route()
+        key = OrderingKey(launch_order(subscription), blocks=False) if keyed and route.ordered else None
+        placement = Placement(route.queue, route.rank, key, event.seq)
+    return placement if placement.queue or placement.rank or key else None
+
+
+def launch_order(subscription: Subscription) -> str:
+    """Return the ordering key of a task's launches. Those with a new delay must not wait for an earlier, longer one."""
+    delay = f" after {duration_text(subscription.delay)}" if subscription.delay else ""
+    return f"{LAUNCH_KEYS}subscription {subscription.sub_id}{delay}"

@@ -53,6 +53,14 @@ class NewEvent:
             raise InvalidInputError("occurred_at must carry a time zone")
 
 
+@dataclass(frozen=True, slots=True)
+class TenantEvent:
+    """A published event that is not in its tenant's log yet."""
+
+    tenant_id: str
+    event: NewEvent
+
+
 def _require_types(event: NewEvent) -> None:
     """Reject wrong types before they are stored in a document that no drain can read."""
     snapshot = event.attributes.snapshot

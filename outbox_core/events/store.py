@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import TYPE_CHECKING, Protocol
 
 from outbox_core.events.model import Poison
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.model import Event, Horizon, LogEntry, Mark, Undecodable
-    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.events.subscriptions import Route, Subscription
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,16 +197,16 @@ class SubscriptionStore(Protocol):
         """
 
     def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
-        """Return all enabled subscriptions, never from a cache.
+        """Return all enabled subscriptions, including the declared ones, never from a cache.
 
         Undecodable ones are omitted, so they match nothing, and their errors are passed to `unreadable`.
         """
 
     def all(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
-        """Return all decodable subscriptions in id order, passing decoding errors to `unreadable`."""
+        """Return the tenant's own decodable subscriptions in id order, passing decoding errors to `unreadable`."""
 
     def get(self, sub_ids: Iterable[str]) -> Mapping[str, Subscription | str]:
-        """Return subscriptions by id. Missing ones are omitted; undecodable ones map to their error."""
+        """Return own or declared subscriptions by id. Missing ones are omitted; undecodable ones map to their error."""
 
     def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
         """Atomically store the EDITABLE fields of `change(current)` and return the result. `change` may run twice.
@@ -241,3 +242,41 @@ class SubscriptionStore(Protocol):
 
     def remove(self, sub_id: str) -> bool:
         """Delete a subscription and return whether it existed."""
+
+
+class DeclarationState(StrEnum):
+    """Only an active declaration matches events. The stored launches of the others still run."""
+
+    WAITING = "waiting"
+    """Workers of an earlier release are live."""
+    ACTIVE = "active"
+    ENDED = "ended"
+    """Its task no longer has `on`."""
+    REMOVED = "removed"
+    """An operator has ended it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Declaration:
+    """A stored declared subscription. `former` are the tokens of the versions that newer ones have replaced."""
+
+    subscription: Subscription
+    state: DeclarationState
+    former: tuple[str, ...] = ()
+    rev: int = 0
+
+
+class DeclarationStore(Protocol):
+    """What the code of tasks decides about subscriptions. Every call may raise TransientError."""
+
+    def all(self) -> Mapping[str, Declaration]:
+        """Return the readable declarations, in order of id."""
+
+    def put(self, declaration: Declaration) -> bool:
+        """Store a declaration with its next revision. Returns False if another process has changed it first."""
+
+    def targets(self) -> frozenset[str]:
+        """Return the bots and tasks that any subscription names."""
+
+    def set_routes(self, routes: Mapping[str, Route]) -> None:
+        """Store each task's route in all the subscriptions that name it."""

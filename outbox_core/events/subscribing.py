@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from outbox_core.boards.model import CARD_TYPE
+from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import MAX_SUBSCRIPTION_BYTES, MAX_VARS_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.common.user_code import signature_of
 from outbox_core.effects.model import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
 from outbox_core.effects.pausing import release_paused
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
-from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, differences
+from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, Subscription, differences
 from outbox_core.handlers import registry
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
 
@@ -22,7 +24,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from outbox_core.events.bots import Bot
-    from outbox_core.events.subscriptions import Subscription
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.tasks.registry import Tasks
@@ -40,6 +41,7 @@ _CARD_STATES = ("open", "closed", "merged")
 _IN_COLUMNS = (CARD_TYPE, *ITEM_KINDS)
 """Event types whose state is a column name, which can be any string."""
 
+_DOTTED_NAME = re.compile(r"\w+(\.\w+)+")
 _MODES = (DIRECT, BOARD_MODE)
 _TYPES_OF = {BOARD: (*CARD_KINDS, *_IN_COLUMNS), FORGE: (*COMMENT_KINDS, ISSUE_SIDE_KIND)}
 
@@ -52,8 +54,32 @@ class Added:
     fresh: bool
 
 
+class NamedTask(Protocol):
+    """A Celery task."""
+
+    @property
+    def name(self) -> str: ...  # noqa: D102 - Celery's attribute
+
+
+def target_of(target: str | NamedTask, tasks: Tasks) -> tuple[str, Tasks]:
+    """Return the stored name of a bot or task, and the tasks among which to look for it."""
+    if isinstance(target, str):
+        is_task = tasks.get(task_bot_id(target)) or _DOTTED_NAME.fullmatch(target)
+        return (task_bot_id(target) if is_task else target), tasks
+    outbox = getattr(getattr(target, "app", None), "outbox", None)
+    if outbox is None:
+        raise InvalidInputError(f"bot id: {target!r:.80} is neither a name nor a task of an app with install(app)")
+    return task_bot_id(target.name), outbox.tasks
+
+
+def with_route(subscription: Subscription, tasks: Tasks) -> Subscription:
+    """Return a subscription with its task's route. If this process lacks the task, a worker stores that."""
+    task = tasks.get(subscription.bot_id)
+    return replace(subscription, route=task.route if task else None)
+
+
 def check_handler(subscription: Subscription, tasks: Tasks) -> bool:
-    """Return whether this process defines the bot or task. Raises InvalidInputError if the arguments do not fit it."""
+    """Return whether this process defines the bot or task. Raises InvalidInputError if it could never run."""
     arguments = dict(subscription.vars)
     if subscription.args_var:
         arguments[subscription.args_var] = None
@@ -61,10 +87,16 @@ def check_handler(subscription: Subscription, tasks: Tasks) -> bool:
     if bot is not None:
         if not bot.flow.batch:  # Its calls take any arguments.
             _require_arguments(bot, arguments)
+        if bot.check_vars is not None:
+            bot.check_vars(subscription.vars)
         return True
     task = tasks.get(subscription.bot_id)
     if task is not None:
         task.check(arguments)
+    elif subscription.mode == DIRECT and subscription.bot_id in getattr(tasks, "ordinary", ()):
+        raise InvalidInputError(
+            f"task {subscription.bot_id} is not durable; give it base=DurableTask, or list it in install()"
+        )
     return task is not None
 
 
@@ -81,14 +113,27 @@ def _require_arguments(handler: Bot, arguments: Mapping[str, Any]) -> None:
         ) from None
 
 
-def add_subscription(store: TenantStore, rule: Subscription) -> Added:
+def add_subscription(
+    store: TenantStore, rule: Subscription, check: Callable[[Subscription], None] = lambda _: None
+) -> Added:
     """Store a subscription and return it with its horizon.
 
     Events already in the log never match; an event that later fills a gap can. A read error creates nothing.
     Idempotent: an identical subscription keeps its horizon, enabled state and origin. Raises InvalidInputError if a
-    different subscription has the id or `require_storable` fails.
+    different subscription has the id or `require_storable` fails. `check` may refuse only a new one.
     """
     require_storable(rule)
+    existing = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
+    if isinstance(existing, Subscription) and existing.declared:
+        if disabled := [one for one in store.subscriptions.all() if one.sub_id == rule.sub_id]:
+            return Added(disabled[0], fresh=False)
+        if existing.enabled:
+            raise InvalidInputError(
+                f"the task {rule.sub_id} declares this subscription for all tenants; use another id"
+            )
+        existing = None
+    if existing is None:
+        check(rule)
     cursor = store.progress.load()
     created = replace(rule, horizon=store.log.horizon(cursor.seq), created_at=cursor.now)
     if store.subscriptions.add(created):
@@ -153,12 +198,15 @@ def update_subscription(
         raise InvalidInputError(f"cannot update {min(unknown)!r}; valid fields: {', '.join(valid)}")
     terms = {name: value for name, value in changes.items() if name in Match.__slots__}
     fields = {name: value for name, value in changes.items() if name not in terms}
+    tasks = runtime.tasks
+    if "bot_id" in fields:
+        fields["bot_id"], tasks = target_of(fields["bot_id"], tasks)
 
     def change(current: Subscription) -> Subscription:
         updated = replace(current, match=replace(current.match, **terms), **fields)
         require_storable(updated)
         check(updated)
-        return updated
+        return with_route(updated, tasks) if updated.bot_id != current.bot_id else updated
 
     subscription = store.tenant(tenant).subscriptions.update(sub_id, change)
     if "bot_id" in changes:
@@ -193,6 +241,9 @@ def _reasons(subscription: Subscription) -> Iterator[str]:
     for term in (subscription.repo, *(term for name in match.__slots__ for term in getattr(match, name))):
         if term.strip() not in {term, ""}:
             yield f"the term {term!r} has surrounding white space (did you mean {term.strip()!r}?)"
+    for name in match.types:
+        if "*" in name:
+            yield f"the type {name!r} is not a pattern; list each type, or none to match all"
     unknown = [source for source in match.sources if source not in _SOURCES]
     for source in unknown:
         yield f"unknown source {source!r}{_suggestion(source, _SOURCES)}; valid sources: {', '.join(_SOURCES)}"

@@ -11,19 +11,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.ids import require_id
+from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.effects.model import BOARD
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.model import Horizon, wrong_type
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
     from datetime import datetime
 
     from outbox_core.effects.model import Attributes
+    from outbox_core.events.model import Event
 
 VERSION_BYTES = 12
 
@@ -69,6 +70,14 @@ class Match:
             _require_strings(getattr(self, name), f"match: {name}")
 
 
+class Route(NamedTuple):
+    """Where the launches of a task wait. They are `ordered` if the order of its calls matters."""
+
+    queue: str = ""
+    rank: int = 0
+    ordered: bool = False
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subscription:
     """A tenant's subscription. An empty `repo` matches any repo or none; `horizon` excludes earlier events.
@@ -78,6 +87,8 @@ class Subscription:
     `version` is a digest of all fields except `created_at`. Mode `direct` launches the bot; mode `board` assigns it to
     the card. A launch first removes `consume_labels` from the card, once each time they are added. It is
     due `delay` after its event was appended.
+
+    One that a task declares with `on=` has the tenant ALL_TENANTS. `route` is for the workers that lack its task.
     """
 
     tenant_id: str
@@ -96,10 +107,12 @@ class Subscription:
     created_at: datetime | None = None
     paused: bool = False
     delay: timedelta = timedelta(0)
+    route: Route | None = field(default=None, compare=False)
     version: str = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
-        require_id(self.tenant_id, "tenant")
+        if not self.declared:
+            require_id(self.tenant_id, "tenant")
         require_id(self.sub_id, "subscription id")
         require_id(self.bot_id, "bot id")
         _require_types(self)
@@ -113,6 +126,33 @@ class Subscription:
         if self.args_var and self.args_var in self.vars:
             raise InvalidInputError(f"args_var {self.args_var!r} is also one of vars")
         object.__setattr__(self, "version", _version_of(self))
+
+    @property
+    def declared(self) -> bool:
+        """Whether a task declares it for all tenants."""
+        return self.tenant_id == ALL_TENANTS
+
+    def began_after(self, event: Event) -> bool:
+        """Return whether the event is too early to match. One that spans all logs begins at a time, not a horizon."""
+        if self.declared and self.created_at is not None:
+            return event.recorded_at < self.created_at
+        return self.horizon.covers(event.seq)
+
+
+def with_declared(own: Sequence[Subscription], declared: Iterable[Subscription]) -> list[Subscription]:
+    """Return the subscriptions that apply to a tenant. An enabled one of its own replaces a declared one of that id."""
+    taken = {one.sub_id for one in own if one.enabled}
+    return [*own, *(one for one in declared if one.enabled and one.sub_id not in taken)]
+
+
+def by_id(found: Iterable[tuple[str, Subscription | str]]) -> dict[str, Subscription | str]:
+    """Index a tenant's own and the declared subscriptions, or their errors, choosing as `with_declared` does."""
+
+    def precedence(entry: tuple[str, Subscription | str]) -> tuple[bool, bool]:
+        one = entry[1]
+        return (True, True) if isinstance(one, str) else (one.enabled, not one.declared)
+
+    return dict(sorted(found, key=precedence))
 
 
 _VERSIONED_FIELDS = (
@@ -202,6 +242,7 @@ def name_of_set(subscriptions: Iterable[Subscription]) -> str:
 def _version_of(subscription: Subscription) -> str:
     parts = [getattr(subscription, name) for name in _VERSIONED_FIELDS]
     parts += [subscription.delay] if subscription.delay else []  # Stored digests predate this field.
+    parts += [subscription.created_at] if subscription.declared else []
     terms = [getattr(subscription.match, name) for name in Match.__slots__]
     try:
         text = json.dumps(

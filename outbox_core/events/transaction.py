@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections import defaultdict
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
@@ -18,6 +19,8 @@ from outbox_core.effects.settling import settle_with
 from outbox_core.errors import ClaimLostError, ContentionError, EventConflictError, InvalidInputError
 from outbox_core.events.append import (
     Appended,
+    append_events,
+    append_in_session,
     as_appended,
     check_event,
     first_by_id,
@@ -36,9 +39,9 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
-    from outbox_core.events.model import NewEvent
+    from outbox_core.events.model import NewEvent, TenantEvent
     from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantStore
+    from outbox_core.store import Store, TenantStore
 
 
 _T = TypeVar("_T")
@@ -49,6 +52,35 @@ _MAX_BACKOFF_S = 0.5
 _Read = TypeVar("_Read")
 
 
+@dataclass(slots=True)
+class _Appends:
+    """One tenant's events in a transaction. `unused_seqs` are allocated, but not known to be committed."""
+
+    store: TenantStore
+    events: list[NewEvent] = field(default_factory=list)
+    must_be_new: set[str] = field(default_factory=set)
+    published: dict[str, Appended] = field(default_factory=dict)
+    unused_seqs: Sequence[int] = ()
+    needs_hint: bool = False
+
+    def insert(self, transaction: Transaction) -> None:
+        log = self.store.log
+        by_id = first_by_id(self.events)
+        stored_seqs = log.find(by_id) if by_id else {}
+        conflicts = self.must_be_new & stored_seqs.keys()
+        if conflicts:
+            raise EventConflictError(duplicates=conflicts)
+        self.published |= as_appended(stored_seqs, duplicate=True)
+        new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
+        if new_events:
+            allocation = log.allocate(len(new_events))
+            self.needs_hint = not allocation.was_undrained
+            self.unused_seqs = allocation.seqs
+            numbered = number_events(self.store.tenant_id, new_events, allocation)
+            log.insert(numbered, transaction)
+            self.published |= as_appended({event.event_id: event.seq for event in numbered})
+
+
 class OutboxTransaction:
     """The handle passed to a transaction body, for writing to the database and appending events.
 
@@ -56,17 +88,20 @@ class OutboxTransaction:
     tenant's later events only briefly. After the commit, `published` has the sequence numbers.
     """
 
-    def __init__(self, store: TenantStore, runtime: Runtime, transaction: Transaction, unused: list[int]) -> None:
-        """`unused` collects a failed commit's sequence numbers. Tombstone them after leaving the transaction."""
+    def __init__(
+        self,
+        store: TenantStore,
+        runtime: Runtime,
+        transaction: Transaction,
+        unused: object = None,  # noqa: ARG002 - a released parameter
+    ) -> None:
         self._store = store
         self._runtime = runtime
         self._transaction = transaction
-        self._unused_seqs = unused
-        self._buffered: list[NewEvent] = []
-        self._must_be_new: set[str] = set()
+        self._appends = {store.tenant_id: _Appends(store)}
         self._last_writes: list[Callable[[Transaction], None]] = []
         self._on_commit: list[Callable[[], None]] = []
-        self._published: dict[str, Appended] = {}
+        self._takes_events = True
 
     @property
     def transaction(self) -> Transaction:
@@ -86,18 +121,23 @@ class OutboxTransaction:
     @property
     def published(self) -> Mapping[str, Appended]:
         """The appended events by id, available after the commit."""
-        return self._published
+        return self._appends[self._store.tenant_id].published
 
-    def append_event(self, event: NewEvent, *, new: bool = False) -> None:
+    def append_event(self, event: NewEvent, *, new: bool = False, store: TenantStore | None = None) -> None:
         """Buffer an event until the commit. Raises InvalidInputError immediately if it is invalid.
 
-        An id that is already in the log is skipped. With `new`, the commit raises EventConflictError instead.
+        An id that is already in the log is skipped. With `new`, the commit raises EventConflictError instead. `store`
+        is that of the event's tenant, if that is not the transaction's.
         """
+        if not self._takes_events:
+            raise InvalidInputError(f"event {event.event_id}: its transaction has already ended")
         check_event(event, self._runtime.limits)
+        store = store or self._store
+        appends = self._appends.setdefault(store.tenant_id, _Appends(store))
         if new:
-            self._must_be_new.add(event.event_id)
-        with self._runtime.spans.append(self._store.tenant_id, [event]) as carrier:
-            self._buffered += traced([event], carrier)
+            appends.must_be_new.add(event.event_id)
+        with self._runtime.spans.append(store.tenant_id, [event]) as carrier:
+            appends.events += traced([event], carrier)
 
     def append(self, **event: Any) -> str:  # noqa: ANN401 - the keywords of new_event
         """Buffer an event built from the keywords of `new_event`, and return its id."""
@@ -119,50 +159,74 @@ class OutboxTransaction:
         EventConflictError, ContentionError and errors from `last_write` abort the transaction. UnclearCommitError means
         that it may have committed.
         """
-        log = self._store.log
-        by_id = first_by_id(self._buffered)
-        stored_seqs = log.find(by_id) if by_id else {}
-        conflicts = self._must_be_new & stored_seqs.keys()
-        if conflicts:
-            raise EventConflictError(duplicates=conflicts)
-        new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
-        numbered = []
-        needs_hint = False
-        if new_events:
-            allocation = log.allocate(len(new_events))
-            needs_hint = not allocation.was_undrained
-            self._unused_seqs.extend(allocation.seqs)
-            numbered = number_events(self._store.tenant_id, new_events, allocation)
-            log.insert(numbered, self._transaction)
-        for write in self._last_writes:
-            write(self._transaction)
+        self._write()
         if last_write is not None:
             last_write(self._transaction)
         self._transaction.commit()
-        self._unused_seqs.clear()
         if current_transaction.get() is self:
             current_transaction.set(None)  # Later calls, such as those of local mode's bots, cannot join it.
-        self._published |= as_appended(stored_seqs, duplicate=True)
-        self._published |= as_appended({event.event_id: event.seq for event in numbered})
-        if needs_hint:
-            self._runtime.hints.turn(self._store.tenant_id)
+        self._after_commit()
+
+    def _write(self) -> None:
+        self._takes_events = False
+        for appends in self._appends.values():
+            appends.insert(self._transaction)
+        for write in self._last_writes:
+            write(self._transaction)
+
+    def _after_commit(self) -> None:
+        for tenant_id, appends in self._appends.items():
+            appends.unused_seqs = ()
+            if appends.needs_hint:
+                self._runtime.hints.turn(tenant_id)
+            warn_if_reused(appends.store, appends.events, appends.published)
         for callback in self._on_commit:
             callback()
-        warn_if_reused(self._store, self._buffered, self._published)
+
+    def _close(self) -> None:
+        """Safe after an unclear commit: if an event was stored, the unique index rejects its tombstone."""
+        self._takes_events = False
+        for appends in self._appends.values():
+            tombstone_unused_sequences(appends.store, appends.unused_seqs)
 
 
 @contextmanager
 def open_transaction(store: TenantStore, runtime: Runtime) -> Iterator[OutboxTransaction]:
     """Begin a transaction that task calls in the block join, with its tenant as their default."""
-    unused_seqs: list[int] = []
-    try:
-        with store.transactions.begin() as opened:
-            transaction = OutboxTransaction(store, runtime, opened, unused_seqs)
-            with acting_for(store.tenant_id), assigned(current_transaction, transaction):
-                yield transaction
-    finally:
-        # Safe after an unclear commit: if the event was stored, the unique index rejects the tombstone.
-        tombstone_unused_sequences(store, unused_seqs)
+    with ExitStack() as afterwards, store.transactions.begin() as opened:
+        transaction = OutboxTransaction(store, runtime, opened)
+        afterwards.callback(transaction._close)  # noqa: SLF001 - not for the body
+        with acting_for(store.tenant_id), assigned(current_transaction, transaction):
+            yield transaction
+
+
+def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], within: object) -> None:
+    """Append published events. `within` is an OutboxTransaction, a MongoDB session or None."""
+    by_tenant: dict[str, list[NewEvent]] = defaultdict(list)
+    for one in events:
+        by_tenant[one.tenant_id].append(one.event)
+    for tenant_id, own in by_tenant.items():
+        tenant = store.tenant(tenant_id)
+        if within is None:
+            append_events(tenant, runtime, own)
+        elif isinstance(within, OutboxTransaction):
+            for event in own:
+                within.append_event(event, store=tenant)
+        else:
+            append_in_session(tenant, runtime, own, within)
+
+
+def run_in_session(
+    store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T], session: object
+) -> _T:
+    """Run `body` once in a caller's transaction, which the caller commits. Raises as `append_in_session` does."""
+    with store.transactions.adopt(session) as adopted:
+        transaction = OutboxTransaction(store, runtime, adopted)
+        adopted.on_end(failed=transaction._close)  # noqa: SLF001 - not for the body
+        result = body(transaction)
+        transaction._write()  # noqa: SLF001 - as above
+        adopted.on_end(committed=transaction._after_commit)  # noqa: SLF001 - as above
+    return result
 
 
 def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
@@ -218,12 +282,14 @@ def run_once(
     event_id: str,
     read: Callable[[Transaction], _Read],
     write: Callable[[OutboxTransaction, _Read], _T],
+    session: object = None,
 ) -> Once[_T]:
     """Run `read` and then `write` in one transaction, skipping `write` if the event is already in the log.
 
     The log is checked inside the transaction, because a separate read could miss an event whose change `read` sees.
     `write` must modify what `read` read, so that a concurrent commit of the same event conflicts with it. Both may run
-    more than once. Raises TransientError after retrying for GAP_GRACE; the call is safe to repeat.
+    more than once. Raises TransientError after retrying for GAP_GRACE; the call is safe to repeat. With a `session`,
+    they run once, in its transaction.
     """
 
     def body(transaction: OutboxTransaction) -> Once[_T]:
@@ -232,6 +298,8 @@ def run_once(
         written = write(transaction, current) if duplicate_seq is None else None
         return Once(written, duplicate_seq, transaction.published)  # The commit fills in `published`.
 
+    if session is not None:
+        return run_in_session(store, runtime, body, session)
     return retry_transaction(store, runtime, body)
 
 

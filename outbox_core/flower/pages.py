@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import TASKS, split_key
+from outbox_core.common.ids import ALL_TENANTS, TASKS, split_key
 from outbox_core.common.limits import TICK_SHARE
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.states import LIVE, State
@@ -151,7 +152,11 @@ class SubscriptionsPage(PerTenantPage):
 
     def _variables(self) -> dict[str, Any]:
         paused = {(pause.scope.kind, pause.scope.tenant_id, pause.scope.name) for pause in self.outbox.paused()}
-        listing = self.listing(lambda tenant: ((sub.sub_id, sub) for sub in self.outbox.subscriptions(tenant)))
+        listing = self.listing(lambda one: ((sub.sub_id, sub) for sub in self.outbox.tenant(one).subscriptions.all()))
+        if not self.given("after"):
+            tenant = self.given("tenant") or ALL_TENANTS
+            declared = [one for one in self.outbox.subscriptions(tenant) if one.declared]
+            listing["rows"][:0] = [replace(one, tenant_id=tenant) for one in declared]
         return {**listing, "paused": paused}
 
 

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.events import LifecycleEvent
 
 
+IDLE_SUFFIX = ":idle"
+"""Ends the owner of a lease that is kept between polls. Its expiry is not an attempt at any event."""
+
+
 class Start(StrEnum):
     """Where a consumer without a cursor starts, whether it is new or its record was lost (L05, L12)."""
 
@@ -179,6 +183,12 @@ _TOKEN_NUMBERS = 3
 _PROCESS_IDS_FROM = 100
 _PART = re.compile(r"[._-]")
 _DIGITS = re.compile(r"\d+")
+
+
+def own_names(owner: str) -> list[str]:
+    """Return the names under which an owner may hold a lease."""
+    polling = owner.removesuffix(IDLE_SUFFIX)
+    return [polling, polling + IDLE_SUFFIX]
 
 
 def resume_after(cursor: int | None) -> int:

@@ -20,7 +20,7 @@ from outbox_core.errors import (
     UnreadableEventError,
 )
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
-from outbox_core.lifecycle.consumers import Poll, PollReport, Start, resume_after
+from outbox_core.lifecycle.consumers import FailedAttempts, Poll, PollReport, Start, resume_after
 from outbox_core.lifecycle.events import LifecycleEvent, UnreadableEvent
 from outbox_core.lifecycle.observers import Observation, Reconciliation, observing
 from outbox_core.lifecycle.states import MAX_ATTEMPTS, failure_class, retry_delay
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from outbox_core.events.bots import BotTransaction
     from outbox_core.lifecycle.consumers import Consumer, Lease
     from outbox_core.lifecycle.events import StreamEntry
+    from outbox_core.lifecycle.leases import ConsumerHeartbeat, KeptLease
     from outbox_core.lifecycle.observers import Observer
-    from outbox_core.lifecycle.poll import ConsumerHeartbeat
     from outbox_core.lifecycle.store import LifecycleStore, StreamPage
     from outbox_core.runtime import Runtime
 
@@ -48,6 +48,10 @@ RECONCILING = "#reconcile"
 """Placeholder event id for a failed reconciliation."""
 
 _log = logging.getLogger("outbox.lifecycle")
+
+
+class WorkerLostError(Exception):
+    """Stands for a lease that expired during a delivery."""
 
 
 def retry_wait(consumer: Consumer, now: datetime) -> timedelta | None:
@@ -68,7 +72,7 @@ def why_reconcile(consumer: Consumer, head: int) -> str:
 
 
 class ConsumerPoll:
-    """One poll under a consumer's lease. `report` holds the result."""
+    """One poll under a consumer's lease. `report` holds the result. `after_crash` is set until that is counted."""
 
     def __init__(
         self, store: LifecycleStore, runtime: Runtime, observer: Observer, lease: Lease, heartbeat: ConsumerHeartbeat
@@ -80,10 +84,14 @@ class ConsumerPoll:
         self._heartbeat = heartbeat
         self._cursor = lease.consumer.cursor
         self._failing = lease.consumer.failing
+        self.after_crash = False
         # Cap the duration so that other processes do not wait long for the lease.
         duration = min(runtime.limits.slice_time, runtime.limits.consumer_lease / 3)
         self._deadline = runtime.clock.monotonic() + duration.total_seconds()
-        self._batch_size = runtime.limits.observe_batch if observer.idempotent or observer.transactional else 1
+        is_last = self._failing is not None and self._failing.attempts + 1 >= MAX_ATTEMPTS
+        in_batches = observer.idempotent or observer.transactional
+        # The crash of a batch counts against its first event, so a last attempt is made alone.
+        self._batch_size = runtime.limits.observe_batch if in_batches and not is_last else 1
         self.report = PollReport(tenant_id=store.tenant_id, consumer_id=observer.consumer_id, poll=Poll.OBSERVED)
 
     def work(self) -> None:
@@ -109,8 +117,8 @@ class ConsumerPoll:
             if not self._deliver_page(page) or self._after >= page.head:
                 return
 
-    def release(self) -> None:
-        """Release the lease and schedule the next poll, unless the lease was lost."""
+    def release(self, kept: KeptLease | None = None) -> None:
+        """Release the lease and schedule the next poll, or pass the lease to `kept`, unless it was lost."""
         if self.report.poll is Poll.LOST:
             return
         delay = self.runtime.limits.consumer_poll * self.runtime.entropy.jitter()
@@ -119,9 +127,40 @@ class ConsumerPoll:
         elif self.report.wait is not None:
             delay = self.report.wait
         try:
-            self.store.consumers.release(self.lease, idle=False, delay=delay)
+            if not (kept and kept.take(self.store, self.runtime)):
+                self.store.consumers.release(self.lease, idle=False, delay=delay)
         except TransientError as error:
             _log.warning("%s: could not release the lease, which will expire instead: %s", self.log_prefix, error)
+
+    # Crashes.
+
+    def count_crash(self, event_id: str) -> int:
+        """Record the expired lease as an attempt at an event, and return its attempts. The next one is not delayed."""
+        self.after_crash = False
+        self._batch_size = 1  # Any event of the batch may have caused it.
+        attempts = 1 + self._attempts(event_id)
+        kind = WorkerLostError.__name__
+        _log.warning("%s: its lease expired during attempt %d at %s", self.log_prefix, attempts, event_id)
+        self.store.consumers.fail(
+            self.lease, event_id=event_id, attempts=attempts, delay=timedelta(0), failure_class=kind
+        )
+        self._failing = FailedAttempts(
+            event_id=event_id, attempts=attempts, next_attempt_at=self.lease.taken_at, failure_class=kind
+        )
+        return attempts
+
+    def forget_attempts(self, event_id: str) -> None:
+        """Clear the crashes of a replay that has ended."""
+        if self._attempts(event_id) and self._cursor is not None:
+            self._acknowledged(self._cursor, (), 0)
+
+    def _crashed(self, entry: StreamEntry) -> bool:
+        """Count a crash at the next event, or park it after its last attempt. Return True if the poll may continue."""
+        if self._attempts(entry.event_id) + 1 < MAX_ATTEMPTS:
+            self.count_crash(entry.event_id)
+            return True
+        self.after_crash = False
+        return self._failed(entry, WorkerLostError("the lease expired during the delivery"))
 
     # Reading the stream.
 
@@ -150,8 +189,7 @@ class ConsumerPoll:
         return self.store.stream.read_after(self._after, self.runtime.limits.observe_batch)
 
     def _is_contiguous(self, page: StreamPage) -> bool:
-        last = min(page.head, self._after + self.runtime.limits.observe_batch)
-        return [entry.sequence for entry in page.entries] == list(range(self._after + 1, last + 1))
+        return page.is_complete(self._after, self.runtime.limits.observe_batch)
 
     @property
     def holds(self) -> bool:
@@ -172,6 +210,8 @@ class ConsumerPoll:
         if self.observer.reconcile is None:
             self._stop(why)
             return
+        if self.after_crash:
+            self.count_crash(RECONCILING)
         reconciliation = Reconciliation(
             tenant=self.store.tenant_id,
             consumer_id=self.observer.consumer_id,
@@ -183,8 +223,7 @@ class ConsumerPoll:
                 require_finished(self.observer.reconcile(reconciliation), "reconcile")
         except BaseException as error:  # noqa: BLE001 - user code may raise anything
             reraise_shutdown(error)
-            failing = self.lease.consumer.failing
-            attempts = 1 + (failing.attempts if failing and failing.event_id == RECONCILING else 0)
+            attempts = 1 + self._attempts(RECONCILING)
             message = "%s could not reconcile (%s), attempt %d: %s"
             log_failure(_log, error, message, self.log_prefix, why, attempts, type(error).__name__)
             self._retry_later(RECONCILING, attempts, error)
@@ -218,7 +257,9 @@ class ConsumerPoll:
             if not self.may_continue():
                 return False
             first = entries[0]
-            if isinstance(first, UnreadableEvent):
+            if self.after_crash:
+                proceed = self._crashed(first)
+            elif isinstance(first, UnreadableEvent):
                 proceed = self._unreadable(first)
             else:
                 events = _readable(entries[: self._batch_size])

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.process import PerProcess, new_lock
 from outbox_core.common.user_code import require_callbacks, require_finished, require_synchronous, reraise_shutdown
+from outbox_core.effects.running import acting_for
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.runtime import LifecycleListeners
 
@@ -51,7 +52,8 @@ class ProcessListeners(LifecycleListeners):
         """Report a change that this process has just committed to the listeners, then to `notice`."""
         for listener in self._listeners:
             try:
-                require_finished(listener(event), "the listener")
+                with acting_for(event.tenant_id):
+                    require_finished(listener(event), "the listener")
             except BaseException as error:  # noqa: BLE001 - listeners are user code
                 reraise_shutdown(error)
                 # The change is already committed, so the caller must not fail.

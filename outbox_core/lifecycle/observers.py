@@ -95,6 +95,7 @@ class Observer:
     transactional: bool = False
     idempotent: bool = False
     time_limit: timedelta | None = None
+    all_tenants: bool = False
 
     def __post_init__(self) -> None:
         require_id(self.consumer_id, "consumer id")

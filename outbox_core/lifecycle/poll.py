@@ -8,14 +8,12 @@ observer is hosted (L11).
 from __future__ import annotations
 
 import logging
-import threading
-from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.common.system import Heartbeat
 from outbox_core.common.tracebacks import stored_traceback
 from outbox_core.common.user_code import log_failure, reraise_shutdown
+from outbox_core.effects.running import acting_for
 from outbox_core.errors import (
     EventConflictError,
     LeaseLostError,
@@ -24,16 +22,15 @@ from outbox_core.errors import (
     UnreadableEventError,
 )
 from outbox_core.lifecycle.consumers import LetterState, Poll, PollReport, lag
-from outbox_core.lifecycle.delivery import CONTENDED, ConsumerPoll, retry_wait, why_reconcile
+from outbox_core.lifecycle.delivery import CONTENDED, ConsumerPoll, WorkerLostError, retry_wait, why_reconcile
+from outbox_core.lifecycle.events import CARD_RESTORED
+from outbox_core.lifecycle.leases import ConsumerHeartbeat, KeptLease, follows_crash, owner_name
 from outbox_core.lifecycle.states import failure_class
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from datetime import timedelta
-
-    from outbox_core.lifecycle.consumers import Consumer, ConsumerSnapshot, DeliveryLetter, Lease
+    from outbox_core.lifecycle.consumers import Consumer, ConsumerSnapshot, DeliveryLetter
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.observers import Observer
     from outbox_core.lifecycle.store import LifecycleStore
@@ -42,45 +39,50 @@ if TYPE_CHECKING:
 _log = logging.getLogger("outbox.lifecycle")
 
 
-def observe_lifecycle(store: LifecycleStore, runtime: Runtime, observer: Observer) -> PollReport:
+def observe_lifecycle(
+    store: LifecycleStore, runtime: Runtime, observer: Observer, kept: KeptLease | None = None
+) -> PollReport:
     """Poll one consumer for about a second. Return the result and when to poll again.
 
     An idle poll costs one read and no writes. Only one process at a time works under a consumer id (L07). Raises
-    TransientError if the store is unavailable; unacknowledged events are redelivered.
+    TransientError if the store is unavailable; unacknowledged events are redelivered. With `kept`, the lease is
+    taken even without work, and is not released.
     """
     with bound(tenant=store.tenant_id, consumer=observer.consumer_id, worker=runtime.worker):
-        report = _poll(store, runtime, observer)
+        report = _poll(store, runtime, observer, kept)
         runtime.listeners.polled(report)
     return report
 
 
-def _poll(store: LifecycleStore, runtime: Runtime, observer: Observer) -> PollReport:
+def _poll(store: LifecycleStore, runtime: Runtime, observer: Observer, kept: KeptLease | None) -> PollReport:
     snapshot = store.consumers.look(observer.consumer_id)
     report = PollReport(tenant_id=store.tenant_id, consumer_id=observer.consumer_id, poll=Poll.IDLE)
     if snapshot.consumer is None:
         return replace(report, poll=Poll.UNREGISTERED)
     report = replace(report, lag=lag(snapshot.consumer.cursor, snapshot.head))
     skip_reason = _skip_reason(snapshot.consumer, snapshot, observer)
+    # Do not back off: the other process may release the lease soon (L15).
+    busy = replace(report, poll=Poll.BUSY, wait=runtime.limits.consumer_poll)
+    if kept and skip_reason is Poll.IDLE and not (kept.is_held or kept.take(store, runtime)):
+        return busy
     if skip_reason is not None:
         return replace(report, poll=skip_reason, wait=retry_wait(snapshot.consumer, snapshot.now))
     sent_at = runtime.clock.monotonic()
-    # The thread id excludes other threads, and lets this thread retake a lease that it failed to release.
-    owner = f"{runtime.worker}:{threading.get_native_id()}"
-    lease = store.consumers.lease(observer.consumer_id, owner, runtime.limits.consumer_lease)
+    lease = store.consumers.lease(observer.consumer_id, owner_name(runtime), runtime.limits.consumer_lease)
     if lease is None and snapshot.consumer.damaged:
         _alarm(store, runtime, snapshot.consumer)
         return replace(report, poll=Poll.STOPPED)
     if lease is None:
-        # Do not back off: the other process may release the lease soon (L15).
-        return replace(report, poll=Poll.BUSY, wait=runtime.limits.consumer_poll)
-    with ConsumerHeartbeat(store, runtime, lease, sent_at) as heartbeat:
+        return busy
+    with acting_for(store.tenant_id), ConsumerHeartbeat(store, runtime, lease, sent_at) as heartbeat:
         leased = ConsumerPoll(store, runtime, observer, lease, heartbeat)
+        leased.after_crash = follows_crash(snapshot, lease)
         leased.report = replace(leased.report, lag=report.lag)
         try:
             if _replay_letters(leased):
                 leased.work()
         finally:
-            leased.release()
+            leased.release(kept)
     return leased.report
 
 
@@ -123,6 +125,8 @@ def _replay_letters(leased: ConsumerPoll) -> bool:
         if not leased.may_continue():
             return False
         poll = _replay(leased, letter)
+        if poll is Poll.OBSERVED:
+            leased.forget_attempts(letter.event_id)
         if poll is not Poll.OBSERVED:
             leased.ended(poll, wait=CONTENDED if poll is Poll.RETRYING else None)
             return False
@@ -135,7 +139,11 @@ def _replay(leased: ConsumerPoll, letter: DeliveryLetter) -> Poll:
     event_id = letter.event_id
     if event is None:
         return _failed(leased, event_id, UnreadableEventError("the dead letter has no readable event"))
-    if leased.store.entities.superseded([event]):
+    if leased.after_crash and leased.count_crash(event_id) > 1:  # The stream waits, so only one crash is retried.
+        return _failed(leased, event_id, WorkerLostError())
+    entities = leased.store.entities
+    # The consumer has passed the row's later events, so a restore must not follow a later deletion either.
+    if entities.superseded([event]) or (event.event_type == CARD_RESTORED and not entities.is_live(event.task_id)):
         return _held(consumers.replayed(leased.lease, event_id, why="superseded"))
     try:
         _observe(leased, event)
@@ -175,77 +183,3 @@ def _failed(leased: ConsumerPoll, event_id: str, error: BaseException) -> Poll:
 
 def _held(matched: bool) -> Poll:  # noqa: FBT001 - the result of a fenced write
     return Poll.OBSERVED if matched else Poll.LOST
-
-
-class ConsumerHeartbeat(Heartbeat):
-    """A context manager that renews a lease every third of its duration, unless a call has timed out.
-
-    `_held_until` is the monotonic time until which the lease is known to be held. No work starts after it.
-    """
-
-    def __init__(self, store: LifecycleStore, runtime: Runtime, lease: Lease, sent_at: float) -> None:
-        self._store = store
-        self._runtime = runtime
-        self._lease = lease
-        self._duration = runtime.limits.consumer_lease
-        self._lock = threading.Lock()
-        self._held_until = sent_at + self._duration.total_seconds()
-        self._call_deadline: float | None = None
-        self._suspended = False
-        super().__init__("outbox-lease-heart")
-
-    @property
-    def holds(self) -> bool:
-        """Whether the lease is known to be held."""
-        return self._runtime.clock.monotonic() < self._held_until
-
-    @contextmanager
-    def call(self, limit: timedelta) -> Iterator[None]:
-        """Wrap a call to user code. Renewal stops after `limit`, and the fence rejects stale writes."""
-        self._call_deadline = self._runtime.clock.monotonic() + limit.total_seconds()
-        try:
-            yield
-        finally:
-            self._call_deadline = None
-
-    @contextmanager
-    def quiet(self, duration: timedelta) -> Iterator[bool]:
-        """Renew once for `duration`, then suspend renewals, which would abort the acknowledging transaction.
-
-        Yields whether the lease was still held.
-        """
-        # Taking the lock waits for any renewal in progress.
-        with self._lock:
-            self._suspended = True
-        try:
-            yield self._renew(duration)
-        finally:
-            self._suspended = False
-
-    def _beat(self) -> None:
-        clock = self._runtime.clock
-        period = self._duration.total_seconds() / 3
-        renew_at = clock.monotonic() + period
-        while not self._stopped_within(renew_at - clock.monotonic()):
-            now = clock.monotonic()
-            if now < renew_at:
-                continue
-            renew_at = now + period
-            try:
-                with self._lock:
-                    if not self._suspended and not self._timed_out(now):
-                        self._renew(self._duration)
-            except Exception:  # noqa: BLE001 - the heartbeat must survive a failed renewal
-                # If renewals keep failing, the lease expires.
-                _log.exception("tenant %s: a lease could not be renewed", self._store.tenant_id)
-
-    def _timed_out(self, now: float) -> bool:
-        deadline = self._call_deadline
-        return deadline is not None and now >= deadline
-
-    def _renew(self, duration: timedelta) -> bool:
-        sent_at = self._runtime.clock.monotonic()
-        held = self._store.consumers.renew(self._lease, duration)
-        # A rejected renewal means that the lease was taken over or revoked, so no more work may start.
-        self._held_until = max(self._held_until, sent_at + duration.total_seconds()) if held else float("-inf")
-        return held

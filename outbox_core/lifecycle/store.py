@@ -24,6 +24,9 @@ class Entities(Protocol):
     def superseded(self, events: Sequence[LifecycleEvent], transaction: Transaction | None = None) -> set[int]:
         """Return the sequence numbers of the deletions that have since been reversed (L18)."""
 
+    def is_live(self, entity_id: str) -> bool:
+        """Return whether a record exists and is not deleted."""
+
     def live(self) -> Iterator[Card]:
         """Yield the records that are not deleted, in id order. Rows of a table have only their tenant and id."""
 
@@ -38,6 +41,10 @@ class CardEntities:
         """Return the sequence numbers of the deletions that are no longer in effect."""
         deletions = self.cards.deletions({event.task_id for event in events}, transaction)
         return {event.sequence for event in events if superseded(event, deletions.get(event.task_id))}
+
+    def is_live(self, entity_id: str) -> bool:
+        """Return whether a card exists and is not deleted."""
+        return entity_id in self.cards.standing({entity_id})
 
     def live(self) -> Iterator[Card]:
         """Yield the cards that are not deleted, in id order."""
@@ -97,6 +104,11 @@ class StreamPage:
 
     head: int
     entries: Sequence[StreamEntry]
+
+    def is_complete(self, after: int, limit: int) -> bool:
+        """Return whether it has every event that a read with these arguments should find."""
+        last = min(self.head, after + limit)
+        return [entry.sequence for entry in self.entries] == list(range(after + 1, last + 1))
 
 
 class StreamReader(Protocol):
@@ -161,7 +173,7 @@ class ConsumerStore(Protocol):
         """Take the lease with the next fence. Return None if leased by another, unknown, retired or paused (L07).
 
         A lease that ends beyond the maximum duration plus OP_TIMEOUT counts as expired. An owner can retake its own
-        lease, because a process never polls one consumer concurrently.
+        lease, with or without IDLE_SUFFIX, because a process never polls one consumer concurrently.
         """
 
     def renew(self, lease: Lease, duration: timedelta) -> bool:
@@ -335,6 +347,9 @@ class LifecycleMaintenance(Protocol):
 
     def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants that have a lifecycle stream."""
+
+    def tenants_without(self, consumer_id: str, limit: int) -> Sequence[str]:
+        """Return tenants that have a lifecycle stream, but have never registered this consumer."""
 
     def audit_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants that have audit records, including ALL_TENANTS."""

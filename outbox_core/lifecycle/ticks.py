@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from datetime import timedelta
 
+    from outbox_core.lifecycle.observers import Observer
     from outbox_core.lifecycle.store import LifecycleDatabase, LifecycleStore
     from outbox_core.runtime import Runtime
 
@@ -33,8 +34,25 @@ def dispatch_polls(store: LifecycleDatabase, runtime: Runtime) -> int:
         return 0
     if not store.maintenance.tick_due(consumers_tick_name(ids), limits.consumer_poll * TICK_SHARE):
         return 0
+    register_missing(store, runtime)
     due = store.maintenance.due_consumers(ids, limits.slot_hold, _MAX_POLLS)
     return sum(runtime.hints.poll(tenant_id, consumer_id) for tenant_id, consumer_id in due)
+
+
+def register_missing(store: LifecycleDatabase, runtime: Runtime) -> None:
+    """For about SLICE_TIME, register the observers of all tenants where no worker was woken to do so."""
+    deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+    for observer in (one for one in runtime.observers if one.all_tenants):
+        for tenant_id in store.maintenance.tenants_without(observer.consumer_id, _MAX_POLLS):
+            register_if_new(store.tenant(tenant_id), observer)
+            if runtime.clock.monotonic() >= deadline:
+                return
+
+
+def register_if_new(store: LifecycleStore, observer: Observer) -> None:
+    """Register an observer's consumer. A retired one stays retired."""
+    if store.consumers.look(observer.consumer_id).consumer is None:
+        store.consumers.register(observer.consumer_id, observer.start, observer.consumer_id)
 
 
 def consumers_tick_name(consumer_ids: Iterable[str]) -> str:
@@ -46,6 +64,8 @@ def consumers_tick_name(consumer_ids: Iterable[str]) -> str:
 def wake_consumers(store: LifecycleStore, runtime: Runtime) -> int:
     """Dispatch a poll for each of a tenant's idle consumers that has new work (L17)."""
     ids = sorted(runtime.observers.ids())
+    for observer in (one for one in runtime.observers if one.all_tenants):
+        register_if_new(store, observer)
     woken = store.consumers.wake(ids) if ids else ()
     return sum(runtime.hints.poll(store.tenant_id, consumer_id) for consumer_id in woken)
 

@@ -83,8 +83,13 @@ class OperatorMethods(Wiring):
             after = page[-1]
 
     def subscriptions(self, tenant: Id) -> Sequence[Subscription]:
-        """Return a tenant's readable subscriptions, including disabled ones."""
-        return self.tenant(tenant).subscriptions.all(lambda _: None)
+        """Return a tenant's readable subscriptions, including disabled ones, and then those that tasks declare.
+
+        For the tenant "*", return only the declared ones. One that is not active yet is not `enabled`.
+        """
+        from outbox_core.events.declaring import subscriptions_of
+
+        return subscriptions_of(self.store, as_id(tenant))
 
     def activity(self) -> Sequence[Activity]:
         """Return the runs of each minute that had any in the last day, oldest first.

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import OutboxError
+from outbox_core.events.declaring import IN_USE, declared_by, earlier_workers, hindrance
 from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.stores.mongo.admin import bots_in_use, data_members, missing_privileges
@@ -45,7 +46,9 @@ class _InUse(NamedTuple):
 
 def uses_events(outbox: OperatorMethods) -> bool:
     """Return whether a deployment has subscriptions or consumers."""
-    return any(next(outbox.tenants(having=kind), "") for kind in ("subscriptions", "consumers"))
+    return any(next(outbox.tenants(having=kind), "") for kind in ("subscriptions", "consumers")) or bool(
+        outbox.store.declarations.all()
+    )
 
 
 class Doctor:
@@ -78,6 +81,8 @@ class Doctor:
         others = {"bots": self._bots, "ticks": self._ticks} if mongo else {}
         if mongo and self._periodic:
             others["schedules"] = partial(self._schedules, *self._periodic)
+        if mongo and declared_by(self._outbox.tasks):
+            others["subscriptions"] = self._subscriptions
         load_bots(self._outbox.settings.bots)
         named_queues: Sequence[str] = ()
         checks_relay = bool(self._outbox.settings.postgres_url)
@@ -190,6 +195,16 @@ class Doctor:
             fix = "run exactly one beat, or make them durable entries of beat_schedule, or use schedule_task"
             return CheckResult("warning", f"these entries still depend on beat: {listed}", fix)
         return CheckResult("ok", f"workers fire all {len(fired)} entries of beat_schedule")
+
+    def _subscriptions(self) -> CheckResult:
+        stored = {sub_id: one for sub_id, one in self._mongo.declarations.all().items() if one.state in IN_USE}
+        if stored and (earlier := earlier_workers(self._mongo.workers.all())):
+            found = [f"{sub_id}: {hindrance(one, earlier)}" for sub_id, one in stored.items()]
+            return CheckResult("error", "; ".join(found[:_MAX_LISTED]), "upgrade or stop those workers")
+        active = {sub_id for sub_id, one in stored.items() if one.subscription.enabled}
+        missing = sorted(declared_by(self._outbox.tasks).keys() - active)
+        fix = "start a worker that has these tasks, or run `celery -A APP outbox schema`"
+        return _finding(missing, "not active:", fix) or CheckResult("ok", f"all {len(active)} declared ones are active")
 
     def _alarms(self) -> CheckResult:
         active = [f"{condition.alarm} ({condition.subject})" for condition in self._overview.conditions]

@@ -39,7 +39,8 @@ class PauseMethods(Wiring):
     def pause_subscription(self, tenant: str, sub_id: str, *, by: str, why: str) -> bool:
         """Keep creating a subscription's effects, but do not run them. Raises SubscriptionNotFoundError.
 
-        Disabling the subscription would instead skip new events and drop queued effects.
+        Disabling the subscription would instead skip new events and drop queued effects. With the tenant "*", a
+        subscription that a task declares is paused for all tenants.
         """
         return self.pause(Scope(PauseKind.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
 

@@ -1,4 +1,4 @@
-"""Store task calls (at once, in a transaction or in batches) and revoke them."""
+"""Store task calls and published events (at once, in a transaction or in batches), and revoke calls."""
 
 from __future__ import annotations
 
@@ -23,26 +23,30 @@ from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.chords import ChordStarted
 from outbox_core.effects.hints import hint_tasks, hint_when
+from outbox_core.effects.model import NewTask
 from outbox_core.effects.running import assigned, current_transaction
 from outbox_core.errors import InvalidInputError, OutboxError, TransientError
-from outbox_core.events.transaction import OutboxTransaction, retry_transaction
+from outbox_core.events.model import TenantEvent
+from outbox_core.events.transaction import OutboxTransaction, retry_transaction, store_events
 from outbox_core.tasks import framework
 from outbox_core.tasks.running.stopping import revoke_tasks
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
 from outbox_core.tasks.sending.unique import resolve_results
+from outbox_core.tasks.sql.event_rows import text_of_events
 from outbox_core.tasks.sql.merged import followed
-from outbox_core.tasks.sql.rows import encode_calls, is_sql_session, texts_about, texts_of_keys
+from outbox_core.tasks.sql.rows import encode_calls, encode_event, is_sql_session, texts_about, texts_of_keys
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 
-    from outbox_core.effects.model import Enqueued, NewTask, Revoked
+    from outbox_core.effects.model import Enqueued, Revoked
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
-    Write = Callable[[Sequence[NewTask], object], object]
+    Work = NewTask | TenantEvent
+    Write = Callable[[Sequence[Work], object], object]
     InThread = Callable[[Callable[[object], None], object], Awaitable[None]]
     Defer = Callable[..., AbstractAsyncContextManager[None]]
 
@@ -60,7 +64,7 @@ class TaskMethods(OutboxBase):
         """
         if session is None:
             raise InvalidInputError("session: expected a pymongo session or a SQL connection, not None")
-        return TaskBlock(self._store_tasks, self._in_thread, self._deferring, session, buffered=False)
+        return TaskBlock(self._store_work, self._in_thread, self._deferring, session, buffered=False)
 
     def batch(self, session: object = None) -> TaskBlock:
         """Return a context manager that buffers task calls and stores them in bulk. It also supports `async with`.
@@ -69,7 +73,7 @@ class TaskMethods(OutboxBase):
         that of `session`, or the one that was current when the block began. A synchronous SQL session is
         written at once instead, so that its savepoints apply.
         """
-        return TaskBlock(self._store_tasks, self._in_thread, self._deferring, session, buffered=True)
+        return TaskBlock(self._store_work, self._in_thread, self._deferring, session, buffered=True)
 
     def _deferring(self, session: object, *, awaits: bool) -> AbstractAsyncContextManager[None]:
         return self._sql_calls.deferring(session, awaits=awaits)
@@ -80,11 +84,32 @@ class TaskMethods(OutboxBase):
 
     def enqueue_many(self, tasks: Sequence[NewTask], session: object = None) -> frozenset[str] | None:
         """Like `enqueue`, in one write. Returns the ids that were stored already, or None if that is not known."""
+        return self._submit(tasks, session)
+
+    def _submit(self, work: Sequence[Work], session: object) -> frozenset[str] | None:
         within = transaction_of(session)
         batch = current_batch.get()
-        if batch is not None and batch.add(self._store_tasks, tasks, within):
+        if batch is not None and batch.add(self._store_work, work, within):
             return None
-        return self._store_tasks(tasks, within)
+        return self._store_work(work, within)
+
+    def _store_work(self, work: Sequence[Work], within: object) -> frozenset[str] | None:
+        tasks = [one for one in work if isinstance(one, NewTask)]
+        duplicates = self._store_tasks(tasks, within) if tasks else None
+        if events := [one for one in work if isinstance(one, TenantEvent)]:
+            self._store_events(events, within)
+        return duplicates
+
+    def _store_events(self, events: Sequence[TenantEvent], within: object) -> None:
+        def rows() -> Iterator[str]:
+            return map(encode_event, events)
+
+        if self._stored_in_sql(within, rows):
+            return
+        texts = list({text_of_events(one.tenant_id) for one in events})
+        if within is None and self._stored_behind_rows(texts, rows):
+            return
+        store_events(self.store, self.runtime, events, within)
 
     def _store_tasks(self, tasks: Sequence[NewTask], within: object) -> frozenset[str] | None:
         if self._stored_in_sql(within, partial(encode_calls, tasks)):
@@ -246,7 +271,7 @@ class TaskBlock:
         self._buffered = buffered
         self._within: object = None
         self._open = self._awaited = False
-        self._tasks: list[NewTask] = []
+        self._work: list[Work] = []
         self._stack = ExitStack()
         self._deferred = AsyncExitStack()
         self._awaits = True
@@ -256,18 +281,18 @@ class TaskBlock:
         self._awaits = False
         return self
 
-    def add(self, write: Write, tasks: Sequence[NewTask], within: object) -> bool:
+    def add(self, write: Write, work: Sequence[Work], within: object) -> bool:
         """Buffer calls, unless they are for another outbox or transaction, which may end before this block does."""
         if not self._open or within is not self._within or write != self._write:
             return False
-        self._tasks += tasks
-        if len(self._tasks) >= MAX_COMMAND_ROWS and not self._awaited:
+        self._work += work
+        if len(self._work) >= MAX_COMMAND_ROWS and not self._awaited:
             self._flush(within)
         return True
 
     def holds(self, task_ids: Container[str]) -> bool:
         """Return whether one of these calls is still buffered."""
-        return any(task.task_id in task_ids for task in self._tasks)
+        return any(isinstance(one, NewTask) and one.task_id in task_ids for one in self._work)
 
     def flush(self) -> None:
         """Store the buffered calls now, unless that would block an event loop."""
@@ -275,13 +300,13 @@ class TaskBlock:
             self._flush(self._within)
 
     def _flush(self, within: object) -> None:
-        while self._tasks:
+        while self._work:
             # Threads with a copy of the context may be adding calls.
-            tasks, self._tasks = self._tasks, []
+            work, self._work = self._work, []
             try:
-                self._write(tasks, within)
+                self._write(work, within)
             except BaseException:
-                self._tasks += tasks
+                self._work += work
                 raise
 
     def __enter__(self) -> None:
@@ -308,7 +333,7 @@ class TaskBlock:
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         with self._close(kind):
             await self._deferred.aclose()
-            if self._tasks:
+            if self._work:
                 await self._in_thread(self._flush, self._within)
 
     def _close(self, kind: type[BaseException] | None) -> AbstractContextManager[None]:

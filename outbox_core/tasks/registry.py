@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.effects.flow import Flow
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
+    from outbox_core.events.subscriptions import Route, Subscription
 
 
 class TaskHandler(Protocol):
@@ -35,8 +36,16 @@ class TaskHandler(Protocol):
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
 
-    def call(self, tenant_id: str, task_id: str, kwargs: Mapping[str, Any]) -> NewTask:
-        """Build the call for a subscription. Raises InvalidInputError if it cannot be stored."""
+    @property
+    def declared(self) -> Subscription | None:
+        """The subscription in the task's `on`."""
+
+    @property
+    def route(self) -> Route:
+        """Where the task's launches wait."""
+
+    def call(self, tenant_id: str, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> NewTask:
+        """Build the call for a subscription. The errors of its routers and key functions propagate."""
 
 
 class Tasks(Protocol):
@@ -45,5 +54,5 @@ class Tasks(Protocol):
     def get(self, bot_id: str, /) -> TaskHandler | None:
         """Return the task with this bot id, or None."""
 
-    def keys(self) -> Iterable[str]:
+    def keys(self) -> Collection[str]:
         """Return the bot ids of the application's tasks."""

@@ -37,6 +37,7 @@ from outbox_core.tasks.threads import call_as_run, value_in_run
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from outbox_core.events.subscriptions import Subscription
     from outbox_core.tasks.api import TaskMethods
     from outbox_core.tasks.current import CurrentAttempt
     from outbox_core.tasks.protocols import TaskSteps
@@ -83,6 +84,7 @@ class DurableTask(Task):
     outbox_flow = NO_FLOW
     outbox_unique = UniqueOptions()
     outbox_async = False
+    outbox_declared: Subscription | None = None
     outbox_selected = False
     """Whether a pattern has made the task durable."""
     outbox_ordinary = False

@@ -1,8 +1,10 @@
 """The `webhook` bot, which posts events with a Standard Webhooks signature.
 
 Load it with OUTBOX_BOTS=outbox_core.webhook. Its vars are `url` and `secret`, the name of an entry in
-OUTBOX_WEBHOOK_SECRETS. The body is the event in `args_var` format, plus `timestamp`. `webhook-id` is the effect id with
-`.` replaced by `~`. It is the same on every attempt, so receivers can deduplicate.
+OUTBOX_WEBHOOK_SECRETS. The optional `headers` maps the names of headers to such entries.
+
+The body is the event in `args_var` format, plus `timestamp`. `webhook-id` is the effect id with `.` replaced by `~`.
+It is the same on every attempt, so receivers can deduplicate.
 
 A 2xx response completes the effect. 429 or 503 with Retry-After reschedules it without counting an attempt. Otherwise
 408, 425, 429, 5xx and no response are failed attempts. Other responses, including redirects and 410, dead-letter it.
@@ -13,16 +15,23 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
-from outbox_core.errors import DefinitiveError
+from outbox_core.common.ids import is_id
+from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.events.bots import event_argument
+from outbox_core.events.subscribing import SECRET_PREFIX
 from outbox_core.handlers import bot
 from outbox_core.settings import load_settings
 from outbox_core.webhook.sending import NotDeliveredError, Target, raise_for_status, send, signed_headers
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from pydantic import SecretStr
+
     from outbox_core.events.bots import Run
     from outbox_core.events.model import Event
 
@@ -35,41 +44,83 @@ CONNECT_TIME = timedelta(seconds=5)
 TOTAL_TIME = timedelta(seconds=20)
 """Time limit from the first connection to the end of the response. DNS lookups use the system's timeout."""
 
+_HEADER_NAME = re.compile(r"[A-Za-z0-9_-]{1,100}")
+_OWN_HEADERS = re.compile(r"webhook-.*|content-.*|host|connection|transfer-encoding|upgrade|expect", re.IGNORECASE)
+
 
 @bot("webhook", time_limit=timedelta(seconds=40))
-def webhook(run: Run, url: object = None, secret: object = None, **more: object) -> dict[str, Any]:
+def webhook(
+    run: Run, url: object = None, secret: object = None, headers: object = None, **more: object
+) -> dict[str, Any]:
     """Post the event and return the 2xx status.
 
     Raises RetryLater, NotDeliveredError (a failed attempt) or DefinitiveError; see the module docstring.
     """
     settings = load_settings()
-    if more or not isinstance(url, str) or not isinstance(secret, str):
-        raise DefinitiveError("webhook takes the vars url and secret, both strings, and nothing else")
-    secrets = settings.webhook_secrets.get(secret)
-    if secrets is None:
-        # Do not echo the var: it may have been set to the secret itself by mistake.
-        names = ", ".join(sorted(settings.webhook_secrets)) or "none"
-        raise DefinitiveError(f"the var secret must name an entry in OUTBOX_WEBHOOK_SECRETS; available: {names}")
-    target = Target.of(url, settings.webhook_allow_private)
+    target = _target({"url": url, "secret": secret, "headers": headers, **more}, settings.webhook_allow_private)
+    secrets = _entry(settings.webhook_secrets, str(secret), "the var secret", signs=True)
+    added = {
+        header.lower(): _entry(settings.webhook_secrets, name, f"the header {header}", signs=False)[
+            0
+        ].get_secret_value()
+        for header, name in cast("dict[str, str]", headers or {}).items()
+    }
     body = json.dumps(_payload(run.event), ensure_ascii=False, separators=(",", ":"))
     now = datetime.now(UTC)
-    headers = {
+    all_headers = {
         "content-type": "application/json",
         "user-agent": "effect-outbox",
+        **added,
         **signed_headers(run.effect_id, now, body, secrets),
     }
     response = send(
-        target, headers, body.encode(), connect_s=CONNECT_TIME.total_seconds(), total_s=TOTAL_TIME.total_seconds()
+        target, all_headers, body.encode(), connect_s=CONNECT_TIME.total_seconds(), total_s=TOTAL_TIME.total_seconds()
     )
     raise_for_status(response, now)
     return {"status": response.status}
 
 
-def _declared_signature(run: Run, url: str, secret: str) -> None: ...
+def _target(given: Mapping[str, Any], allow_private: Iterable[str]) -> Target:
+    """Check the vars, without echoing any. Raises DefinitiveError."""
+    are_strings = all(isinstance(given.get(name), str) for name in ("url", "secret"))
+    if given.keys() - {"url", "secret", "headers"} or not are_strings:
+        raise DefinitiveError("webhook takes the vars url and secret, both strings, and nothing else but headers")
+    headers = {} if given.get("headers") is None else given["headers"]
+    if not isinstance(headers, dict) or not all(map(is_id, headers.values())):
+        raise DefinitiveError(
+            'headers must map each header to the name of an entry in OUTBOX_WEBHOOK_SECRETS: {"Authorization": "token"}'
+        )
+    if not all(_HEADER_NAME.fullmatch(name) and not _OWN_HEADERS.fullmatch(name) for name in headers):
+        raise DefinitiveError(
+            "headers has an invalid name, or one that the delivery sets, such as Host or Content-Type"
+        )
+    return Target.of(given["url"], allow_private)
+
+
+def _entry(entries: Mapping[str, Sequence[SecretStr]], name: str, what: str, *, signs: bool) -> Sequence[SecretStr]:
+    """Return signing secrets or a header's value. A signing secret is never sent."""
+    usable = {key: one for key, one in entries.items() if one[0].get_secret_value().startswith(SECRET_PREFIX) == signs}
+    if name not in usable:
+        # Do not echo the name: it may have been set to the secret itself by mistake.
+        names = ", ".join(sorted(usable)) or "none"
+        raise DefinitiveError(f"{what} must name an entry in OUTBOX_WEBHOOK_SECRETS; available: {names}")
+    return usable[name]
+
+
+def _check_vars(given: Mapping[str, Any]) -> None:
+    """Only workers need the secrets and the allowed addresses, so those are not checked."""
+    try:
+        _target(given, ())
+    except DefinitiveError as error:
+        raise InvalidInputError(f"vars: {error}") from None
+
+
+def _declared_signature(run: Run, url: str, secret: str, headers: object = None) -> None: ...
 
 
 # Reject invalid vars when subscribing. If that check is bypassed, the bot dead-letters the effect without retrying.
 webhook.__dict__["__signature__"] = inspect.signature(_declared_signature)
+webhook.__dict__.update(outbox_check_vars=_check_vars, outbox_shares_pool=True)
 
 
 def _payload(event: Event) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from outbox_core.effects.pauses import holds_tenant
 from outbox_core.worker.admitted import AdmittedClaims
 from outbox_core.worker.capacity import Capacity
 from outbox_core.worker.due import DueWork, Timers
+from outbox_core.worker.endpoints import Endpoints, endpoint_of
 from outbox_core.worker.jobs import accept_claim
 from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.overflow import Overflow
@@ -86,6 +87,7 @@ class Claimer:
         self.due = DueWork()
         self.capacity = Capacity(runtime.clock, runtime.limits, held, pool)
         self.spacing = Spacing(runtime)
+        self.endpoints = Endpoints(runtime, held, pool)
         self._timers = Timers(runtime.clock)
         self._overflow = Overflow(runtime.clock, finder.announcing, members, self.due)
         self._admitted = AdmittedClaims(self, pool, members, poller, self._overflow)
@@ -172,10 +174,14 @@ class Claimer:
     def _group_size(self, queue: str) -> int:
         admission = Admission.of(self._store, self._runtime, queue)
         if admission is None:
-            return MAX_SHARED_TENANTS
+            return 1 if endpoint_of(queue) else MAX_SHARED_TENANTS
         return sys.maxsize if admission.across_tenants else 1
 
     def _serve(self, turn: Turn, wanted: int) -> None:
+        if sub_id := endpoint_of(turn.queue):
+            wanted = min(wanted, self.endpoints.room(turn.tenant_ids[0], sub_id))
+            if wanted <= 0:
+                return  # The end of one of its deliveries gives it another turn.
         admission = Admission.of(self._store, self._runtime, turn.queue)
         if admission is None:
             self._claim_for_group(turn, wanted)
@@ -250,6 +256,7 @@ class Claimer:
             self._claimed.popitem(last=False)
         group = self._store.group(list(dict.fromkeys(effect.tenant_id for effect in claim.effects)))
         jobs = accept_claim(self._store.tenant, self._runtime, self._held, claim, pauses, group, contexts)
+        jobs = self.endpoints.admit(jobs)
         self._pool.submit(jobs)
         if len(jobs) < len(claim.effects):
             self.capacity.note_skipped(len(claim.effects) - len(jobs), len(claim.effects))

@@ -83,6 +83,8 @@ class Dispatcher:
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Take the result of a running job, and return how it will be settled. Never blocks."""
         settlement = self._settler.finish(job, result)
+        if queue := self.claimer.endpoints.queue_of(job):
+            self.claimer.note_permit_freed(queue, job.effect.tenant_id)
         self.claimer.note_finished(self._runtime.clock.monotonic() - job.started_at)
         return settlement
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.events.declaring import SubscriptionSync
 from outbox_core.events.drain import Step, drain_group
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.stores.mongo.polling import SAMPLE
@@ -36,12 +37,12 @@ _FREQUENT_PER_SECOND = 80
 
 
 class Drainer:
-    """Drains in the main process or, if ordering-key functions may be called, `in_pool`.
+    """Drains in the main process or, if bots' ordering-key functions may be called, `in_pool`.
 
     Those functions are user code, which must not delay the renewal of leases in the main process.
 
     Workers divide the tenants among them. A change stream costs the server time for every write to any collection, so
-    a worker without bots relies on its polls until it meets an event.
+    a worker without subscribers relies on its polls until it meets an event.
     """
 
     def __init__(  # noqa: PLR0913 - the dispatcher's parts
@@ -72,10 +73,11 @@ class Drainer:
         self._running_in_pool = False
         self._pool_steps: Mapping[str, Step] | None = None
         self._expects_events = any(runtime.bots)
+        self.subscriptions = SubscriptionSync(store, runtime)
         self.loop = Loop("looking for new events", self.step)
         self.watcher = Watcher(
             Watched.EVENTS,
-            select=lambda: members.share(EVENTS, needs_process=in_pool) if self._is_on_duty() else None,
+            select=lambda: members.share(EVENTS, needs_process=in_pool) if self.is_on_duty() else None,
             watch=partial(announcing.watch_tenants, Watched.EVENTS),
             on_insert=lambda inserted: self.announce(inserted.tenant_id),
             on_missed=self._search_now,
@@ -87,10 +89,16 @@ class Drainer:
 
     def _topics(self) -> list[str]:
         able = self._watch and not self.watcher.refused
-        return [EVENTS] if able and self._expects_events and self._is_on_duty() else []
+        expects_events = self._expects_events or self.subscriptions.routes
+        return [EVENTS] if able and expects_events and self.is_on_duty() else []
 
-    def _is_on_duty(self) -> bool:
-        return self._pool.duties().drains and not self._pool.is_stopping()
+    def is_on_duty(self) -> bool:
+        """Return whether this worker drains. If drains need a pool, a subscribed task must not wait for another's."""
+        routes = self.subscriptions.routes
+        # Earlier releases order the launches of tasks by other keys, so a mixture could change their order.
+        if any(one.consumes("") for one in self.subscriptions.earlier) and any(one.ordered for one in routes.values()):
+            return False
+        return (self._pool.duties().drains or (self._in_pool and bool(routes))) and not self._pool.is_stopping()
 
     def announce(self, tenant_id: str) -> None:
         """Note that a tenant has new events."""
@@ -102,7 +110,7 @@ class Drainer:
 
     def note_polled(self, polled: Polled) -> None:
         """Take the undrained tenants that no other worker is draining."""
-        if not self._is_on_duty():
+        if not self.is_on_duty():
             return
         watched = bool(self._members.listeners(EVENTS))
         now = self._runtime.clock.monotonic()
@@ -121,7 +129,7 @@ class Drainer:
 
     def step(self) -> float:
         """Drain one group of tenants, and return the seconds until the next step."""
-        if self._running_in_pool or not self._is_on_duty():
+        if self._running_in_pool or not self.is_on_duty():
             return POLL_S
         if self._pool_steps is not None:
             self._continue(self._pool_steps)

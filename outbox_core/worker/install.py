@@ -301,6 +301,7 @@ class Installation:
         try:
             if steps := self.outbox.ensure_schema():
                 _logger.info("schema steps applied: %d", len(steps))
+            self.outbox.declare_subscriptions()
             _ = self.outbox.lifecycle  # Pool processes inherit the answer, and so need no PostgreSQL for it.
         except ConfigurationError:
             raise

@@ -27,7 +27,9 @@ from outbox_core.events.launching import (
     retry_policy,
     run_launch,
 )
+from outbox_core.events.ordered import is_ordered_launch, launch_in_order
 from outbox_core.events.subscriptions import BOARD_MODE
+from outbox_core.events.unsubscribed import revoke_unsubscribed
 from outbox_core.tasks.running.claimed import check_task, run_task, run_tasks
 
 if TYPE_CHECKING:
@@ -70,6 +72,7 @@ def accept_claim(
         pauses = _with_missing_pauses(stores, claim, pauses)
         shared = contexts or (read_shared(group, claim.effects) if group else {})
         _read_contexts(stores, claim, jobs, pauses, shared)
+        revoke_unsubscribed(stores, jobs, pauses, group)
     except BaseException:
         held.give_up(jobs)
         raise
@@ -230,4 +233,6 @@ def _run(stores: Stores, runtime: Runtime, job: Job) -> Outcome | None:
         return project_move(runtime, job, job.event)
     if job.subscription.mode == BOARD_MODE:
         return promote_card(stores(effect.tenant_id), runtime, job)
+    if is_ordered_launch(runtime, job):
+        return launch_in_order(stores(effect.tenant_id), runtime, job)
     return run_launch(stores, runtime, job)

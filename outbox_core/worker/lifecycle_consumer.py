@@ -11,6 +11,7 @@ from outbox_core.common.ids import Id, as_id
 from outbox_core.errors import ConfigurationError, OutboxError
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.consumers import Poll, PollReport
+from outbox_core.lifecycle.leases import KeptLease
 from outbox_core.lifecycle.observers import Observer
 from outbox_core.lifecycle.poll import observe_lifecycle
 
@@ -27,7 +28,8 @@ class LifecycleConsumer:
 
     `observer` is an `Observer`, or the consumer id of one registered with `@observer`. A new consumer is registered
     with the observer's `start`; a retired one stays retired. Use the object as a context manager, call `start` and
-    `stop`, call `run` in your own thread, or call `poll_once`.
+    `stop`, call `run` in your own thread, or call `poll_once`. While it runs, it keeps its lease, so another process
+    with the same consumer is a standby.
     """
 
     def __init__(self, outbox: Outbox, tenant: Id, observer: Observer | str) -> None:
@@ -40,6 +42,7 @@ class LifecycleConsumer:
         self._woken = False
         self._registered = False
         self._idle_polls = 0
+        self._kept: KeptLease | None = None
         self._thread: threading.Thread | None = None
 
     def __enter__(self) -> Self:
@@ -67,7 +70,8 @@ class LifecycleConsumer:
         if not self._registered:
             self.register()
         store = self._outbox.lifecycle.tenant(self._tenant)
-        report = observe_lifecycle(store, self._outbox.runtime, self._observer)
+        kept = self._kept if self._kept and self._kept.is_own_thread else None
+        report = observe_lifecycle(store, self._outbox.runtime, self._observer, kept)
         # A failover or a restore can lose the registration.
         self._registered = report.poll is not Poll.UNREGISTERED
         # Back off when idle or waiting for an operator, but not after errors or a busy lease (L15).
@@ -77,14 +81,17 @@ class LifecycleConsumer:
     def run(self) -> None:
         """Poll until another thread calls `stop`, then finish the current poll and return.
 
-        Retries while the store is unavailable. Backs off while idle, but polls immediately when this process commits a
-        change, or PostgreSQL reports one.
+        Retries while the store is unavailable. Backs off while idle, but polls immediately when the store reports a
+        change.
         """
         unsubscribe = self._outbox.watch_lifecycle(self._on_commit)
+        self._kept = kept = KeptLease(self.consumer_id, self._outbox.settings.limits.consumer_lease)
         try:
-            while not self._wait(self._poll()):
+            while not self._rest(kept, self._poll()):
                 pass
         finally:
+            self._kept = None
+            kept.release()
             unsubscribe()
 
     def start(self) -> None:
@@ -131,6 +138,17 @@ class LifecycleConsumer:
         if report.wait is not None:
             return min(report.wait, limits.consumer_idle_cap)
         return limits.idle_delay(max(0, self._idle_polls - 1)) * self._outbox.runtime.entropy.jitter()
+
+    def _rest(self, kept: KeptLease, duration: timedelta) -> bool:
+        """Like `_wait`, renewing the lease meanwhile. Its loss ends the wait."""
+        remaining_s = duration.total_seconds()
+        while kept.is_held and (step_s := kept.renew_in_s()) <= remaining_s:
+            with self._changed:
+                is_woken = self._changed.wait_for(lambda: self._stopping or self._woken, step_s)
+            if (is_woken and step_s) or not kept.renew():
+                return self._wait(_NO_DELAY)
+            remaining_s -= step_s
+        return self._wait(timedelta(seconds=remaining_s))
 
     def _wait(self, duration: timedelta) -> bool:
         """Wait for `duration` or until woken. Return whether to stop."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.workers import RECORD_INTERVAL
 from outbox_core.errors import AccessDeniedError, OutboxError
+from outbox_core.events.declaring import declared_by
 from outbox_core.worker.loop import Loop
 
 if TYPE_CHECKING:
@@ -91,8 +92,11 @@ class Oversight:
         topics = () if self._pool.is_stopping() else tuple(sorted(own.topics))
         report = replace(self._pool.describe(self._runtime.worker), topics=topics, full=own.full)
         recorded = self._recorded
-        limits = recorded.limits if recorded and recorded.tasks == report.tasks else self._runtime.declared_quotas()
-        report = replace(report, limits=limits)
+        if recorded and recorded.tasks == report.tasks:
+            report = replace(report, limits=recorded.limits, declared=recorded.declared)
+        else:
+            declared = tuple(one.version for one in declared_by(self._runtime.tasks).values())
+            report = replace(report, limits=self._runtime.declared_quotas(), declared=declared)
         if (report.running, report.ordinary) != self._running:
             self._running = (report.running, report.ordinary)
             self._running_since = now

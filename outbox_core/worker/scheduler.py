@@ -7,9 +7,9 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.workers import RECORD_INTERVAL
+from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
 from outbox_core.tasks.periodic.firing import Firing
-from outbox_core.tasks.periodic.syncing import GONE_AFTER, EntrySync
+from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.pausing import end_timed_pauses
+from outbox_core.effects.workers import RECORD_INTERVAL
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
@@ -75,6 +76,8 @@ class WorkerService:
             )
             self._loops += self.dispatcher.loops
             self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
+            if outbox.tasks.keys():
+                self.ticker.add("subscriptions", self.dispatcher.drainer.subscriptions.sync, RECORD_INTERVAL)
             self.dispatcher.poller.app = entries.app
             for computed in {False, any(entry.build for entry in entries.by_key.values())}:
                 scheduler = Scheduler(outbox.store, outbox.runtime, entries, computed=computed)
@@ -95,6 +98,7 @@ class WorkerService:
 
     def _start_when_ready(self) -> float:
         self.outbox.require_schema()
+        self.ticker.run_first("subscriptions")
         self._starter.stop()
         for loop in self._loops:
             loop.start()
@@ -152,7 +156,7 @@ class WorkerService:
 
     def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the names in Hints
         """Wake the drainer, if this worker drains."""
-        if self.dispatcher is None or not self.pool.duties().drains:
+        if self.dispatcher is None or not self.dispatcher.drainer.is_on_duty():
             return False
         self.dispatcher.drainer.announce(tenant_id)
         return True
@@ -224,6 +228,16 @@ class Ticker:
         self._passes: deque[Pass] = deque()
         self._pause_is_over = False
         self.loop = Loop("running periodic checks", self._step)
+
+    def add(self, name: str, run: Callable[[], None], interval: timedelta) -> None:
+        """Add a check that every worker runs for itself."""
+        self._ticks[name] = _Tick(run, interval)
+
+    def run_first(self, name: str) -> None:
+        """Run a check, if there is one with this name, before the worker's threads start."""
+        if (tick := self._ticks.get(name)) and self._is_due(tick):
+            with suppress(OutboxError):
+                tick.run()
 
     def receive(self, name: str) -> None:
         """Note a tick from beat. Other names are ignored."""

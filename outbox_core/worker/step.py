@@ -11,7 +11,6 @@ from celery.worker import state
 
 from outbox_core.handlers import registry
 from outbox_core.outbox import Outbox
-from outbox_core.tasks.task import is_durable
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.broker import trim_queue
 from outbox_core.worker.control import extend_panel
@@ -49,9 +48,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         if self._service is not None:
             return
         feeder = self._feeder
-        flows = [bot.flow for bot in registry]
-        flows += [task.outbox_flow for task in consumer.app.tasks.values() if is_durable(task)]
-        has_keys = any(flow.ordering_key for flow in flows)
+        has_keys = any(bot.flow.ordering_key for bot in registry)
         service = WorkerService(self._create_outbox, feeder, drain_in_pool=has_keys, entries=self._installation.entries)
         self._service = consumer.outbox_service = service
         feeder.start(service.dispatcher)

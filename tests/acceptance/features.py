@@ -1,6 +1,6 @@
 """Tasks that add the remaining features to the app of `tests.tasks.shop`."""
 
-from outbox_core import Batch
+from outbox_core import Batch, Match
 from tests.tasks.shop import note
 
 
@@ -14,6 +14,9 @@ def register(app):
 
     def record(self, value):
         note(self, value)
+
+    def record_event(self, event):
+        note(self, f"{self.tenant} {event['subject']}")
 
     def approve(self):
         first = self.step.run("first", int, "1")
@@ -29,3 +32,4 @@ def register(app):
     app.task(record, name="ordered", ordering_key=lambda _value: "account", **options)
     app.task(record, name="record", **options)
     app.task(approve, name="approve", **options)
+    app.task(record_event, name="subscribed", on=Match(types=["placed"]), ordering_key=lambda _: "all", **options)

@@ -1,5 +1,9 @@
 """Each feature once on two real workers with default limits, under unusual options in the MongoDB URL."""
 
+import json
+import threading
+from contextlib import ExitStack
+
 import psycopg
 import pytest
 from celery import chord
@@ -8,6 +12,7 @@ from tests.acceptance import features
 from tests.stores.postgres.deployment import postgres_server
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
+from tests.webhook.test_webhook import SECRET, Receiver
 
 pytestmark = pytest.mark.quick
 
@@ -51,8 +56,10 @@ def shop(request, tmp_path_factory, mongo_server, postgres):
         features.register(shop.app)
         with (folder / "tasks.py").open("a") as module:
             module.write("from tests.acceptance import features\nfeatures.register(app)\n")
-        handlers = "tests.acceptance.bots,tests.acceptance.observers"
+        handlers = "tests.acceptance.bots,tests.acceptance.observers,outbox_core.webhook"
         shop.environment |= {"OUTBOX_BOTS": handlers, "OUTBOX_TEST_FOLDER": str(folder)}
+        shop.environment["OUTBOX_WEBHOOK_SECRETS"] = json.dumps({"shop": SECRET})
+        shop.environment["OUTBOX_WEBHOOK_ALLOW_PRIVATE"] = "127.0.0.1"
         shop.worker("-nforked")
         shop.fresh = True
         shop.worker("-nfresh")
@@ -156,13 +163,53 @@ def test_an_event_and_its_audit(shop):
     assert outbox.audit("events").proven
 
 
-def test_an_observer(shop):
+@pytest.mark.promise("E53", "E54")
+def test_published_events_start_a_declared_task_in_order(shop, postgres):
+    outbox = shop.app.outbox
+    with psycopg.connect(postgres.url) as connection, connection.transaction(), outbox.using(connection):
+        for number in range(3):
+            outbox.publish("placed", subject=number, tenant="newcomer")
+    outbox.publish("placed", subject=3, tenant="newcomer")
+    entries = [f"newcomer {number}" for number in range(4)]
+    wait_until(lambda: entries[-1] in shop.notes())
+    assert [note for note in shop.notes() if note in entries] == entries
+
+
+@pytest.mark.promise("E56")
+def test_a_silent_webhook_endpoint_leaves_processes_for_other_work(shop):
+    outbox = shop.app.outbox
+    answers = threading.Event()
+    arrived = []
+
+    class Silent(Receiver):
+        def take(self, request):
+            arrived.append(request)
+            answers.wait()
+            super().take(request)
+
+    with ExitStack() as stack:
+        silent, healthy = Silent(), Receiver()
+        for name, receiver in (("silent", silent), ("healthy", healthy)):
+            stack.callback(receiver.stop)
+            outbox.subscribe("hooks", name, "webhook", types=[name], vars={"url": receiver.url, "secret": "shop"})
+        stack.callback(answers.set)
+        outbox.append_many("hooks", [{"type": "silent"}] * 12 + [{"type": "healthy"}] * 3)
+        wait_until(lambda: len(healthy.accepted) == 3)
+        assert len(arrived) <= 2
+        answers.set()
+        wait_until(lambda: len(set(silent.accepted)) == 12)
+
+
+def test_an_observer_and_a_follower(shop):
     outbox = shop.app.outbox
     outbox.consumers("apex").register("plain", start="beginning")
     boards = outbox.boards("apex")
     boards.create_board("bugs", ["todo"])
     boards.create_card("bugs", "A card", card_id="c1")
-    boards.delete_card("c1")
+    followed = []
+    with outbox.follow("apex", followed.append, reconcile=lambda _: None):
+        boards.delete_card("c1")
+        wait_until(lambda: followed)
     trace = shop.folder / "plain.returns"
     wait_until(lambda: trace.exists() and ":c1:" in trace.read_text())
 

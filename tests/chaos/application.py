@@ -6,10 +6,12 @@ from types import SimpleNamespace
 
 from celery import Celery
 from celery.exceptions import TimeLimitExceeded
+from pymongo.errors import PyMongoError
 
-from outbox_core import DurableTask, install
+from outbox_core import DurableTask, Match, install
 from outbox_core.tasks.current import current_attempt
 from tests.chaos.journal import TRANSACTIONAL_LIMIT, first_time, note
+from tests.chaos.published import WRITTEN
 from tests.chaos.tasks import COMMITTED, TENANT
 from tests.chaos.unique import note_run
 from tests.chaos.workflows import SIGNALS, STEPS, note_step
@@ -53,6 +55,30 @@ def commit(self):
     self.transaction.database[COMMITTED].insert_one({"task_id": self.request.id}, session=self.transaction.session)
     time.sleep(0.03)
     note("end", _run(self))
+
+
+def _subscriber(self, event):
+    written, session = self.transaction.database[WRITTEN], self.transaction.session
+    key = {"task": self.name, "tenant": self.tenant, "subject": event["subject"]}
+    later = written.find_one({**key, "seq": {"$gt": event["seq"]}}, session=session)
+    written.insert_one(
+        {**key, "order": event["event_id"], "seq": event["seq"], "overtaken": bool(later)}, session=session
+    )
+    time.sleep(0.01)
+
+
+_SUBSCRIBED = {
+    "on": Match(types=["chaos.placed"]),
+    "base": RetriedAtItsLimit,
+    "bind": True,
+    "transactional": True,
+    "time_limit": TRANSACTIONAL_LIMIT.seconds,
+    "autoretry_for": (PyMongoError,),
+    "max_retries": None,
+    "default_retry_delay": 1,
+}
+app.task(_subscriber, name="bill", **_SUBSCRIBED)
+app.task(_subscriber, name="book", ordering_key=lambda event: event["subject"], **_SUBSCRIBED)
 
 
 def _commit_once(transaction, what):

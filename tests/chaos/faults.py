@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
 import redis
@@ -82,6 +83,10 @@ def stop_worker(world: World, fault: Fault) -> str:
         finally:
             world.take(seat)
     return f"{fault.lane} in {took_s:.1f} s, during {child}"
+
+
+def rolling_restart(world: World, fault: Fault) -> str:
+    return "; ".join(stop_worker(world, replace(fault, lane=lane)) for lane in world.workers)
 
 
 def join_and_leave(world: World, fault: Fault) -> str:
@@ -344,6 +349,7 @@ THROW: dict[str, Callable[[World, Fault], str]] = {
     "pause-child": pause_child,
     "shift-worker": shift_clock,
     "stop-worker": stop_worker,
+    "rolling-restart": rolling_restart,
     "join-and-leave": join_and_leave,
     "partition-worker": partition_worker,
     "kill-beat": kill_seat,

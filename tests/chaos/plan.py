@@ -72,6 +72,7 @@ KINDS = (
     Kind("write-concern-error", DATABASE, 0.8, 2.5),
     Kind("slow-database", DATABASE, 0.8, 2.5),
     Kind("stall-writes", DATABASE, 0.3, 1.8, leases=True),
+    Kind("rolling-restart", ("deployment",), 0.2, 1.0),
 )
 BY_NAME = {kind.name: kind for kind in KINDS}
 
@@ -130,6 +131,7 @@ _RESTS = {
     "watcher": (2.0, 8.0),
     "broker": (1.0, 4.0),
     "database": (1.0, 4.0),
+    "deployment": (90.0, 150.0),
 }
 """How many seconds a lane rests between two faults, least and most, so that there is work to be struck."""
 

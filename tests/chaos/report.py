@@ -26,7 +26,11 @@ def figures_of(ledger: Ledger) -> dict[str, int | float | str]:
         "leases expired": found.figures["leases expired"],
         "executions": found.figures["executions"],
         "executions repeated, at least once": found.figures["executions repeated"],
-        **{name: count for name, count in found.figures.items() if name.startswith((LIFECYCLE, "flow ", "tasks "))},
+        **{
+            name: count
+            for name, count in found.figures.items()
+            if name.startswith((LIFECYCLE, "flow ", "tasks ", "events ", "writes "))
+        },
         "writes fenced out": ledger.fenced_out,
         "processes killed": ledger.deaths,
         "warm shutdowns": found.figures["warm shutdowns"],

@@ -24,12 +24,14 @@ from tests.chaos.network import Route
 from tests.chaos.observed import cursors_of, head_of
 from tests.chaos.onlookers import Onlookers
 from tests.chaos.plan import BEAT_LANES, DATABASE, VISITOR, WATCHER, Fault, make_plan, worker_lanes
+from tests.chaos.published import PublishedEvents
 from tests.chaos.tasks import TaskCalls
 from tests.chaos.unique import UniqueCalls
 from tests.chaos.workflows import Workflows
 from tests.chaos.world import POOL, PRODUCER, World, now
 from tests.cluster.proxy import ProxyThread
 from tests.cluster.replica_set import ReplicaSet
+from tests.stores.postgres.deployment import postgres_server
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -128,6 +130,7 @@ def run_chaos(run: Run) -> Ledger:
             stack.app = "tests.chaos.application"
             patch.delenv("OUTBOX_BROKER_URL")
             patch.setenv("CHAOS_BROKER_URL", broker.url)
+            patch.setenv("OUTBOX_POSTGRES_URL", opened.enter_context(postgres_server()).url)
             app = import_module(stack.app).app  # It reads the environment, which is set only now.
         names = (*worker_lanes(run.workers), VISITOR)
         routes = {name: opened.enter_context(closing(Route(proxies, mongo))) for name in names}
@@ -152,8 +155,10 @@ class _Driver:
         with outbox.tenant(SHOPS[0]).transactions.begin() as transaction:
             self._database: Database[dict[str, Any]] = transaction.database
         self._callers = [TaskCalls(app, self._database), Workflows(app, self._database, run.folder)] if app else []
+        self._published = None
         if app:
-            self._callers.append(UniqueCalls(app, self._database, run.folder))
+            self._published = PublishedEvents(app, self._database, outbox.settings.postgres_url.get_secret_value())
+            self._callers += [UniqueCalls(app, self._database, run.folder), self._published]
 
     def drive(self) -> Ledger:
         """Return the ledger; what goes wrong on the way is in it."""
@@ -329,6 +334,8 @@ class _Driver:
 
     def _unrest(self) -> str:
         """Say what is still under way."""
+        if self._published and not self._published.is_at_rest():
+            return "published events wait for the relay or the drain"
         database = self._database
         live = database["trigger_effects"].count_documents({"state": {"$in": ["pending", "claimed", "blocked"]}})
         behind = []

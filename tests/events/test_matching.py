@@ -76,7 +76,8 @@ def test_an_event_that_carries_a_run_matches_nothing() -> None:
 @pytest.mark.parametrize("reason", [*sorted(MACHINE_REASONS), "unblocked", "run_finished", "run_failed", ""])
 def test_a_machines_reason_matches_nothing_and_other_reasons_do(reason: str) -> None:
     expected = Term.MACHINE if reason in MACHINE_REASONS else None
-    assert mismatch(subscription(), attributes(reason=reason)) is expected
+    assert mismatch(subscription(), attributes(source="board", reason=reason)) is expected
+    assert mismatch(subscription(), attributes(reason=reason)) is None
 
 
 @pytest.mark.promise("E20")

@@ -35,6 +35,9 @@ class Known:
     def __init__(self, *known: Observer) -> None:
         self._known = {one.consumer_id: one for one in known}
 
+    def __iter__(self):
+        return iter(self._known.values())
+
     def get(self, consumer_id: str) -> Observer | None:
         return self._known.get(consumer_id)
 

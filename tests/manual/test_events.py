@@ -164,9 +164,10 @@ def test_terms_that_are_one_text_are_refused_rather_than_taken_for_their_letters
 
 
 @pytest.mark.long
-@pytest.mark.promise("L22")
-def test_the_cache_of_the_lifecycle_guide_registers_itself_and_stops_when_its_process_ends(shop: Shop) -> None:
+@pytest.mark.promise("L27")
+def test_the_cache_of_the_lifecycle_guide_is_filled_before_its_block_begins(shop: Shop) -> None:
+    cards = (
+        'boards = outbox.boards("acme"); boards.create_board("b", ["new"]); boards.create_card("b", "A", card_id="c1")'
+    )
     shop.python(SUBSCRIBE)
-    shop.python("import cache")
-    (row,) = shop.database["lifecycle_consumer_cursors"].find()
-    assert (row["consumer_id"], row["start"], row["tenant_id"]) == ("card-cache", "latest", "acme")
+    assert shop.python(f"from shop.orders import outbox; {cards}; import cache") == "['c1']\n"

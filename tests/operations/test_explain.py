@@ -156,7 +156,11 @@ class TestWhatDidNotMatch:
         ("event", "skip", "text"),
         [
             ({"run_id": "r1"}, "observational", "it reports on a run, so it launches nothing"),
-            ({"reason": "watchdog"}, "machine_caused", "it reports an automatic change, so it launches nothing"),
+            (
+                {"source": "board", "reason": "watchdog"},
+                "machine_caused",
+                "it reports an automatic change, so it launches nothing",
+            ),
             ({"source": "board", "subject": "none"}, "card_gone", "its card was gone when it was drained"),
         ],
     )

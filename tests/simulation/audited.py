@@ -58,7 +58,7 @@ def lived(harness: Harness) -> Runtime:
     )
     append(store, runtime, "e3", "e4", labels=("go",))
     append(store, runtime, "said", run_id="r1")
-    append(store, runtime, "by-machine", reason="watchdog")
+    append(store, runtime, "by-machine", source="board", reason="watchdog")
     append(store, runtime, "other-type", type="other")
     moved = {"source": "board", "type": "moved", "subject": "c1", "from_state": "todo", "state": "doing"}
     append(store, runtime, "move", **moved, board="bound", labels=("arm",))

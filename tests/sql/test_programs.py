@@ -81,9 +81,10 @@ class WorkerDriver(Driver):
         due = {"state": {"$in": ["pending", "claimed"]}, "not_before": {"$lt": self.in_an_hour()}}
         live = {"tenant_id": self.tenant, "$or": [due, {"state": "blocked"}]}
         effects = self.workers.shop.database["trigger_effects"]
-        return (
-            not self.outbox.postgres.calls.backlog().rows and not effects.find_one(live) and not effects.find_one(live)
-        )
+        if self.outbox.postgres.calls.backlog().rows:
+            return False
+        undrained = self.workers.shop.database["event_sequences"].find_one({"_id": self.tenant, "undrained": True})
+        return not undrained and not effects.find_one(live) and not effects.find_one(live)
 
     def in_an_hour(self):
         return datetime.now(UTC) + timedelta(hours=1)

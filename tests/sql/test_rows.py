@@ -39,7 +39,7 @@ FULL = replace(
 NOT_CARRIED = {
     "may_exist",  # Any row may be moved twice.
     "follows",  # A follow-on is stored with an outcome, in MongoDB.
-    "launch_id",  # So is a subscription's call.
+    "origin",  # So is a subscription's call.
     "new_arguments",  # So is a retry.
     "revoked",  # Only a follow-on has these two.
     "continues",

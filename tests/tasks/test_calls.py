@@ -175,7 +175,8 @@ def test_async_calls_and_appends_join_the_transaction(app, echo, mongo_server, m
             await (session.commit_transaction if commits else session.abort_transaction)()
 
     asyncio.run(main())
-    assert (len(rows()), len(mongo_harness.raw("board_events"))) == ((3, 1) if commits else (0, 0))
+    assert len(rows()) == (3 if commits else 0)
+    assert [entry.get("void", False) for entry in mongo_harness.raw("board_events")] == [not commits]
 
 
 @pytest.mark.promise("T07")

@@ -244,8 +244,8 @@ def test_a_name_has_one_definition_and_a_task_one_limit(app, api):
 
 def test_a_limit_that_would_be_ignored_is_reported(api, caplog):
     limit = Limit("api", rate_limit="1/s")
-    warn_of_task_options(type(api.task("a", base=Task, limit=limit)._get_current_object()), is_durable=False)
-    api.task("b", limits=limit).name  # noqa: B018 - this binds it
+    warn_of_task_options(type(api.task("a", base=Task, limit=limit)), is_durable=False)
+    api.task("b", limits=limit)
     assert "task a: limit has no effect, because the task is not durable" in caplog.text
     assert "task b: the Limit in limits has no effect; did you mean limit?" in caplog.text
     with pytest.raises(InvalidInputError, match="has a Limit, which map, starmap and chunks would not obey"):

@@ -303,7 +303,9 @@ def test_a_rule_with_other_vars_than_url_and_secret_is_refused_where_it_is_made(
         outbox.subscribe("acme", "tell", "webhook", vars=vars_)
     with pytest.raises(InvalidInputError, match="event"):
         outbox.subscribe("acme", "tell", "webhook", vars={"url": "u", "secret": "s"}, args_var="event")
-    assert outbox.subscribe("acme", "tell", "webhook", vars={"url": "u", "secret": "s"}).sub_id == "tell"
+    assert (
+        outbox.subscribe("acme", "tell", "webhook", vars={"url": "http://127.0.0.1:1", "secret": "s"}).sub_id == "tell"
+    )
 
 
 @pytest.mark.promise("O07")
@@ -607,3 +609,31 @@ HEADERS = {
     "webhook-timestamp": "0",
     "webhook-signature": "v1,x",
 }
+
+
+def test_a_header_has_its_value_from_the_secrets_but_never_a_signing_secret(receiver, monkeypatch):
+    monkeypatch.setenv("OUTBOX_WEBHOOK_SECRETS", json.dumps({"shop": SECRET, "token": {"header": "Bearer letmein-17"}}))
+    outbox = Outbox.local(bots=[outbox_core.webhook.webhook])
+    for name in ("token", "shop"):
+        given = {"url": receiver.url, "secret": "shop", "headers": {"Authorization": name}}
+        outbox.subscribe("acme", name, "webhook", vars=given)
+    outbox.publish("order", tenant="acme")
+    assert [headers["authorization"] for headers, _ in receiver.posts] == ["Bearer letmein-17"]
+    (letter,) = outbox.dead_letters("acme", subscription="shop")
+    assert "available: token" in letter.error
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"url": "shop.example/hooks"},
+        {"headers": {"Authorization": "Bearer letmein"}},
+        {"headers": {"Host": "token"}},
+        {"headers": {"A\r\nB": "token"}},
+        {"headers": ["token"]},
+    ],
+)
+def test_a_subscription_that_could_never_deliver_is_refused(given):
+    with pytest.raises(InvalidInputError, match=r"^vars: ") as caught:
+        Outbox.local().subscribe("acme", "s", "webhook", vars={"url": "http://127.0.0.1:1", "secret": "shop", **given})
+    assert "letmein" not in str(caught.value)

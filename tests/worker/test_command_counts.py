@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import pytest
+from celery import Celery
 
+from outbox_core import DurableTask, Match, install
 from outbox_core.effects.held import HeldJobs
+from outbox_core.events.append import append_events, new_event
+from outbox_core.events.declaring import SubscriptionSync
 from outbox_core.events.drain import drain_group, drain_tenant
 from outbox_core.events.subscribing import add_subscription
+from outbox_core.settings import Settings
+from outbox_core.stores.codec.events import new_cursor
 from outbox_core.worker.jobs import accept_claim, run_effect
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import subscription
@@ -90,3 +98,33 @@ def test_the_commands_that_a_worker_sends_for_a_group_of_tenants(counting_harnes
     assert (drained, settled) == (4, 2)
     assert claimed == (4 if count == 1 else 5)
     assert len(counting_harness.raw("trigger_effects", state="done")) == 2 * count
+
+
+@pytest.mark.promise("E54")
+def test_declared_subscriptions_cost_no_more_commands_with_5000_tenants_than_with_one(counting_harness):
+    def receive(_event):
+        pass
+
+    app = Celery("counts", task_cls=DurableTask, set_as_current=False)
+    for number in range(20):
+        app.task(receive, name=f"task{number}", on=Match(types=[f"type{number}"]), shared=False)
+    runtime = replace(
+        counting_harness.runtime({}), tasks=install(app, Settings(mongo_url="mongodb://127.0.0.1:1")).tasks
+    )
+    store = counting_harness.store
+    sync = SubscriptionSync(store, runtime)
+
+    def cost(tenant):
+        before = counting_harness.sent()
+        sync.sync()
+        append_events(store.tenant(tenant), runtime, [new_event(runtime.entropy, type="type7")])
+        work_as_a_worker(counting_harness, runtime, [tenant])
+        sent = counting_harness.sent() - before
+        assert store.database.trigger_effects.delete_many({"bot_id": "task7", "kind": "task"}).deleted_count == 1
+        return sent
+
+    with closing(app.outbox):
+        cost("t0")
+        with_one = cost("t0")
+        store.database.trigger_cursors.insert_many(new_cursor(f"t{number}") for number in range(1, 5_000))
+        assert cost("t4999") <= with_one

@@ -28,6 +28,7 @@ class Driver:
         self.dice = random.Random(program["seed"])  # noqa: S311 - no secret
         self.moments = 0
         self.signals = 0
+        self.paused = set()
 
     def run(self):
         signature = signature_of(self.app, self.program["root"]).set(task_id=self.root)
@@ -37,6 +38,8 @@ class Driver:
         while self.actions:
             self.moment()
             self.pause()
+        for name in sorted(self.paused):
+            self.toggle(name)
         self.settle()
         self.ledger.write("healed")
         for _ in range(_ROUNDS):
@@ -66,7 +69,9 @@ class Driver:
 
     def act(self, action):
         kind = action["kind"]
-        if "name" in action:
+        if kind == "event":
+            self.publish(action)
+        elif "name" in action:
             self.call(action)
         elif kind in {"revoke", "cancel", "terminate"}:
             self.stop(kind)
@@ -80,6 +85,26 @@ class Driver:
         self.ledger.write("called", call=call["name"], key=call["kind"], countdown=call["countdown"])
         with self.in_sql(wanted=call["sql"]) as session:
             self.app.tasks[call["kind"]].apply_async((call,), tenant=self.tenant, session=session, **options)
+
+    def publish(self, event):
+        def body(session):
+            self.outbox.publish("program", event, tenant=self.tenant, session=session)
+            if not event["commits"]:
+                raise LookupError
+
+        if event["commits"]:
+            self.ledger.write("published", call=event["name"])
+        with suppress(LookupError), self.in_sql(wanted=event["sql"]) as session:
+            if session is None and not event["commits"]:
+                self.outbox.run_in_transaction(self.tenant, body)
+            body(session)
+        if event["toggles"]:
+            self.toggle(event["toggles"])
+
+    def toggle(self, name):
+        self.paused ^= {name}
+        change = self.outbox.pause_subscription if name in self.paused else self.outbox.resume_subscription
+        change(self.tenant, name, **OPERATOR)
 
     def signal(self, draw):
         """A low draw repeats an earlier signal."""

@@ -14,7 +14,7 @@ from uuid import uuid4
 from celery import chain, chord, group
 from celery.exceptions import Ignore
 
-from outbox_core import Limit
+from outbox_core import Limit, Match
 from tests.workflows.programs import LIMIT_BURST, LIMIT_RATE, MAX_RETRIES
 
 LIMIT = Limit("programs", rate_limit=LIMIT_RATE, burst=LIMIT_BURST, concurrency=2, per_tenant=True)
@@ -84,9 +84,12 @@ def register(app, ledger_of):
     def keyed(_self, call):
         ledger = ledger_of(call["name"])
         ledger.write("keyed", call=call["name"], key=call["kind"])
-        if ledger.count("keyed", call=call["name"]) <= call["fails"]:
+        if ledger.count("keyed", call=call["name"], key=call["kind"]) <= call["fails"]:
             raise ServiceError(call["name"])
         ledger.write("applied", call=call["name"], key=call["kind"])
+
+    def subscribed(self, event):
+        keyed(self, {**event["data"], "kind": self.name})
 
     def key(call):
         return call["name"].partition("-")[0]
@@ -100,6 +103,9 @@ def register(app, ledger_of):
     app.task(keyed, name="ordered", ordering_key=key, **retrying)
     app.task(keyed, name="unique", unique_key=key, **retrying)
     app.task(keyed, name="debounced", unique_key=key, debounce=0.3, **{**retrying, "default_retry_delay": 3})
+    on = {**retrying, "on": Match(types=["program"])}
+    app.task(subscribed, name="on_ordered", ordering_key=lambda _event: "events", **on)
+    app.task(subscribed, name="on_debounced", unique_key="events", debounce=0.3, **{**on, "default_retry_delay": 3})
 
 
 def register_with_files(app, folder):

@@ -168,6 +168,13 @@ class _Judge:
         if applied != called:
             yield f"{called} ran as {applied}"
 
+    def rule_7_committed_events_run_in_order_and_the_newest_wins(self):
+        published = [event["call"] for event in self.of("published")]
+        ordered = list(dict.fromkeys(one["call"] for one in self.of("applied", key="on_ordered")))
+        debounced = [one["call"] for one in self.of("applied", key="on_debounced")]
+        if ordered != published or debounced[-1:] != published[-1:]:
+            yield f"the events {published} ran as {ordered}, and debounced as {debounced}"
+
     def rule_8_merging_delays_and_loses_no_call(self):
         for call in self.of("called", key="unique"):
             runs = [run for run in self.of("keyed", key="unique") if run["index"] > call["index"]]

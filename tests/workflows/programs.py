@@ -13,11 +13,25 @@ HANDLING = ("none", "none", "catch", "wrap", "undo")
 
 
 LIMIT_RATE, LIMIT_BURST = 4, 3
+SUBSCRIBERS = ("on_ordered", "on_debounced")
 
 
 def generate(seed):
     program = _Generator(seed).program()
+    if seed % 4 == 1:
+        return _with_events(program)
     return _with_limit(program) if seed % 4 == 3 else program
+
+
+def _with_events(program):
+    """Publish events for an ordered and a debounced subscriber. Some roll back, and an operator may pause either."""
+    dice = random.Random(f"events {program['seed']}")  # noqa: S311 - no secret
+    for number in range(dice.randint(3, 6)):
+        event = {"name": f"p{program['seed']}-e{number}", "fails": dice.choice((0, 0, 1)), "after": dice.randint(0, 2)}
+        event |= {"kind": "event", "sql": dice.random() < 0.4, "commits": dice.random() < 0.8}
+        event["toggles"] = dice.choice((None, None, None, *SUBSCRIBERS))
+        program["actions"].insert(dice.randint(0, len(program["actions"])), event)
+    return program
 
 
 def _with_limit(program):

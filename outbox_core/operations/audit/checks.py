@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import join_key, split_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.dead_letters import SETTLED_BY_OPERATORS
-from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect, key_of
+from outbox_core.effects.model import DEAD_EVENT, LAUNCH, MACHINE_REASONS, PROJECTION, NewEffect, key_of
 from outbox_core.effects.outcomes import bounded
 from outbox_core.events.matching import (
     CARD_GONE,
+    MACHINE_CAUSED,
     MATCHING_SKIPS,
     POISON,
     UNDECODABLE,
@@ -227,6 +228,8 @@ class LogAuditor:
             text = f"the batch's subscription snapshot {journaled.rules} is missing or altered"
             return _BatchResult(None, UNPROVEN, None if reported else Fault.RULES_MISSING, text)
         effects, skip = effects_for_event(event, index.candidates(event.attributes), frozenset(journaled.boards), {})
+        if not skip and reason == MACHINE_CAUSED and event.attributes.reason in MACHINE_REASONS:
+            return _BatchResult((), reason)  # Up to release 0.3.0, these reasons applied to every source.
         if skip != reason:
             text = f"the journal records {reason or 'no'} skip for sequence {event.seq}; expected {skip or 'none'}"
             return _BatchResult(None, "", Fault.JOURNAL_ALTERED, text)
@@ -447,7 +450,7 @@ class EffectAuditor:
         if stored.kind == PROJECTION:
             return event.attributes.tells_of_move
         return any(
-            not subscription.horizon.covers(event.seq) and mismatch(subscription, event.attributes) is None
+            not subscription.began_after(event) and mismatch(subscription, event.attributes) is None
             for subscription in self._versions_of(stored.sub_id)
         )
 

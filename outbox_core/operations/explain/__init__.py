@@ -18,6 +18,7 @@ from outbox_core.effects.dead_letters import (
     REPAIRED,
 )
 from outbox_core.effects.model import TASK
+from outbox_core.effects.outcomes import ENQUEUED
 from outbox_core.effects.states import State
 from outbox_core.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.matching import MATCHING_SKIPS
@@ -169,6 +170,9 @@ def explain_stored(
         parts = split_key(effect_id)
         sub_id = parts[2] if len(parts) == _LAUNCH_PARTS else ""
         effect = next((item for item in event.rows if item.effect_id == effect_id), None)
+        task = next((item for item in event.rows if item.kind == TASK and item.sub_id == sub_id), None)
+        if effect is not None and task is not None:
+            effect = replace(effect, text=f"{effect.text}; task {split_key(task.effect_id)[-1]}: {task.text}")
         match = next((item for item in event.rules if item.sub_id == sub_id), None)
         attributes = event.event.attributes
         if attributes is not None and attributes.concerns_card:
@@ -282,7 +286,7 @@ def _explain_subscription(context: ExplainContext, sub_id: str, *, limit: int) -
         else:
             event_id = event_id_of(store.tenant_id, entry)
             reasons[name] = MismatchReason(name=name, count=1, text=text, seq=entry.seq, event_id=event_id)
-    counts = _effect_counts(store, sub_id, matched)
+    counts = _effect_counts(context, sub_id, matched)
     by_frequency = tuple(sorted(reasons.values(), key=lambda reason: (-reason.count, reason.name)))
     paused = "" if subscription is None else context.tenant_paused() or context.paused(sub_id, subscription.bot_id)
     return SubscriptionExplanation(
@@ -325,15 +329,18 @@ def _batch_result(
         subscription = snapshot.get(sub_id)
     if subscription is None:
         return "not asked", "the subscription did not exist or was disabled"
-    verdict = describe_match(subscription, entry.attributes, entry.seq, drained=True)
+    verdict = describe_match(subscription, entry, drained=True)
     if verdict.verdict is MatchOutcome.MATCHED:
         return "", ""
     return verdict.term or verdict.verdict.value, f"the subscription {verdict.text}"
 
 
-def _effect_counts(store: TenantStore, sub_id: str, matched: Sequence[Event]) -> Mapping[str, int]:
+def _effect_counts(context: ExplainContext, sub_id: str, matched: Sequence[Event]) -> Mapping[str, int]:
+    store = context.store
     keys = [launch_key(store.tenant_id, event.event_id, sub_id) for event in matched]
-    found = store.effects.rows(keys)
+    found = dict(store.effects.rows(keys))
+    enqueued = [key for key in keys if key not in found or found[key].get("outcome") == ENQUEUED]
+    found |= context.tasks_of(store.effects.runs(enqueued))
     counted = Counter(
         f"{document['state']}:{document.get('outcome')}"
         if document.get("state") == State.DONE

@@ -5,8 +5,10 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.common.ids import task_key
+from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import broker_queue, limited_bot
-from outbox_core.effects.pauses import PauseKind
+from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.quotas import Quota
 from outbox_core.effects.states import State
 from outbox_core.effects.workers import default_queue
@@ -68,8 +70,22 @@ class ExplainContext:
     @cached_property
     def subscriptions(self) -> Mapping[str, Subscription]:
         """Current subscriptions, including disabled ones. Decoding errors are collected in `unreadable`."""
+        own = self.store.subscriptions.all(self.unreadable.append)
+        declared = [one for one in self.store.subscriptions.enabled() if one.declared]
+        return {subscription.sub_id: subscription for subscription in (*own, *declared)}
+
+    def tasks_of(self, runs: Mapping[str, Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+        """Return the stored tasks that these run records of launches have enqueued, by the launch's id."""
+        keys = {
+            launch_id: task_key(self.store.tenant_id, stored_text(run["result"], "task_id"))
+            for launch_id, run in runs.items()
+            if isinstance(run.get("result"), dict) and "task_id" in run["result"]
+        }
+        tasks = self.store.effects.rows(set(keys.values()))
+        found = {launch_id: tasks[key] for launch_id, key in keys.items() if key in tasks}
+        # A bot may also return the id of a task.
         return {
-            subscription.sub_id: subscription for subscription in self.store.subscriptions.all(self.unreadable.append)
+            key: one for key, one in found.items() if "origin" in one or one.get("bot_id") == runs[key].get("bot_id")
         }
 
     def subscription(self, sub_id: str) -> Subscription | str | None:
@@ -166,15 +182,21 @@ class ExplainContext:
             )
         )
 
-    def task_pauses(self, name: str, queue: str) -> list[Pause]:
-        """Return the pauses of the tenant and those that select a task, given its stored name and queue."""
+    def task_pauses(self, name: str, queue: str, sub_id: str = "") -> list[Pause]:
+        """Return the pauses of the tenant and those that select a task, given its name, queue and subscription."""
         queue = broker_queue(queue) or default_queue(self.workers or ())
-        applying = [pause for pause in self._pauses if pause.scope.tenant_id in {"", self.store.tenant_id}]
-        return [one for one in applying if one.scope.kind is PauseKind.TENANT or one.scope.holds_task(name, queue)]
+        applying = [pause for pause in self._pauses if pause.scope.applies_to(self.store.tenant_id)]
+        return [
+            one
+            for one in applying
+            if one.scope.kind is PauseKind.TENANT
+            or one.scope.holds_task(name, queue)
+            or holds([one.scope], sub_id, name)
+        ]
 
     def _describe_pause(self, applies: Callable[[Pause], bool]) -> str:
         for pause in self._pauses:
-            if pause.scope.tenant_id in {"", self.store.tenant_id} and applies(pause):
+            if pause.scope.applies_to(self.store.tenant_id) and applies(pause):
                 what = f"{pause.scope.kind.value} {pause.scope.name or pause.scope.tenant_id}"
                 return f"{what} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
         return ""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 from outbox_core.common.ids import launch_key, projection_key, split_key
 from outbox_core.common.limits import DONE_TTL, duration_text
 from outbox_core.common.redaction import redact_value
-from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION
+from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import State
 from outbox_core.errors import EventNotFoundError
 from outbox_core.events.matching import MATCHING_SKIPS
@@ -28,6 +28,7 @@ from outbox_core.operations.explain.model import (
     nearness,
     skip_text,
 )
+from outbox_core.operations.explain.obstacles import obstacles
 from outbox_core.operations.listing import effects_of, event_id_of, seqs_by_event_id
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ def explain_number(context: ExplainContext, seq: int, *, data: bool) -> EventExp
     """Explain an allocated sequence number."""
     found = context.store.log.read_after(seq - 1, 1)
     if not found or found[0].seq != seq:
-        return _EventExplainer(context, seq, None, data=data).explain((), {})
+        return _EventExplainer(context, seq, None, data=data, tasks={}).explain((), {})
     return explain_entries(context, found, data=data)[0]
 
 
@@ -80,8 +81,9 @@ def explain_entries(context: ExplainContext, entries: Sequence[LogEntry], *, dat
     runs: dict[str, dict[str, Mapping[str, Any]]] = {}
     for effect_id, run in stored_runs.items():
         runs.setdefault(split_key(effect_id)[1], {})[effect_id] = run
+    tasks = context.tasks_of(stored_runs)
     return [
-        _EventExplainer(context, entry.seq, entry, data=data).explain(
+        _EventExplainer(context, entry.seq, entry, data=data, tasks=tasks).explain(
             documents.get(entry.seq, ()), runs.get(event_id_of(store.tenant_id, entry), {})
         )
         for entry in entries
@@ -96,6 +98,7 @@ class _EventExplainer:
     seq: int
     entry: LogEntry | None
     data: bool
+    tasks: Mapping[str, Mapping[str, Any]]
 
     def explain(
         self, documents: Sequence[Mapping[str, Any]], runs: Mapping[str, Mapping[str, Any]]
@@ -107,6 +110,7 @@ class _EventExplainer:
             describe_effect({**document, "run": runs.get(document["_id"])}, context.now, self._waits(document))
             for document in documents
         ]
+        effects += [self._describe_task(launch_id) for launch_id in sorted(runs) if launch_id in self.tasks]
         explanation = EventExplanation(
             tenant_id=context.store.tenant_id,
             seq=self.seq,
@@ -146,6 +150,11 @@ class _EventExplainer:
         if context.unreadable and not effects and not absent:
             verdict += f"; an unreadable subscription matches nothing: {context.unreadable[0]}"
         return replace(explanation, verdict=verdict + self._below_cursor(), text=self._how_drained(drained))
+
+    def _describe_task(self, launch_id: str) -> EffectSummary:
+        task = self.tasks[launch_id]
+        summary = describe_effect(task, self.context.now, obstacles(self.context, task))
+        return replace(summary, sub_id=split_key(launch_id)[-1])
 
     def _describe_event(self) -> EventSummary:
         if not isinstance(self.entry, Event):
@@ -236,9 +245,8 @@ class _EventExplainer:
         """Match an undrained event against the current subscriptions."""
         if not isinstance(self.entry, Event) or self._card_is_gone():
             return ()
-        attributes = self.entry.attributes
         enabled = [subscription for subscription in self.context.subscriptions.values() if subscription.enabled]
-        return tuple(describe_match(subscription, attributes, self.seq, drained=False) for subscription in enabled)
+        return tuple(describe_match(subscription, self.entry, drained=False) for subscription in enabled)
 
     def _drained_verdicts(
         self, entries: Sequence[JournalEntry], drained: DrainBatch | None
@@ -251,10 +259,7 @@ class _EventExplainer:
         evaluated = (
             {key: subscription for key, subscription in now.items() if subscription.enabled} if then is None else then
         )
-        verdicts = [
-            describe_match(subscription, self.entry.attributes, self.seq, drained=True)
-            for subscription in evaluated.values()
-        ]
+        verdicts = [describe_match(subscription, self.entry, drained=True) for subscription in evaluated.values()]
         if then is not None:
             verdicts = [
                 replace(item, since=_changes_since(then[item.sub_id], now.get(item.sub_id))) for item in verdicts
@@ -278,10 +283,9 @@ class _EventExplainer:
         return evaluated if sets else None
 
     def _matches(self, subscription: Subscription) -> bool:
-        attributes = self.entry.attributes if isinstance(self.entry, Event) else None
         return (
-            attributes is not None
-            and describe_match(subscription, attributes, self.seq, drained=True).verdict is MatchOutcome.MATCHED
+            isinstance(self.entry, Event)
+            and describe_match(subscription, self.entry, drained=True).verdict is MatchOutcome.MATCHED
         )
 
     def _not_evaluated(self, subscription: Subscription, drained: DrainBatch | None) -> SubscriptionMatch:
@@ -345,7 +349,7 @@ class _EventExplainer:
                 )
             elif subscription is None and not paused:
                 waits.append("it will be dropped because its subscription was removed")
-            elif subscription is not None and not subscription.enabled:
+            elif subscription is not None and not (subscription.enabled or subscription.declared):
                 waits.append("it will be dropped because its subscription is disabled")
             elif (
                 subscription is not None
@@ -417,8 +421,10 @@ def _drained_summary(
 
 def _fired(effects: Sequence[EffectSummary], absent: Sequence[AbsentEffect]) -> str:
     """Summarize the event's effects, excluding dead-event records. Return "" if there are none."""
-    launched = _worst_first([effect for effect in effects if effect.kind != DEAD_EVENT])
-    parts = [*map(_effect_text, launched), *map(_absent_text, absent)]
+    with_task = {effect.sub_id for effect in effects if effect.kind == TASK}
+    latest = [effect for effect in effects if effect.kind == TASK or effect.sub_id not in with_task]
+    launched = _worst_first([effect for effect in latest if effect.kind != DEAD_EVENT])
+    parts = [*map(_effect_text, launched), *(_absent_text(one) for one in absent if one.sub_id not in with_task)]
     more = f"; and {len(parts) - _MAX_LISTED} more" if len(parts) > _MAX_LISTED else ""
     return f"fired: {'; '.join(parts[:_MAX_LISTED])}{more}" if parts else ""
 
@@ -446,6 +452,8 @@ def _unmatched(matches: Sequence[SubscriptionMatch]) -> str:
 def _effect_text(effect: EffectSummary) -> str:
     if effect.kind == PROJECTION:
         return f"the board's projection: {effect.text}"
+    if effect.kind == TASK:
+        return f"subscription {effect.sub_id}, task {effect.bot_id}[{split_key(effect.effect_id)[-1]}]: {effect.text}"
     return f"subscription {effect.sub_id}, bot {effect.bot_id}: {effect.text}"
 
 

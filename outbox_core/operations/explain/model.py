@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import Card
     from outbox_core.effects.model import Attributes
+    from outbox_core.events.model import Event
     from outbox_core.events.subscriptions import Subscription
 
 
@@ -333,12 +334,13 @@ def skip_text(reason: str) -> str:
     return _SKIPS.get(reason, f"it was skipped: {reason}")
 
 
-def describe_match(subscription: Subscription, attributes: Attributes, seq: int, *, drained: bool) -> SubscriptionMatch:
+def describe_match(subscription: Subscription, event: Event, *, drained: bool) -> SubscriptionMatch:
     """Match an enabled subscription against an event, reporting the first term that fails."""
+    attributes = event.attributes
     term = mismatch(subscription, attributes)
     term_name = ""
     # As in the drain, reasons that apply to every subscription take precedence.
-    if term not in {Term.OBSERVATIONAL, Term.MACHINE} and subscription.horizon.covers(seq):
+    if term not in {Term.OBSERVATIONAL, Term.MACHINE} and subscription.began_after(event):
         verdict = MatchOutcome.HORIZON
         text = "was created or enabled after the event was appended"
     elif term is not None:

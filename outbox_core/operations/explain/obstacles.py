@@ -10,6 +10,7 @@ from outbox_core.common.ids import split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.limits import TENANT_LIMIT
+from outbox_core.effects.model import subscription_of
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import capacity_of
 from outbox_core.effects.states import State
@@ -59,7 +60,7 @@ def obstacles(context: ExplainContext, effect: Mapping[str, Any]) -> list[str]:
 
 
 def _pauses(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[str]:
-    pauses = context.task_pauses(stored_text(effect, "bot_id"), stored_text(effect, "queue"))
+    pauses = context.task_pauses(stored_text(effect, "bot_id"), stored_text(effect, "queue"), subscription_of(effect))
     pauses = [pause for pause in pauses if pause.scope.kind is PauseKind.TENANT or not effect.get("revoked")]
     for pause in pauses:
         text = f"{pause.scope.as_tasks} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"

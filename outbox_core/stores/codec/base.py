@@ -78,6 +78,15 @@ class StoredAttributes(StoredDocument):
         )
 
 
+class StoredOrigin(StoredDocument):
+    """`origin` of a task."""
+
+    sub_id: str
+    event_id: str
+    seq: int
+    dependent: bool = False
+
+
 def why_invalid(error: ValueError) -> str:
     """Summarize a validation error in one line."""
     if isinstance(error, ValidationError):

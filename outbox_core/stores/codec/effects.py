@@ -1,4 +1,4 @@
-"""The stored form of effects and run records. docs/architecture.md describes how to add a field."""
+"""The stored form of effects. docs/architecture.md describes how to add a field."""
 
 from __future__ import annotations
 
@@ -8,23 +8,28 @@ from typing import TYPE_CHECKING, Any
 from pydantic import Field
 
 from outbox_core.common.ids import TASKS, split_key, task_key
-from outbox_core.common.limits import MAX_RESULT_BYTES
-from outbox_core.common.payload import json_bytes, stored_text
+from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import stored_members
 from outbox_core.effects.flow import unlimited_queue
-from outbox_core.effects.model import LAUNCH, TASK, Effect, StoredCall, key_of
+from outbox_core.effects.model import LAUNCH, TASK, Effect, Origin, StoredCall, key_of
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
-from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, chunk_fields, document_id
+from outbox_core.stores.codec.base import (
+    StoredAttributes,
+    StoredDocument,
+    StoredOrigin,
+    Text,
+    chunk_fields,
+    document_id,
+)
 from outbox_core.stores.codec.steps import decode_workflow
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from outbox_core.effects.dead_letters import OperatorRequest
-    from outbox_core.effects.model import Claim, NewEffect, NewTask
-    from outbox_core.effects.outcomes import RunRecord
+    from outbox_core.effects.model import NewEffect, NewTask
 
 EFFECTS = "trigger_effects"
 RUNS = "runs"
@@ -61,6 +66,7 @@ class EffectDocument(StoredDocument):
     place: Any = None
     debounce_key: Text = ""
     continues: list[str] | None = None
+    origin: StoredOrigin | None = None
     runs_alone: Any = False
     batch_size: int = 0
 
@@ -81,8 +87,11 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     listed = fields.pop("members")
     members = stored_members(listed) if listed else ()
     place = fields.pop("place")
+    origin = Origin(**dict(stored)) if (stored := fields.pop("origin")) else None
     extra = (place, fields.pop("debounce_key"), tuple(fields.pop("continues") or ()))
-    fields["call"] = StoredCall(*call, members, decode_workflow(document), *extra) if kind == TASK else None
+    fields["call"] = (
+        StoredCall(*call, members, decode_workflow(document), *extra, origin=origin) if kind == TASK else None
+    )
     fields["owner"] = owner
     fields["kind"] = kind
     fields["attributes"] = fields["attributes"].to_domain()
@@ -178,6 +187,8 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
             document["debounce_key"] = task.unique.key
     if task.place:
         document |= task.place.fields()
+    if task.origin:
+        document["origin"] = task.origin._asdict()
     if task.continues:
         document["continues"] = list(task.continues)
     if task.members:
@@ -198,34 +209,3 @@ def call_fields(task: NewTask) -> dict[str, Any]:
     """Return the stored fields of a task that a retry replaces."""
     fields = {"message": task.message, "queue": task.queue or None, "rank": task.rank, "retries": task.retries}
     return {**fields, **chunk_fields(task.message)}
-
-
-def run_document(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:
-    """Build the document for a run record."""
-    return {"_id": effect.effect_id, "tenant_id": tenant_id, **run_fields(effect, claim, run)}
-
-
-def run_fields(effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:
-    """Return the fields of a run record that a later run replaces."""
-    result_fits = run.result is None or json_bytes(run.result, "the result") <= MAX_RESULT_BYTES
-    return {
-        "claims": effect.claims,
-        "claim_id": claim.claim_id,
-        "claimed_by": claim.worker,
-        "bot_id": run.bot_id,
-        "args": dict(run.args),
-        "started_at": run.started_at,
-        "finished_at": run.finished_at,
-        "result": run.result if result_fits else None,
-        "result_dropped": not result_fits,
-        "error": run.error,
-    }
-
-
-def run_filter(tenant_id: str, effect: Effect, claim: Claim) -> dict[str, Any]:
-    """Return a filter that matches an effect's run record unless a newer claim wrote it."""
-    return {
-        "_id": effect.effect_id,
-        "tenant_id": tenant_id,
-        "$or": [{"claims": {"$lt": effect.claims}}, {"claims": effect.claims, "claim_id": claim.claim_id}],
-    }

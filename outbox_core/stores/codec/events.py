@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
 
-from outbox_core.common.ids import join_key, require_own
+from outbox_core.common.ids import ALL_TENANTS, join_key, require_own
 from outbox_core.common.limits import MAX_EVENT_BATCH, as_duration
 from outbox_core.errors import InvalidInputError, InvariantError
 from outbox_core.events.model import (
@@ -24,7 +24,7 @@ from outbox_core.events.model import (
     tombstone_id,
 )
 from outbox_core.events.store import Allocation, Cursor, JournalEntry
-from outbox_core.events.subscriptions import DIRECT, Match, Subscription
+from outbox_core.events.subscriptions import DIRECT, Match, Route, Subscription
 from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, Whole, document_id, why_invalid
 
 if TYPE_CHECKING:
@@ -242,6 +242,14 @@ class StoredMatch(StoredDocument):
     labels: list[str] = []
 
 
+class StoredRoute(StoredDocument):
+    """`route` of a subscription."""
+
+    queue: str = ""
+    rank: int = 0
+    ordered: bool = False
+
+
 class SubscriptionDocument(StoredDocument):
     """A subscription in trigger_subscriptions; `from_seq` and `holes` are its horizon.
 
@@ -264,6 +272,7 @@ class SubscriptionDocument(StoredDocument):
     holes: list[list[int]] = []
     created_at: datetime | None = None
     delay: float = 0
+    route: StoredRoute | None = None
     paused: bool = False
     paused_at: datetime | None = None
     bot_paused_at: datetime | None = None
@@ -282,6 +291,7 @@ def encode_subscription(subscription: Subscription) -> dict[str, Any]:
         "match": _values(subscription.match, StoredMatch.model_fields),
         "vars": dict(subscription.vars),
         "delay": subscription.delay.total_seconds(),
+        "route": subscription.route and subscription.route._asdict(),
     }
     if not subscription.paused:
         del document["paused"]
@@ -302,6 +312,8 @@ def subscription_or_error(document: dict[str, Any]) -> Subscription | str:
         values["consume_labels"] = tuple(stored.consume_labels)
         values["horizon"] = Horizon(stored.from_seq, tuple((first, last) for first, last in stored.holes))
         values["paused"] = any((stored.paused, stored.paused_at, stored.bot_paused_at, stored.everywhere_paused_at))
+        values["paused"] &= stored.tenant_id != ALL_TENANTS  # Pauses hold the tasks of a declared subscription.
+        values["route"] = stored.route and Route(**dict(stored.route))
         values["delay"] = as_duration(stored.delay, "delay")
         return Subscription(**values)
     except ValueError as error:

@@ -113,9 +113,7 @@ def scopes_of(documents: Iterable[Mapping[str, Any]]) -> list[Scope]:
 
 def scopes_for_tenant(scopes: Iterable[Scope], tenant_id: str) -> frozenset[Scope]:
     """Return the scopes of a tenant, its subscriptions and its bots, and of bots for all tenants."""
-    return frozenset(
-        scope for scope in scopes if scope.kind is not PauseKind.CONSUMER and scope.tenant_id in {tenant_id, ""}
-    )
+    return frozenset(scope for scope in scopes if scope.kind is not PauseKind.CONSUMER and scope.applies_to(tenant_id))
 
 
 def subscription_keys(effects: Iterable[Mapping[str, Any]]) -> dict[str, tuple[str, str]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import OWN_TASKS, task_key
+from outbox_core.common.ids import OWN_TASKS, TASKS, task_key
 from outbox_core.effects.flow import queue_prefixes
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, RAISED
@@ -144,6 +144,11 @@ def _in_state(state: TaskState, scan: TaskScan) -> dict[str, Any]:
         TaskState.CANCELLED: {**done, "outcome": {"$in": list(CANCELLED_OUTCOMES)}},
     }
     return filters[state]
+
+
+def of_subscription(sub_id: str) -> dict[str, Any]:
+    """Return the filter for a subscription's launches and tasks."""
+    return {"sub_id": {"$in": [sub_id, TASKS]}, "$or": [{"sub_id": sub_id}, {"origin.sub_id": sub_id}]}
 
 
 def in_queue(queue: str) -> list[dict[str, Any]]:

@@ -54,6 +54,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         periodic=document.get("periodic") is True,
         schedules=_names(document.get("schedules")),
         limits=_limits(document.get("limits")),
+        declared=None if document.get("declared") is None else _names(document["declared"]),
         started_at=document["started_at"],
         seen_at=document["seen_at"],
         alive=not stopped and now - document["seen_at"] < SILENT_AFTER,

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
 _COLLECTIONS = sorted({"schema_versions", *(one.name for step in STEPS for one in step.collections)})
 _APPLICATION = {
+    "changeStream": "lifecycle_outbox",
     "insert": "board_events lifecycle_outbox run_audit trigger_cursors",
     "update": "pauses",  # A new subscription locks the pauses that apply to it.
     "insert update": "event_sequences lifecycle_sequences trigger_effects chords ordering_keys revocations "
@@ -47,7 +48,7 @@ _APPLICATION = {
     "insert update remove": "trigger_subscriptions schedules results",
 }
 _WORKER = {
-    "changeStream": "trigger_effects board_events lifecycle_outbox",
+    "changeStream": "trigger_effects board_events",
     "remove": "board_events lifecycle_outbox run_audit chunks",
     "insert remove": "drain_journal",
     "insert update": "trigger_cursors tenant_slots runs ticks limiters lifecycle_consumer_cursors "

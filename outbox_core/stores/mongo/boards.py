@@ -18,7 +18,7 @@ from outbox_core.stores.codec.boards import binding_or_error, decode_board, deco
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.transactions import session_of
+from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -40,8 +40,9 @@ class MongoBoards:
         self._boards = database["boards"]
 
     def get(self, board_id: str, transaction: Transaction | None = None) -> Board:
+        boards = collection_in(transaction, self._boards)
         with translated():
-            found = self._boards.find_one({"_id": self._key(board_id)}, session=session_of(transaction))
+            found = boards.find_one({"_id": self._key(board_id)}, session=session_of(transaction))
         if found is None:
             raise BoardNotFoundError(f"tenant {self._tenant} has no board {board_id!r}")
         return decode_board(found)
@@ -98,8 +99,9 @@ class MongoCards:
             return [decode_card(document) for document in found]
 
     def get(self, card_id: str, transaction: Transaction | None = None) -> Card:
+        cards = collection_in(transaction, self._cards)
         with translated():
-            found = self._cards.find_one({"_id": self._key(card_id)}, session=session_of(transaction))
+            found = cards.find_one({"_id": self._key(card_id)}, session=session_of(transaction))
         if found is None:
             raise CardNotFoundError(f"tenant {self._tenant} has no card {card_id!r}")
         return decode_card(found)
@@ -147,6 +149,7 @@ def _write_version(
 ) -> None:
     """Insert the first version, or update the previous one and keep its unknown fields. Raises ContentionError."""
     session = session_of(transaction)
+    collection = collection_in(transaction, collection)
     previous = fields["version"] - 1
     if previous:
         query = {"_id": key, "tenant_id": fields["tenant_id"], "version": previous}

@@ -31,13 +31,12 @@ from outbox_core.stores.codec.events import (
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw, whole_number
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import Rejection, insert_all
-from outbox_core.stores.mongo.transactions import session_of
+from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from bson.raw_bson import RawBSONDocument
-    from pymongo.collection import Collection
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
@@ -85,7 +84,7 @@ class MongoEventLog:
         try:
             for start in range(0, len(documents), chunk_size):
                 chunk = documents[start : start + chunk_size]
-                rejections = insert_all(self._events_in(transaction), chunk, session_of(transaction))
+                rejections = insert_all(collection_in(transaction, self._events), chunk, session_of(transaction))
                 rejected += [(events[start + rejection.index], rejection) for rejection in rejections]
         except UnstorableRowError as error:
             raise InvalidInputError(f"an event cannot be stored: {error}") from error
@@ -110,7 +109,7 @@ class MongoEventLog:
     def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:
         ids = list(event_ids)
         query = {"tenant_id": self._tenant, "event_id": {"$in": ids}}
-        events = self._events_in(transaction)
+        events = collection_in(transaction, self._events)
         with translated():
             found = events.find(query, {"event_id": 1, "seq": 1}, hint=_id_hint(ids), session=session_of(transaction))
             return {event["event_id"]: event["seq"] for event in found.batch_size(len(ids) + 1)}
@@ -172,13 +171,6 @@ class MongoEventLog:
                 {"_id": self._tenant, "undrained": {"$ne": True}}, {"$set": {"undrained": True}}
             )
         return flagged.modified_count == 1
-
-    def _events_in(self, transaction: Transaction | None) -> Collection[dict[str, Any]]:
-        """Return the events collection on the transaction's client, which may be the caller's."""
-        if transaction is None:
-            return self._events
-        events: Collection[dict[str, Any]] = transaction.database["board_events"]
-        return events
 
 
 def _id_hint(event_ids: Sequence[str]) -> str | None:

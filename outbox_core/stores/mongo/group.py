@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -10,9 +11,10 @@ from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError
 
+from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.errors import InvariantError
 from outbox_core.events.model import Event, Undecodable
-from outbox_core.events.subscriptions import Subscription
+from outbox_core.events.subscriptions import Subscription, by_id, with_declared
 from outbox_core.store import MAX_SUBSCRIPTIONS, LaunchData, Undrained
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
@@ -21,7 +23,7 @@ from outbox_core.stores.mongo.events import CURSOR_FIELDS, MongoDrainProgress, d
 from outbox_core.stores.mongo.subscriptions import decode_subscription
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from pymongo.database import Database
 
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.pauses import MongoPauses
 
 _SUBSCRIPTION = "subscription"
+_BATCH = 10_000
 
 
 class MongoGroup:
@@ -59,32 +62,32 @@ class MongoGroup:
         return {one: MongoDrainProgress(self._database, one) for one in self._tenants}
 
     def launches(self, event_ids: IdsByTenant, sub_ids: IdsByTenant) -> Mapping[str, LaunchData]:
-        found = {tenant: LaunchData({}, {}) for tenant in self._tenants if event_ids.get(tenant)}
+        found = {tenant: LaunchData({}, {}) for tenant in self._tenants if event_ids.get(tenant) or sub_ids.get(tenant)}
         if not found:
             return found
-        events = [{"tenant_id": one, "event_id": {"$in": list(event_ids[one])}} for one in found]
+        events = [{"tenant_id": one, "event_id": {"$in": list(event_ids.get(one, ()))}} for one in found]
         subscriptions = [{"tenant_id": one, "sub_id": {"$in": list(sub_ids.get(one, ()))}} for one in found]
-        read_subscriptions = [{"$match": {"$or": subscriptions}}, {"$replaceWith": {_SUBSCRIPTION: "$$ROOT"}}]
-        pipeline: list[dict[str, Any]] = [
-            {"$match": {"$or": events}},
-            {"$unionWith": {"coll": "trigger_subscriptions", "pipeline": read_subscriptions}},
-        ]
+        subscriptions.append({"tenant_id": ALL_TENANTS, "sub_id": {"$in": sorted(set().union(*sub_ids.values()))}})
+        pipeline = [{"$match": {"$or": events}}, _then_subscriptions({"$or": subscriptions})]
         size = sum(map(len, (*event_ids.values(), *sub_ids.values()))) + 1
         with translated():
             documents = list(
                 raw(self._database["board_events"]).aggregate(pipeline, hint="by_event_id", batchSize=size)
             )
+        by_owner = defaultdict(list)
         for document in documents:
             fields = decode_leniently(document)
             if "_id" not in fields:
                 stored = fields[_SUBSCRIPTION]
                 if isinstance(stored["tenant_id"], str):
                     subscription = decode_subscription(_detached(document[_SUBSCRIPTION]))
-                    found[stored["tenant_id"]].subscriptions[str(stored["sub_id"])] = subscription
+                    by_owner[stored["tenant_id"]].append((str(stored["sub_id"]), subscription))
             elif isinstance(fields["tenant_id"], str) and isinstance(
                 entry := decode_entry(document), Event | Undecodable
             ):
                 found[fields["tenant_id"]].events[str(fields["event_id"])] = entry
+        for tenant_id, data in found.items():
+            data.subscriptions.update(by_id([*by_owner[tenant_id], *by_owner[ALL_TENANTS]]))
         return found
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
@@ -109,22 +112,25 @@ class MongoGroup:
                 }
             },
             {"$lookup": {**join, "from": "trigger_subscriptions", "pipeline": enabled, "as": "subscriptions"}},
+            _then_subscriptions({"tenant_id": ALL_TENANTS, "enabled": True}),
         ]
-        found = {}
         with translated():
-            for document in raw(self._cursors).aggregate(pipeline):
+            documents = list(raw(self._cursors).aggregate(pipeline, batchSize=_BATCH))
+        found = {}
+        with suppress(ValueError):
+            declared = _readable(one[_SUBSCRIPTION] for one in documents if _SUBSCRIPTION in one)
+            for document in (one for one in documents if _SUBSCRIPTION not in one):
                 with suppress(ValueError, InvariantError):
-                    found[document["_id"]] = self._decode(document)
+                    found[document["_id"]] = self._decode(document, declared)
         return found
 
-    def _decode(self, document: RawBSONDocument) -> Undrained:
+    def _decode(self, document: RawBSONDocument, declared: Sequence[Subscription]) -> Undrained:
         cursor = self._progress[document["_id"]].decode(decode(_detached(document["cursor"])))
-        stored = [decode_subscription(_detached(one)) for one in document["subscriptions"]]
-        subscriptions = [one for one in stored if isinstance(one, Subscription)]
-        if not len(stored) == len(subscriptions) <= MAX_SUBSCRIPTIONS:
-            raise ValueError("unreadable or too many subscriptions")
+        subscriptions = _readable(document["subscriptions"])
+        if len(subscriptions) > MAX_SUBSCRIPTIONS:
+            raise ValueError("too many subscriptions")
         entries = [entry for one in document["log"] if (entry := decode_entry(_detached(one))) is not None]
-        return Undrained(cursor, entries, subscriptions)
+        return Undrained(cursor, entries, with_declared(subscriptions, declared))
 
     def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
         prepared = [
@@ -157,6 +163,21 @@ class MongoGroup:
             # A majority read could miss the allocation that kept a flag set, but not the flag itself.
             found = self._sequences.find({"_id": {"$in": tenants}, "undrained": True}, {"_id": 1})
             return frozenset(counter["_id"] for counter in found)
+
+
+def _then_subscriptions(query: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stage that reads subscriptions after everything else."""
+    pipeline = [{"$match": query}, {"$replaceWith": {_SUBSCRIPTION: "$$ROOT"}}]
+    return {"$unionWith": {"coll": "trigger_subscriptions", "pipeline": pipeline}}
+
+
+def _readable(documents: Iterable[RawBSONDocument]) -> list[Subscription]:
+    """Decode embedded subscriptions. Raises ValueError, so that the tenant's own drain reports a damaged one."""
+    stored = [decode_subscription(_detached(one)) for one in documents]
+    subscriptions = [one for one in stored if isinstance(one, Subscription)]
+    if len(subscriptions) < len(stored):
+        raise ValueError("an unreadable subscription")
+    return subscriptions
 
 
 def _detached(document: RawBSONDocument) -> RawBSONDocument:

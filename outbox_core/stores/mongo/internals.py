@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pymongo import MongoClient, UpdateMany, UpdateOne
@@ -57,3 +60,49 @@ def options_of(session: object) -> object:
 def set_write_concern(options: Any, concern: object) -> None:
     """Change the write concern of a transaction that has begun. The driver reads it at the commit."""
     options._write_concern = concern
+
+
+class TransactionEnd:
+    """Calls functions when a session's transaction ends.
+
+    The driver has no hook for that. Until then, two methods of this one session are replaced. The driver's context
+    managers and `with_transaction` call them too.
+    """
+
+    def __init__(self, session: Any) -> None:
+        self.committed: list[Callable[[], None]] = []
+        self.failed: list[Callable[[], None]] = []
+        self._session = session
+        end = self._end_async if inspect.iscoroutinefunction(session.commit_transaction) else self._end
+        session.commit_transaction = partial(end, session.commit_transaction, self.committed)
+        session.abort_transaction = partial(end, session.abort_transaction, self.failed)
+        session.outbox_end = self
+
+    @classmethod
+    def of(cls, session: Any) -> TransactionEnd:
+        """Return the one for the session's open transaction."""
+        return vars(session).get("outbox_end") or cls(session)
+
+    def _end(self, method: Callable[[], None], on_success: list[Callable[[], None]]) -> None:
+        callbacks = self.failed
+        self._restore()
+        try:
+            method()
+            callbacks = on_success
+        finally:
+            for callback in callbacks:
+                callback()
+
+    async def _end_async(self, method: Callable[[], Any], on_success: list[Callable[[], None]]) -> None:
+        callbacks = self.failed
+        self._restore()
+        try:
+            await method()
+            callbacks = on_success
+        finally:
+            for callback in callbacks:
+                await asyncio.to_thread(callback)
+
+    def _restore(self) -> None:
+        for name in ("commit_transaction", "abort_transaction", "outbox_end"):
+            vars(self._session).pop(name, None)

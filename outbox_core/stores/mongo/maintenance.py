@@ -16,7 +16,7 @@ from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.chords import CHORDS
 from outbox_core.stores.codec.effects import EFFECTS, revocation_times
-from outbox_core.stores.codec.lifecycle import LETTERS, SEQUENCES
+from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import LAST_DATE, NOW
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
@@ -214,6 +214,18 @@ class MongoMaintenance:
         with translated():
             found = self._database[SEQUENCES].find({"_id": {"$gt": after}}, {"_id": 1}).sort("_id", 1).limit(limit)
             return [counter["_id"] for counter in found.batch_size(limit + 1)]
+
+    def tenants_without(self, consumer_id: str, limit: int) -> Sequence[str]:
+        registered = [{"$match": {"consumer_id": consumer_id}}, {"$project": {"_id": "$tenant_id", "consumer_id": 1}}]
+        pipeline: list[dict[str, Any]] = [
+            {"$project": {"_id": 1}},
+            {"$unionWith": {"coll": CURSORS, "pipeline": registered}},
+            {"$group": {"_id": "$_id", "consumer_id": {"$max": "$consumer_id"}}},
+            {"$match": {"consumer_id": None}},
+            {"$limit": limit},
+        ]
+        with translated():
+            return [one["_id"] for one in self._tolerant(SEQUENCES).aggregate(pipeline) if is_id(one["_id"])]
 
     def audit_tenants(self, after: str, limit: int) -> Sequence[str]:
         pipeline: list[dict[str, Any]] = [{"$match": {"tenant_id": {"$gt": after}}}, {"$group": {"_id": "$tenant_id"}}]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from pymongo import ReturnDocument
 
-from outbox_core.common.ids import TASKS, is_id
+from outbox_core.common.ids import ALL_TENANTS, TASKS, is_id
 from outbox_core.effects.pauses import (
     AUDIT_PAUSED,
     AUDIT_RESUMED,
@@ -102,7 +102,7 @@ class MongoPauses:
                     raise _NoChangeError(done=active.get("operation") == request.operation)
                 if _was_audited(transaction, scope, AUDIT_PAUSED, request):
                     raise _NoChangeError(done=True)
-                if not marked and scope.kind is PauseKind.SUBSCRIPTION:
+                if not marked and scope.kind is PauseKind.SUBSCRIPTION and not _is_declared(transaction, scope):
                     raise SubscriptionNotFoundError(f"tenant {scope.tenant_id} has no subscription {scope.name!r}")
                 write_pause(transaction, scope, request, duration)
 
@@ -313,6 +313,11 @@ class _RejectedError(Exception):
     def __init__(self, rejection: Rejection) -> None:
         super().__init__(rejection)
         self.rejection = rejection
+
+
+def _is_declared(transaction: Transaction, scope: Scope) -> bool:
+    query = {"tenant_id": ALL_TENANTS, "sub_id": scope.name}
+    return transaction.database[_SUBSCRIPTIONS].find_one(query, {"_id": 1}, session=session_of(transaction)) is not None
 
 
 def _was_audited(transaction: Transaction, scope: Scope, code: str, request: OperatorRequest) -> bool:

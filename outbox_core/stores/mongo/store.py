@@ -9,6 +9,7 @@ from outbox_core.common.ids import require_id
 from outbox_core.store import TenantStore
 from outbox_core.stores.mongo.audit import MongoAuditLog
 from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
+from outbox_core.stores.mongo.declarations import MongoDeclarations
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.events import MongoDrainProgress, MongoEventLog
 from outbox_core.stores.mongo.group import MongoGroup
@@ -63,6 +64,7 @@ class MongoStore:
         self.limiters = MongoLimiters(database)
         self.schedules = MongoSchedules(database)
         self.task_schedules = MongoTaskSchedules(database)
+        self.declarations = MongoDeclarations(database)
         self.workers = MongoWorkers(database)
         self.maintenance = MongoMaintenance(database, limits)
         self.metrics = MongoMetricsStore(database)

@@ -10,15 +10,17 @@ from bson import encode
 from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
 
-from outbox_core.common.ids import join_key, require_own
+from outbox_core.common.ids import ALL_TENANTS, join_key, require_own
 from outbox_core.effects.pauses import BOT_MARKS
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.subscriptions import (
     EDITABLE,
     VERSION_BYTES,
     Subscription,
+    by_id,
     name_of_set,
     require_readable,
+    with_declared,
 )
 from outbox_core.stores.codec.base import document_id, prefix_range, why_invalid
 from outbox_core.stores.codec.events import (
@@ -64,6 +66,7 @@ class MongoSubscriptions:
         self, database: Database[dict[str, Any]], tenant_id: str, history: SubscriptionHistory, pauses: MongoPauses
     ) -> None:
         self._tenant = tenant_id
+        self._owners = {"tenant_id": {"$in": [tenant_id, ALL_TENANTS]}}
         self._pauses = pauses
         self._subscriptions = database["trigger_subscriptions"]
         self._history = history
@@ -78,15 +81,16 @@ class MongoSubscriptions:
         return rejection is None
 
     def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
-        found = self._find({"enabled": {"$ne": False}})
-        return [one for one in readable_subscriptions(map(decode_subscription, found), unreadable) if one.enabled]
+        found = self._find({**self._owners, "enabled": {"$ne": False}})
+        enabled = [one for one in readable_subscriptions(map(decode_subscription, found), unreadable) if one.enabled]
+        return with_declared([one for one in enabled if not one.declared], (one for one in enabled if one.declared))
 
     def all(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
         return readable_subscriptions(map(decode_subscription, self._find({})), unreadable)
 
     def get(self, sub_ids: Iterable[str]) -> Mapping[str, Subscription | str]:
-        found = self._find({"sub_id": {"$in": list(sub_ids)}})
-        return {str(decode_leniently(document).get("sub_id")): _decode_uncached(document) for document in found}
+        found = self._find({**self._owners, "sub_id": {"$in": list(sub_ids)}})
+        return by_id((str(decode_leniently(one).get("sub_id")), _decode_uncached(one)) for one in found)
 
     def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
         query = {"tenant_id": self._tenant, "sub_id": sub_id}
@@ -96,7 +100,8 @@ class MongoSubscriptions:
             current = None if found is None else _decode_uncached(found)
             changed = change(require_readable(current, self._tenant, sub_id))
             document = encode_subscription(changed)
-            update = {"$set": {name: document[name] for name in EDITABLE}, "$unset": dict.fromkeys(BOT_MARKS, "")}
+            fields = {name: document[name] for name in (*EDITABLE, "route")}
+            update = {"$set": fields, "$unset": dict.fromkeys(BOT_MARKS, "")}
             self._subscriptions.update_one(query, update, session=session)
             return changed
 
@@ -121,11 +126,13 @@ class MongoSubscriptions:
     def remember(self, subscriptions: Sequence[Subscription]) -> str:
         name = name_of_set(subscriptions)
         if name:
-            self._history.keep(self._tenant, name, subscriptions)
+            is_shared = all(one.declared for one in subscriptions)
+            self._history.keep(ALL_TENANTS if is_shared else self._tenant, name, subscriptions)
         return name
 
     def remembered(self, name: str) -> Sequence[Subscription] | None:
-        return self._history.read(self._tenant, name) if name else []
+        own = self._history.read(self._tenant, name) if name else []
+        return self._history.read(ALL_TENANTS, name) if own is None else own
 
     def versions(self, sub_id: str) -> Sequence[Subscription]:
         return self._history.versions(self._tenant, sub_id)
@@ -249,7 +256,9 @@ class SubscriptionHistory:
 
     def versions(self, tenant_id: str, sub_id: str) -> list[Subscription]:
         """Return the readable recorded versions of a subscription."""
-        return self._find_versions({"tenant_id": tenant_id, "sub_id": sub_id}, _VERSIONS_AT_ONCE)
+        return self._find_versions(
+            {"tenant_id": {"$in": [tenant_id, ALL_TENANTS]}, "sub_id": sub_id}, _VERSIONS_AT_ONCE
+        )
 
     def _find_versions(self, query: Mapping[str, Any], batch_size: int) -> list[Subscription]:
         with translated():

@@ -19,12 +19,14 @@ from outbox_core.errors import (
 )
 from outbox_core.stores.mongo.client import database_of
 from outbox_core.stores.mongo.errors import DRIVER_ERRORS, RunAgainError, as_outbox_error, is_contention, translated
-from outbox_core.stores.mongo.sessions import transaction_options
+from outbox_core.stores.mongo.internals import TransactionEnd
+from outbox_core.stores.mongo.sessions import transaction_options, unwrapped
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from pymongo.client_session import ClientSession
+    from pymongo.collection import Collection
     from pymongo.database import Database
 
     from outbox_core.common.limits import Limits
@@ -80,6 +82,13 @@ class AdoptedTransaction:
     def has_ended(self) -> bool:
         """New options mean that the session has begun its next transaction."""
         return not self.session.in_transaction or transaction_options(self.session) is not self._options
+
+    def on_end(self, *, committed: Callable[[], None] | None = None, failed: Callable[[], None] | None = None) -> None:
+        end = TransactionEnd.of(unwrapped(self.session))
+        if committed is not None:
+            end.committed.append(committed)
+        if failed is not None:
+            end.failed.append(failed)
 
     def commit(self) -> None:
         raise InvariantError("only the caller can commit a transaction that it started")
@@ -147,6 +156,11 @@ def transacted(
                 raise
         clock.sleep(delay * entropy.jitter())
         delay = min(2 * delay, _MAX_RETRY_DELAY)
+
+
+def collection_in(transaction: Transaction | None, collection: Collection[Any]) -> Collection[Any]:
+    """Return a collection on the transaction's client, which may be the caller's."""
+    return transaction.database[collection.name] if isinstance(transaction, AdoptedTransaction) else collection
 
 
 def session_of(transaction: Transaction | None) -> ClientSession | None:

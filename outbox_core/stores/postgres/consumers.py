@@ -19,6 +19,7 @@ from outbox_core.lifecycle.consumers import (
     Lease,
     LetterState,
     Start,
+    own_names,
 )
 from outbox_core.lifecycle.events import LifecycleEvent
 from outbox_core.lifecycle.states import CursorChange, DeliveryEdge, DeliveryFence
@@ -162,10 +163,11 @@ class PostgresConsumers:
         rows = self._query(
             f"""UPDATE OUTBOX.consumers
             SET fence = fence + 1, lease_owner = %(owner)s, lease_until = now() + %(duration)s, heartbeat_at = now()
-            WHERE {_ONE} AND retired_at IS NULL AND paused_at IS NULL AND (lease_owner = %(owner)s OR {_UNLEASED})
+            WHERE {_ONE} AND retired_at IS NULL AND paused_at IS NULL AND (lease_owner = ANY(%(own)s) OR {_UNLEASED})
             RETURNING *""",
             consumer=consumer_id,
             owner=owner,
+            own=own_names(owner),
             duration=duration,
             longest=max(duration, self._limits.longest_consumer_lease) + self._limits.op_timeout,
         )

@@ -10,12 +10,11 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from outbox_core.errors import OutboxError, TransientError
+from outbox_core.stores.listening import SharedListener
 from outbox_core.stores.postgres import driver
 from outbox_core.stores.postgres.database import quoted, translated
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from outbox_core.stores.postgres.database import Database, OwnConnection, Queries
 
 _RECONNECT_S = 1.0
@@ -88,27 +87,13 @@ class Notifier:
                 self._pending.difference_update(ended)
 
 
-class Listener:
-    """Receives the notifications.
-
-    It uses one thread and one connection for all of a process's callbacks, while there are any.
-    """
+class Listener(SharedListener):
+    """Receives the notifications."""
 
     def __init__(self, database: Database) -> None:
+        super().__init__()
         self._database = database
         self._listen = f"LISTEN {quoted(database.schema)}"
-        self._lock = threading.Lock()
-        self._callbacks: list[Callable[[str | None], object]] = []
-        self._running = False
-
-    def watch(self, callback: Callable[[str | None], object]) -> Callable[[], None]:
-        """Call back with each notification's payload, or None if some may have been missed. Return an undo function."""
-        with self._lock:
-            self._callbacks.append(callback)
-            if not self._running:
-                threading.Thread(target=self._run, name="outbox-listener", daemon=True).start()
-                self._running = True
-        return lambda: self._callbacks.remove(callback)
 
     def _run(self) -> None:
         reported = False
@@ -158,18 +143,6 @@ class Listener:
                 if not connection.fit:
                     return
                 check_at = time.monotonic() + _LISTENER_CHECK_S
-
-    def _is_needed(self) -> bool:
-        with self._lock:
-            self._running = bool(self._callbacks)
-            return self._running
-
-    def _call(self, payload: str | None) -> None:
-        for callback in tuple(self._callbacks):
-            try:
-                callback(payload)
-            except Exception:  # noqa: BLE001 - the other callbacks still need this thread
-                _log.exception("a notification callback failed")
 
 
 def _backend(connection: OwnConnection) -> int:

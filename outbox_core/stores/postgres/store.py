@@ -151,6 +151,11 @@ class PostgresMaintenance:
     def lifecycle_tenants(self, after: str, limit: int) -> list[str]:
         return self._tenants("sequences", "true", after, limit)
 
+    def tenants_without(self, consumer_id: str, limit: int) -> list[str]:
+        statement = """SELECT tenant_id FROM OUTBOX.sequences
+            EXCEPT SELECT tenant_id FROM OUTBOX.consumers WHERE consumer_id = %(consumer)s LIMIT %(limit)s"""
+        return [row["tenant_id"] for row in self._query(statement, consumer=consumer_id, limit=limit)]
+
     def consumer_tenants(self, after: str, limit: int) -> list[str]:
         """Return a page of the tenants that have consumers."""
         return self._tenants("consumers", "true", after, limit)

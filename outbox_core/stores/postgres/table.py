@@ -240,6 +240,15 @@ class TableRows:
         The row's `deleted_at` is not compared: its column or a trigger may have changed it, or the row may be gone.
         """
         deletions = [event for event in events if event_type(event.event_type).superseded_by_restore]
+        rows = self._states([event.task_id for event in deletions], transaction)
+        latest = {row["id"]: float("inf") if row["live"] else row["latest"] or 0 for row in rows}
+        return {event.sequence for event in deletions if latest[event.task_id] > event.sequence}
+
+    def is_live(self, entity_id: str) -> bool:
+        return any(row["live"] for row in self._states([entity_id], None))
+
+    def _states(self, row_ids: Sequence[str], transaction: Transaction | None) -> Sequence[Row]:
+        """Return whether each row is `live`, and the sequence number of its `latest` event."""
         try:
             table = self._table.known or self._table.inspect()
             tenant = self._query.tenant_id
@@ -252,7 +261,7 @@ class TableRows:
                     ORDER BY deleted_at DESC, event_type DESC LIMIT 1
                 ) AS latest FROM string_to_table(%(ids)s, chr(10)) AS asked(id)""",
                 transaction,
-                ids="\n".join(event.task_id for event in deletions),
+                ids="\n".join(row_ids),
                 row_tenant=tenant,
             )
             table.require_observed(rows)
@@ -261,8 +270,7 @@ class TableRows:
             if isinstance(error, DefinitiveError):
                 raise TransientError(str(error)) from error  # A wrong setting must not use up the observer's attempts.
             raise
-        latest = {row["id"]: float("inf") if row["live"] else row["latest"] or 0 for row in rows}
-        return {event.sequence for event in deletions if latest[event.task_id] > event.sequence}
+        return rows
 
     def live(self) -> Iterator[Card]:
         table = self._table.inspect()

@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, split_key
+from outbox_core.effects.workers import GONE_AFTER
 from outbox_core.tasks.periodic.saving import defined, readable, write
 from outbox_core.tasks.periodic.stored import ENTRIES, digest
 
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
 
-GONE_AFTER = timedelta(minutes=1)
 CONTINUES_WITHIN = timedelta(hours=1)
 """An entry that returns this soon after its end still runs the occurrence that it missed."""
 

@@ -61,7 +61,8 @@ def _is_paused(effect: Effect, handler: TaskHandler | None, pauses: frozenset[Sc
         name, queue = handler.name_and_queue(effect.queue) if handler else (effect.bot_id, broker_queue(effect.queue))
         if any(scope.holds_task(name, queue) for scope in selecting):
             return True
-    return holds(pauses, effect.sub_id, effect.bot_id)
+    origin = effect.call and effect.call.origin
+    return holds(pauses, origin.sub_id if origin else "", effect.bot_id)
 
 
 def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:

@@ -33,8 +33,9 @@ from outbox_core.tasks.running.batch import run_batch
 from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.running.lifespan import Lifespan
 from outbox_core.tasks.running.logs import adjust_tracer_record
-from outbox_core.tasks.sending.calls import RESULTS_OF, build_call, custom_headers
+from outbox_core.tasks.sending.calls import RESULTS_OF, build_call, custom_headers, rank_of
 from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
+from outbox_core.tasks.sending.routing import usual_route
 from outbox_core.tasks.sending.selection import durable_names
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
 from outbox_core.tasks.task import is_durable
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
+    from outbox_core.events.subscriptions import Route
     from outbox_core.tasks.periodic.stored import Definition
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.task import DurableTask
@@ -113,6 +115,11 @@ class AppTasks:
         """Return the bot ids of the application's durable tasks."""
         return list(map(task_bot_id, durable_names(self.app)))
 
+    @property
+    def ordinary(self) -> set[str]:
+        """The bot ids that the app's other tasks would have."""
+        return {task_bot_id(name) for name, task in self.app.tasks.items() if not is_durable(task)}
+
     def define_schedule(self, name: str, signature: Any, **options: Any) -> Definition:
         """Return what `Outbox.schedule_task` stores. `Outbox` itself cannot import Celery."""
         from outbox_core.tasks.periodic.defining import define  # noqa: PLC0415 - it loads cronsim
@@ -126,6 +133,7 @@ class Handler:
     def __init__(self, task: DurableTask, worker: AppTasks) -> None:
         self.task = task
         self.flow = task.outbox_flow
+        self.declared = task.outbox_declared
         self._worker = worker
 
     def name_and_queue(self, queue: str) -> tuple[str, str]:
@@ -141,13 +149,18 @@ class Handler:
         except TypeError as error:
             raise InvalidInputError(f"task {self.task.name}: with these vars and args_var, {error}") from None
 
-    def call(self, tenant_id: str, task_id: str, kwargs: Mapping[str, Any]) -> NewTask:
-        """Build the call for a subscription. Raises InvalidInputError if it cannot be stored."""
-        options = {**default_options(self.task), "task_id": task_id}
-        try:
-            return build_call(self.task, tenant_id, (), kwargs, options)
-        except Exception as error:
-            raise InvalidInputError(str(error)) from error  # Routers are user code.
+    @cached_property
+    def route(self) -> Route:
+        """Where the task's launches wait."""
+        from outbox_core.events.subscriptions import Route  # noqa: PLC0415 - a program that only sends does not need it
+
+        options = usual_route(self.task, default_options(self.task))
+        ordered = bool(self.flow.ordering_key) or self.task.debounce is not None
+        return Route(options["queue"], rank_of(self.task.app, options.get("priority", 0)), ordered)
+
+    def call(self, tenant_id: str, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> NewTask:
+        """Build the call for a subscription. The errors of its routers and key functions propagate."""
+        return build_call(self.task, tenant_id, args, kwargs, {**default_options(self.task), "task_id": task_id})
 
     @property
     def transactional(self) -> bool:

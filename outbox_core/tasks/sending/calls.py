@@ -152,7 +152,7 @@ def _build(
             queue=task.outbox_flow.stored_queue(options["queue"], bot_id),
             key=key,
             unique=unique,
-            rank=options.get(RANK) or _rank(task.app, options.get("priority", 0)),
+            rank=options.get(RANK) or rank_of(task.app, options.get("priority", 0)),
             retries=_count("retries", options.get("retries", 0), 2**31),
             due=due,
             may_exist="task_id" in options,
@@ -331,7 +331,7 @@ def _count(name: str, value: object, maximum: int) -> int:
     return int(value)
 
 
-def _rank(app: Any, level: int) -> int:
+def rank_of(app: Any, level: int) -> int:
     """Keep the broker's meaning of a priority: 0 is the most urgent on Redis, and the least urgent elsewhere."""
     if not level:
         return 0

@@ -57,6 +57,17 @@ def expected_route(task: Any, signature: Mapping[str, Any], given: Mapping[str, 
         return routed(task, (), {}, {**given, "router": own_router(task.app)})
 
 
+def usual_route(task: Any, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Route a task whose arguments are not known. If that fails, the result has the default queue."""
+    amqp = task.app.amqp
+    # Routing adds a missing queue to the app's, all of which a worker without -Q would then consume.
+    router = amqp.Router(amqp.Queues(list(amqp.queues.values())))
+    try:
+        return routed(task, (), {}, {**given, "router": router})
+    except Exception:  # noqa: BLE001 - a router may need the arguments
+        return {"queue": ""}
+
+
 def _bound_queue(app: Any, options: Mapping[str, Any]) -> Any:
     """Return the queue of a call that names none. As in Celery, a direct exchange needs both options to reroute it."""
     exchange = options.get("exchange")

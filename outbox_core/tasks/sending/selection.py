@@ -27,6 +27,10 @@ class _SelectingRegistry(dict[str, Any]):
     def __setitem__(self, name: str, task: Any) -> None:
         if _matches(self.durable_patterns, name):
             _make_durable(task)
+        if getattr(task, "on", None) and not name.startswith(_NEVER):
+            from outbox_core.tasks.declared import declaration_of  # noqa: PLC0415 - most senders do not need it
+
+            task.outbox_declared = declaration_of(task, is_durable=is_durable(task))
         super().__setitem__(name, task)
 
 
@@ -40,9 +44,7 @@ def parse_patterns(durable: str | Iterable[str]) -> list[str]:
 
 
 def select_tasks(app: Any, patterns: Sequence[str]) -> None:
-    """Apply patterns to the app's present and future tasks, without finalizing it."""
-    if not patterns:
-        return
+    """Apply patterns to the app's present and future tasks, and read their `on`, without finalizing it."""
     registry = registered_tasks(app)
     if not isinstance(registry, _SelectingRegistry):
         cls = type(registry)

@@ -1,6 +1,6 @@
-"""Move committed calls from PostgreSQL to MongoDB: lock, store, then delete.
+"""Move committed calls, signals and events from PostgreSQL to MongoDB: lock, store, then delete.
 
-A crash between the last two moves a row twice. Its task or signal id was chosen by the sender, so it is stored once.
+A crash between the last two moves a row twice. Its id was chosen by the sender, so it is stored once.
 A call that is merged into another task leaves a receipt under its id.
 """
 
@@ -28,7 +28,8 @@ from outbox_core.errors import (
     RetryLater,
     TransientError,
 )
-from outbox_core.events.transaction import open_transaction, retry_transaction
+from outbox_core.events.model import TenantEvent
+from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
 from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import RELAY, STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
@@ -43,9 +44,12 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
     from outbox_core.tasks.sql.rows import SqlCalls
 
-    Content = list[NewTask] | SqlSignal
+    Content = list[NewTask] | SqlSignal | TenantEvent
 
 BATCH = 500
+_MAX_LOGS = 20
+"""The tenants whose events share a transaction. Each costs commands, while the later events of the others wait."""
+
 _MAX_FAILURES = 3
 _LARGE_ROW = 1_000_000
 """MongoDB reports a transaction that is too large for its cache as a conflict."""
@@ -168,7 +172,7 @@ def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
     local = time.monotonic()
     for row in rows:
         content = decode_row(row.payload, row.age)
-        if isinstance(content, SqlSignal):
+        if not isinstance(content, list):
             yield content
             continue
         if payload := _held_row(store, content[0]):
@@ -210,8 +214,14 @@ def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
     """Divide rows among transactions, usually one. A repeated task id adds nothing, but fails a chord that has it."""
     together: list[Content] = []
     seen: set[tuple[str, str]] = set()
+    logs: set[str] = set()
     for content in contents:
-        if not isinstance(content, SqlSignal):
+        if isinstance(content, TenantEvent):
+            logs.add(content.tenant_id)
+            if len(logs) > _MAX_LOGS:
+                yield together
+                together, logs = [], {content.tenant_id}
+        elif isinstance(content, list):
             ids = {(task.tenant_id, task.task_id) for task in content}
             if not seen.isdisjoint(ids):
                 if not any(task.members or task.chord_write for task in content):
@@ -233,6 +243,9 @@ def _write(
     for content in [*contents, None]:
         if isinstance(content, list):
             calls += content
+            continue
+        if isinstance(content, TenantEvent):
+            store_events(store, runtime, [content], opened)
             continue
         if calls:  # One of them may be the signal's recipient.
             stored = _enqueue(store, runtime, calls, opened)

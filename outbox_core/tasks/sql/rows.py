@@ -1,4 +1,4 @@
-"""The rows in which calls and signals wait in the application's PostgreSQL until a worker relays them."""
+"""The rows in which calls, signals and events wait in the application's PostgreSQL until a worker relays them."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.places import Place
 from outbox_core.effects.steps import Signal, plain_message, require_name
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
+from outbox_core.events.model import TenantEvent
+from outbox_core.tasks.sql.event_rows import decode_event, event_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -29,6 +31,9 @@ RELAY = "outbox.relay"
 
 STORE_CHUNK = "outbox.store_chunk"
 FORMAT = 1
+EVENT_FORMAT = 2
+"""Only events have this format, so that an earlier release still relays calls and signals."""
+
 MAX_ROW_BYTES = 10_000_000
 """The table's check constraint."""
 
@@ -173,6 +178,11 @@ def encode_signal(sent: SqlSignal) -> str:
     return _payload(signal=[sent.task_id, signal.signal_id, signal.name, signal.value, sent.tenant_id, sent.own_tenant])
 
 
+def encode_event(published: TenantEvent) -> str:
+    """Return the row of an event."""
+    return _payload(format=EVENT_FORMAT, **event_fields(published))
+
+
 def texts_about(task_id: str, tenant_id: str | None) -> list[str]:
     """Return the texts that mark the row of a task, and those of its signals.
 
@@ -202,6 +212,8 @@ def describe_row(payload: str) -> str:
         return f"an unreadable row of {len(payload)} characters"
     if isinstance(content, SqlSignal):
         return f"the signal {content.signal.name!r:.80} for task {content.task_id}"
+    if isinstance(content, TenantEvent):
+        return f"the event {content.event.event_id} of tenant {content.tenant_id}"
     if chord := next((task.chord_write for task in content if task.chord_write), None):
         return f"the chord {chord.chord_id:.200}"
     return f"the call {content[0].bot_id}[{content[0].task_id}]"
@@ -256,11 +268,13 @@ def _unique_fields(unique: Unique) -> dict[str, Any]:
     }
 
 
-def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal:
+def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | TenantEvent:
     """Read a row that was written `age` ago. Raises DefinitiveError if it is damaged, or of a later format."""
     try:
         content = json.loads(payload)
         version = int(content["format"])
+        if version == EVENT_FORMAT:
+            return decode_event(content)
         if version == FORMAT:
             return _signal(*content["signal"]) if "signal" in content else _calls(content["calls"], age)
     except (
@@ -274,7 +288,7 @@ def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal:
     ) as error:
         # Its message could quote an argument.
         raise DefinitiveError(f"it is damaged, or was not written by the outbox ({type(error).__name__})") from None
-    raise DefinitiveError(f"it has format {version}, and this release reads {FORMAT}; upgrade the workers")
+    raise DefinitiveError(f"it has format {version}, and this release reads up to {EVENT_FORMAT}; upgrade the workers")
 
 
 def _signal(task_id: str, signal_id: str, name: str, value: str, tenant_id: str | None, own_tenant: str) -> SqlSignal:

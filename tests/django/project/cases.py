@@ -44,6 +44,13 @@ class WithKit:
         self.kit.run_to_the_end()
         return seen
 
+    def test_an_event_shares_the_fate_of_its_transaction(self):
+        with rolled_back():
+            app.outbox.publish("undone")
+        with transaction.atomic():
+            app.outbox.publish("kept")
+        assert [event.attributes.type for event in self.kit.events(tenant="default")] == ["kept"]
+
     def test_a_call_outside_the_transaction_survives_its_rollback(self):
         with rolled_back():
             note.delay("lost")

@@ -395,6 +395,14 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, v: _raises(InvariantError, lambda: _in_transaction(acme, lambda t: acme.boards.put(v.board, t))),
         True,
     ),
+    "effects.ordered_launches": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.ordered_launches(t, ["#task"], ["free"], 10)),
+        [],
+    ),
+    "effects.join_claim": (
+        lambda acme, v: _in_transaction(acme, lambda t: acme.effects.join_claim(t, v.claim, [_HELD])),
+        None,
+    ),
     "effects.mark_consumed": (
         lambda acme, v: _raises(
             ClaimLostError, lambda: _in_transaction(acme, lambda t: acme.effects.mark_consumed(t, v.claim, _HELD))

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, join_key
+from outbox_core.effects.model import subscription_of
 from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
 from outbox_core.effects.states import State
 from outbox_core.effects.store import MAX_SCANNED, EffectPage
 from outbox_core.store import FINISHED_AT
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
+from outbox_core.stores.codec.tasks import of_subscription
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.documents import whole_number
 from outbox_core.stores.mongo.effects.base import EffectCollections
@@ -105,7 +107,7 @@ class Listing(EffectCollections):
         scanned = found[:scan_limit]
         effects = []
         for position, effect in enumerate(scanned, 1):
-            if not filtered or effect.get("sub_id") == sub_id:
+            if not filtered or sub_id in (effect.get("sub_id"), subscription_of(effect)):
                 effects.append(effect)
             if len(effects) == limit:
                 scanned = scanned[:position]
@@ -117,19 +119,21 @@ class Listing(EffectCollections):
         self, state: State, sub_id: str | None, cursor: EffectPosition | None, limit: int
     ) -> Sequence[dict[str, Any]]:
         """Return up to `limit` effects in a state, starting at a pagination cursor."""
+        wanted = {} if sub_id is None else of_subscription(sub_id)
         if state is not State.PAUSED:
-            return self._read_in_order(state, sub_id, cursor, limit)
-        # Paused effects sort by subscription: finish the previous page's subscription, then read the later ones.
-        first = sub_id if cursor is None else cursor.sub_id
-        if first is None:
-            return self._read_in_order(state, {"$gte": ""}, None, limit)
-        found = self._read_in_order(state, first, cursor, limit)
-        if sub_id is None and len(found) < limit:
-            return [*found, *self._read_in_order(state, {"$gt": first}, None, limit - len(found))]
+            return self._read_in_order(state, wanted, cursor, limit)
+        # Paused effects sort by `sub_id`: finish that of the previous page, then read the later ones.
+        ids = wanted.get("sub_id", {"$gte": ""})
+        if cursor is None:
+            return self._read_in_order(state, {**wanted, "sub_id": ids}, None, limit)
+        found = self._read_in_order(state, {**wanted, "sub_id": cursor.sub_id}, cursor, limit)
+        if sub_id != cursor.sub_id and len(found) < limit:
+            later = {**wanted, "sub_id": {**ids, "$gt": cursor.sub_id}}
+            return [*found, *self._read_in_order(state, later, None, limit - len(found))]
         return found
 
     def _read_in_order(
-        self, state: State, sub_id: str | Mapping[str, str] | None, cursor: EffectPosition | None, limit: int
+        self, state: State, wanted: Mapping[str, Any], cursor: EffectPosition | None, limit: int
     ) -> Sequence[dict[str, Any]]:
         newest_first = state in FINISHED_AT
         time = FINISHED_AT.get(state, "not_before")
@@ -138,10 +142,7 @@ class Listing(EffectCollections):
         if cursor is not None:
             times["$lte" if newest_first else "$gte"] = cursor.at
             skip = cursor.skip
-        query: dict[str, Any] = {"tenant_id": self._tenant, "state": state.value}
-        if sub_id is not None:
-            query["sub_id"] = sub_id
-        query[time] = times
+        query = {"tenant_id": self._tenant, "state": state.value, **wanted, time: times}
         sort = [(time, -1 if newest_first else 1)]
         if state is State.PAUSED:
             sort.insert(0, ("sub_id", 1))

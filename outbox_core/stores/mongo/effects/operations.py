@@ -10,6 +10,7 @@ from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.states import State
 from outbox_core.errors import EffectNotFoundError
+from outbox_core.stores.codec.tasks import of_subscription
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.stores.mongo.documents import raw, readable
@@ -101,5 +102,7 @@ class Operations(EffectCollections):
             query |= NO_DEAD_EVENTS
         if not effects:
             query |= DEAD_EVENTS
-        terms = {"bot_id": filters.bot_id, "sub_id": filters.sub_id, "error_class": filters.error_class}
+        if filters.sub_id:
+            query |= of_subscription(filters.sub_id)
+        terms = {"bot_id": filters.bot_id, "error_class": filters.error_class}
         return query | {name: value for name, value in terms.items() if value}

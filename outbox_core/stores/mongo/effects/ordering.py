@@ -7,20 +7,25 @@ first blocked effect has tried to take it. The sweep finds the flags that a cras
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import join_key
+from outbox_core.effects.flow import LAUNCH_KEYS
 from outbox_core.effects.model import Unblocked
 from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.states import UNBLOCK, State
-from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
+from outbox_core.effects.states import JOIN_CLAIM, UNBLOCK, State
+from outbox_core.stores.codec.base import prefix_range
+from outbox_core.stores.codec.effects import decode_effect
+from outbox_core.stores.codec.transitions import DUE, NOW, edge_filter, edge_update
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.inserts import write_unless_duplicate
+from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -28,9 +33,11 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
-    from outbox_core.effects.model import NewTask
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.model import Claim, Effect, NewTask
 
 _BY_ID = {"_id": 1}
+_IN_ORDER = [("position", 1), ("_id", 1)]
 _HEAD = {"id": {"$first": "$_id"}, "queue": {"$first": "$queue"}, "unique_key": {"$first": "$unique_key"}}
 
 
@@ -80,6 +87,34 @@ class Ordering(EffectCollections):
         if writes:
             with translated():
                 self._effects.bulk_write(writes, ordered=False)
+
+    def ordered_launches(
+        self, transaction: Transaction, sub_ids: Collection[str], keys: Collection[str], limit: int
+    ) -> Sequence[Effect]:
+        def read(query: Mapping[str, Any], index: str) -> list[dict[str, Any]]:
+            own = {"tenant_id": self._tenant, "sub_id": {"$in": list(sub_ids)}, **query}
+            effects = self._effects.with_options(codec_options=TOLERANT)
+            with translated():
+                return list(effects.find(own, sort=_IN_ORDER, limit=limit, hint=index, session=session_of(transaction)))
+
+        holding = {"ordering_key": prefix_range(LAUNCH_KEYS)["_id"], "key_held": True}
+        heads = read(
+            {**holding, "state": {"$ne": State.FAILED.value}, "$or": [{"claims": {"$gt": 0}}, DUE]}, "key_held"
+        )
+        all_keys = sorted({*keys, *(head["ordering_key"] for head in heads)})
+        blocked = read({"ordering_key": {"$in": all_keys}, "state": State.BLOCKED.value}, "ordered")
+        now = self._now()
+        found = []
+        for one in sorted([*heads, *blocked], key=lambda one: (one["position"], one["_id"]))[:limit]:
+            with suppress(KeyError, TypeError, ValueError):  # Its own claim reports a damaged one.
+                if one.get("key_held") or one["not_before"] <= max(now, one["created_at"]):
+                    found.append(decode_effect({**one, "claims": one["claims"] + 1}))
+        return [effect for effect in found if effect.owner == self._tenant]
+
+    def join_claim(self, transaction: Transaction, claim: Claim, effect_ids: Sequence[str]) -> None:
+        if effect_ids:
+            update = edge_update(JOIN_CLAIM, TransitionValues(claim_id=claim.claim_id, worker=claim.worker))
+            self._update_all(edge_filter(JOIN_CLAIM, self._tenant, effect_ids), update, transaction)
 
     def key_holder(self, key: str) -> Mapping[str, Any] | None:
         query = {"tenant_id": self._tenant, "ordering_key": key, "key_held": True}

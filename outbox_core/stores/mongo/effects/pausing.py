@@ -48,6 +48,8 @@ class Pausing(EffectCollections):
 
 def _selected_by(scope: Scope, default_queue: str) -> dict[str, Any]:
     """Return the filter that corresponds to `Scope.holds_task`."""
+    if scope.kind is PauseKind.SUBSCRIPTION:
+        return {"origin.sub_id": scope.name}
     if scope.kind is PauseKind.BOT:
         return {"bot_id": scope.name}
     own = {"bot_id": {"$regex": OWN_TASKS.pattern}}

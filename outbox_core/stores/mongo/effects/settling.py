@@ -16,7 +16,8 @@ from outbox_core.effects.outcomes import Settlement
 from outbox_core.effects.states import State
 from outbox_core.effects.store import Settled
 from outbox_core.errors import ClaimLostError, TransientError
-from outbox_core.stores.codec.effects import EFFECTS, run_document, run_fields, run_filter
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.runs import run_document, run_fields, run_filter
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated

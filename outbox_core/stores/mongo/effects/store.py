@@ -118,6 +118,7 @@ class MongoEffectStore(
         by_id = {task_key(task.tenant_id, task.task_id): (task, position) for task, position in successors}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
         fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
+        fields.append("origin")
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
@@ -128,6 +129,8 @@ class MongoEffectStore(
                 task, position = by_id[old["_id"]]
                 document = task_document(task.continuing(old), now, revocations, position)
                 successor = self._continued(old, document, transaction)
+                if old.get("origin"):
+                    successor["origin"] = {**old["origin"], "dependent": False}  # Its work has begun.
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)
         return {by_id[old["_id"]][0].task_id for old in found}
 

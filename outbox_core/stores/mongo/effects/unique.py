@@ -16,11 +16,11 @@ from hashlib import sha256
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, cast
 
-from outbox_core.common.ids import join_key, task_key
+from outbox_core.common.ids import join_key, launch_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.model import Enqueued
+from outbox_core.effects.model import Enqueued, Origin
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.unique import expires_of, merged_fields, receipt_key
@@ -52,7 +52,7 @@ _STARTED = ("attempts", "retries", "waiting_since", "waits_for", "steps", "repla
 
 _FIELDS = [
     "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
-    "revoked", "claims", "outcome", "done_at", "replaced_by", *_STARTED,
+    "revoked", "claims", "outcome", "done_at", "replaced_by", "origin", *_STARTED,
 ]  # fmt: skip
 _AT_ONCE_TRIES = 3
 _STARTS_SOON = timedelta(minutes=1)
@@ -272,9 +272,13 @@ def _changes(task: Document, calls: Sequence[NewTask], now: datetime) -> Documen
 def _launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list[Document]:
     """Make the run records of launches name the tasks that their calls were merged into."""
     return [
-        {"_id": task.launch_id, "tenant_id": task.tenant_id, "result": {"task_id": merged[task.task_id]}}
+        {
+            "_id": launch_key(task.tenant_id, task.origin.event_id, task.origin.sub_id),
+            "tenant_id": task.tenant_id,
+            "result": {"task_id": merged[task.task_id]},
+        }
         for task in tasks
-        if task.launch_id and task.task_id in merged
+        if task.origin and task.task_id in merged
     ]
 
 
@@ -293,7 +297,8 @@ def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
     """Return the first call, with the others merged into it."""
     document = task_document(calls[0], now, {}, 0)
     document |= _changes(document, calls[1:], now)
-    return replace(calls[0], message=document["message"], due=document["not_before"])
+    origin = Origin(**document["origin"]) if document.get("origin") else None
+    return replace(calls[0], message=document["message"], due=document["not_before"], origin=origin)
 
 
 def _stored_receipts(key: Document) -> list[list[str]]:

@@ -16,7 +16,7 @@ from outbox_core.common.ids import join_key
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import InvariantError
-from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState
+from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState, own_names
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.codec.transitions import NOW
@@ -33,7 +33,7 @@ from outbox_core.stores.mongo.lifecycle.documents import (
     written_at,
 )
 from outbox_core.stores.mongo.lifecycle.stream import head_of, read_head
-from outbox_core.stores.mongo.lifecycle.updates import DUE_NOW, OPEN_STATES, literal, setting
+from outbox_core.stores.mongo.lifecycle.updates import DUE_NOW, OPEN_STATES, setting
 from outbox_core.stores.mongo.pauses import write_pause, write_resumption
 from outbox_core.stores.mongo.transactions import session_of, transacted
 
@@ -188,7 +188,7 @@ class ConsumerCommands:
         self, consumer_id: str, owner: str, longest: timedelta, query: Filter, update: Pipeline
     ) -> tuple[Consumer, datetime] | None:
         """Update a consumer in one atomic write, unless another owner has a lease that ends within `longest`."""
-        free = {"$or": [{"$eq": ["$lease_owner", literal(owner)]}, lease_expired(longest)]}
+        free = {"$or": [{"$in": ["$lease_owner", {"$literal": own_names(owner)}]}, lease_expired(longest)]}
         found = self._modify({**self._filter(consumer_id, query), "$expr": free}, update)
         return None if found is None else (decode_consumer(found), written_at(found))
 

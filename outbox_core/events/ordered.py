@@ -1,0 +1,114 @@
+"""Launch tasks in the order of the log, if they have an ordering key or are debounced.
+
+Only a pool process that has a task may compute its keys, so all launches of such a subscription wait for one key. The
+first is claimed as usual. Its transaction also takes those after it, and the tasks of different keys then run side by
+side. Tasks share their keys, so it takes the earlier launches of the other tasks that the process has too. It never
+waits for them, because their queues may be busy or have no worker.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING
+
+from outbox_core.boards.changes import stored_card
+from outbox_core.effects.flow import LAUNCH_KEYS
+from outbox_core.effects.job import Result
+from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Postponed, settlement
+from outbox_core.events.launching import check_launch, launch_task, read_context, remove_labels
+from outbox_core.events.matching import launch_order
+from outbox_core.events.subscriptions import DIRECT
+from outbox_core.events.transaction import commit_outcomes, run_in_transaction
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.job import Job
+    from outbox_core.effects.model import Effect
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.events.launching import EventJob
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
+
+_GROUP = 50
+
+
+def is_ordered_launch(runtime: Runtime, job: EventJob) -> bool:
+    """Return whether a launch that has passed `check_launch` is one for `launch_in_order`."""
+    return job.effect.ordering_key.startswith(LAUNCH_KEYS) and _calls_known_task(runtime, job.subscription)
+
+
+def _calls_known_task(runtime: Runtime, subscription: Subscription) -> bool:
+    name = subscription.bot_id
+    return subscription.mode == DIRECT and not runtime.bots.get(name) and runtime.tasks.get(name) is not None
+
+
+def launch_in_order(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome | None:
+    """Launch a group, and return the job's outcome, or None if another process's group has included it."""
+    known = [one for one in (*store.subscriptions.enabled(), job.subscription) if _calls_known_task(runtime, one)]
+    # A paused subscription's task is stored, so that it keeps its place among those of its key. The pause holds it.
+    subscriptions = {one.sub_id: replace(one, paused=False) if one.paused else one for one in known}
+    outcomes = run_in_transaction(store, runtime, partial(_launch_group, store, runtime, job, subscriptions))
+    own: Outcome | None = Postponed(timedelta(0), "earlier events come first") if outcomes else None
+    for member, outcome in outcomes.items():
+        if member.effect.effect_id == job.effect.effect_id:
+            job.result.committed = True
+            own = outcome
+        else:
+            settled = settlement(member.effect, outcome, job.now(), runtime.limits, jitter=1.0)
+            runtime.meters.settled(member.effect, settled, None)
+    return own
+
+
+def _launch_group(
+    store: TenantStore,
+    runtime: Runtime,
+    job: EventJob,
+    subscriptions: Mapping[str, Subscription],
+    opened: OutboxTransaction,
+) -> dict[Job, Outcome]:
+    keys = [launch_order(one) for one in subscriptions.values() if not one.delay]
+    effects = _group(job, store.effects.ordered_launches(opened.transaction, subscriptions.keys(), keys, _GROUP))
+    if not effects:
+        return {}
+    context = replace(read_context(store, effects, frozenset()), subscriptions=subscriptions)
+    deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+    built: dict[EventJob, Outcome] = {}
+    for effect in effects:  # No write precedes the application's code, so a process that it ends leaves no lock.
+        member = replace(job, effect=effect, context=context, result=Result())
+        has_run = effect.effect_id in context.finished
+        built[member] = Delivered() if has_run else check_launch(runtime, member) or launch_task(runtime, member)
+        if runtime.clock.monotonic() >= deadline:
+            break
+    others = [one.effect.effect_id for one in built if one.effect is not job.effect]
+    store.effects.join_claim(opened.transaction, job.claim, others)
+    outcomes: dict[Job, Outcome] = {one: _with_labels(store, one, built[one], opened.transaction) for one in built}
+    commit_outcomes(store, runtime, opened, outcomes)
+    return outcomes
+
+
+def _group(job: EventJob, waiting: Sequence[Effect]) -> list[Effect]:
+    """End with the last launch of the job's subscription.
+
+    Another launch may have caused a failed attempt. So the second attempt takes no later one, and the third no other.
+    """
+    own = job.effect
+    last = max((one.seq for one in waiting if one.sub_id == own.sub_id and not own.attempts), default=own.seq)
+    chosen = [own] if own.attempts > 1 else [one for one in waiting if one.seq <= last]
+    return [own if one.effect_id == own.effect_id else one for one in chosen]
+
+
+def _with_labels(store: TenantStore, job: EventJob, outcome: Outcome, transaction: Transaction) -> Outcome:
+    """Consume the labels of a launch that has a call. If they are gone, it is dropped instead."""
+    if not (job.result.follow_ons and job.subscription.consume_labels) or job.effect.consume_marked:
+        return outcome
+    card = stored_card(store, job.effect.attributes.subject, transaction)
+    dropped = remove_labels(store, job, card, transaction) if card and not card.gone else Dropped(DropReason.CARD_GONE)
+    if dropped:
+        job.result.follow_ons.clear()
+    return dropped or outcome

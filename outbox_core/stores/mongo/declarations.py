@@ -1,0 +1,61 @@
+"""Declared subscriptions, which are stored under the tenant ALL_TENANTS, and the routes of subscribed tasks."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from pymongo import UpdateMany, UpdateOne
+
+from outbox_core.common.ids import ALL_TENANTS, is_id
+from outbox_core.events.store import Declaration, DeclarationState
+from outbox_core.events.subscriptions import Subscription
+from outbox_core.stores.codec.events import encode_subscription, subscription_or_error
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.inserts import write_unless_duplicate
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from pymongo.database import Database
+
+    from outbox_core.events.subscriptions import Route
+
+
+class MongoDeclarations:
+    """The DeclarationStore in trigger_subscriptions."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._subscriptions = database.get_collection("trigger_subscriptions", codec_options=TOLERANT)
+
+    def all(self) -> Mapping[str, Declaration]:
+        with translated():
+            documents = list(self._subscriptions.find({"tenant_id": ALL_TENANTS}).sort("sub_id", 1))
+        found = {}
+        for one in documents:
+            if isinstance(subscription := subscription_or_error(one), Subscription):
+                with suppress(KeyError, TypeError, ValueError):
+                    state = DeclarationState(one["state"])
+                    found[subscription.sub_id] = Declaration(subscription, state, tuple(one["former"]), int(one["rev"]))
+        return found
+
+    def put(self, declaration: Declaration) -> bool:
+        fields = encode_subscription(declaration.subscription)
+        fields["enabled"] = declaration.state is DeclarationState.ACTIVE
+        fields |= {"state": declaration.state.value, "former": list(declaration.former), "rev": declaration.rev + 1}
+        query = {"_id": fields.pop("_id"), "tenant_id": ALL_TENANTS, "rev": declaration.rev}
+        return not write_unless_duplicate(self._subscriptions, [UpdateOne(query, {"$set": fields}, upsert=True)])
+
+    def targets(self) -> frozenset[str]:
+        with translated():
+            return frozenset(filter(is_id, self._subscriptions.distinct("bot_id", {"bot_id": {"$gt": ""}})))
+
+    def set_routes(self, routes: Mapping[str, Route]) -> None:
+        writes = []
+        for bot_id, route in routes.items():
+            stored = route._asdict()
+            writes.append(UpdateMany({"bot_id": bot_id, "route": {"$ne": stored}}, {"$set": {"route": stored}}))
+        if writes:
+            with translated():
+                self._subscriptions.bulk_write(writes, ordered=False)

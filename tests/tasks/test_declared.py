@@ -1,0 +1,179 @@
+"""`on=` subscribes a task for all tenants, and follows the code through deployments."""
+
+from dataclasses import replace
+
+import pytest
+from celery import Celery, Task
+
+from outbox_core import ConfigurationError, DurableTask, InvalidInputError, Match, install
+from outbox_core.effects.workers import WorkerReport
+from outbox_core.events.declaring import SubscriptionSync, declared_by
+from outbox_core.operations.doctor import Doctor
+
+pytestmark = pytest.mark.promise("E54")
+
+OPERATOR = {"by": "ann", "why": "test"}
+PLACED = Match(types=["placed"])
+
+
+@pytest.fixture
+def seen(app, kit):
+    tenants = []
+    kit.publish("placed", tenant="early")
+    kit.advance(1)
+    app.task(name="mail", bind=True, on=PLACED)(lambda self, _event: tenants.append(self.tenant))
+    kit.drain_and_run_all()
+    return tenants
+
+
+def test_it_matches_the_later_events_of_every_tenant_and_is_stored_once(kit, seen):
+    for tenant in ("acme", "apex"):
+        kit.publish("placed", tenant=tenant)
+        kit.publish("paid", tenant=tenant)
+    kit.run_to_the_end()
+    assert sorted(seen) == ["acme", "apex"]
+    assert all(kit.outbox.audit(tenant).proven for tenant in ("early", "acme"))
+    for name in ("trigger_subscriptions", "rule_sets", "rule_versions"):
+        assert len(kit.outbox.twin.storage.documents(name)) == 1
+
+
+def test_the_kit_imports_and_stores_it(app, kit, monkeypatch):
+    monkeypatch.setattr(app.loader, "import_default_modules", lambda: app.task(name="mail", on=PLACED)(lambda _: None))
+    app.task(name="order")(lambda: app.outbox.publish("placed")).delay()
+    kit.run_to_the_end()
+    kit.assert_delivered("mail")
+
+
+def test_it_is_paused_for_all_tenants_or_for_one(kit, cli, seen):
+    cli("pause", "subscription", "mail", "--why", "test")
+    kit.outbox.pause_subscription("acme", "mail", **OPERATOR)
+    for tenant in ("acme", "apex"):
+        kit.publish("placed", tenant=tenant)
+    kit.run_to_the_end()
+    assert seen == []
+    assert cli("subscriptions", "list", "--json")["subscriptions"][0]["paused"]
+    cli("resume", "subscription", "mail", "--why", "test")
+    kit.run_to_the_end()
+    assert seen == ["apex"]
+    assert [kit.outbox.subscriptions(tenant)[0].paused for tenant in ("acme", "apex")] == [True, False]
+
+
+def test_after_its_removal_only_its_stored_launches_run(kit, cli, seen):
+    kit.publish("placed", tenant="acme")
+    kit.outbox.drain_tenant("acme")
+    cli("subscriptions", "remove", "mail")
+    kit.publish("placed", tenant="apex")
+    kit.run_to_the_end()
+    assert seen == ["acme"]
+
+
+def test_a_tenants_existing_subscription_of_that_id_replaces_it_and_a_new_one_is_refused(app, kit):
+    kit.subscribe("mail", "mail", args_var="event")
+    app.task(name="mail", on=PLACED)(lambda event: event)
+    kit.outbox.declare_subscriptions()
+    kit.subscribe("mail", "mail", args_var="event")
+    with pytest.raises(InvalidInputError, match="for all tenants"):
+        kit.outbox.subscribe("acme", "mail", "mail", args_var="event")
+    kit.publish("placed")
+    kit.run_to_the_end()
+    kit.assert_delivered("mail", times=1)
+
+
+@pytest.mark.usefixtures("kit")
+@pytest.mark.parametrize(
+    ("function", "options", "says"),
+    [
+        (lambda _event: None, {"base": Task}, "needs a durable task"),
+        (lambda: None, {}, "its function must take the event"),
+        (lambda _self: None, {"bind": True}, "its function must take the event"),
+        (lambda _event, _more: None, {}, "its function must take the event"),
+        (lambda _event: None, {"ordering_key": lambda: 1}, "its ordering_key must take the event"),
+        (lambda _event: None, {"on": [PLACED]}, "takes one Match"),
+    ],
+)
+def test_a_task_that_could_never_run_is_refused_at_its_definition(app, function, options, says):
+    with pytest.raises(ConfigurationError, match=says):
+        app.task(name="bad", **{"on": PLACED, **options})(function)
+
+
+def test_an_applications_own_attribute_is_left_alone(app, kit):
+    task = app.task(name="own", on=True)(lambda: None)
+    kit.outbox.declare_subscriptions()
+    assert (task.on, kit.outbox.subscriptions("*")) == (True, [])
+
+
+class Fleet:
+    """Workers with different versions of the task `mail`, on the kit's clock."""
+
+    def __init__(self, kit, settings):
+        self.kit = kit
+        self.settings = settings
+        self.live = {}
+
+    def start(self, name, types=None, task="mail", *, is_earlier=False):
+        def function(_event):
+            pass
+
+        app = Celery(name, task_cls=DurableTask, set_as_current=False)
+        app.task(function, name=task, shared=False, on=types and Match(types=types))
+        tasks = install(app, self.settings).tasks
+        declared = None if is_earlier else [one.version for one in declared_by(tasks).values()]
+        fields = {"queues": (), "default_queue": "", "tasks": [task], "pool": "", "concurrency": 1, "running": 0}
+        report = WorkerReport(worker_id=name, name=name, declared=declared, **fields)
+        sync = SubscriptionSync(self.kit.outbox.store, replace(self.kit.outbox.runtime, tasks=tasks))
+        self.live[name] = (report, (lambda: None) if is_earlier else sync.sync)
+        return self.run(0)
+
+    def stop(self, name):
+        self.kit.outbox.store.workers.record(replace(self.live.pop(name)[0], stopped=True))
+
+    def run(self, seconds):
+        """Return the types that are matched afterwards."""
+        for step in range(seconds // 10 + 1):
+            self.kit.advance(10 if step else 0)
+            for report, sync in self.live.values():
+                sync()
+                self.kit.outbox.store.workers.record(report)
+        return [kind for one in self.kit.outbox.subscriptions("acme") for kind in one.match.types]
+
+
+@pytest.fixture
+def fleet(kit, app_settings):
+    return Fleet(kit, app_settings)
+
+
+def test_a_new_version_applies_at_once_and_a_former_one_returns_after_a_minute(fleet):
+    assert fleet.start("old", ["a"]) == ["a"]
+    assert fleet.start("new", ["b"]) == ["b"]
+    assert fleet.start("restarted", ["a"]) == fleet.run(120) == ["b"]
+    fleet.stop("new")
+    assert fleet.run(50) == ["b"]
+    assert fleet.run(10) == ["a"]
+    assert fleet.start("again", ["b"]) == ["b"]
+
+
+def test_absence_does_not_end_it_but_a_task_without_on_does(fleet):
+    fleet.start("own", ["a"])
+    fleet.start("other", task="other")
+    fleet.stop("own")
+    assert fleet.run(300) == ["a"]
+    assert fleet.start("without") == fleet.run(50) == ["a"]
+    assert fleet.run(10) == []
+    assert fleet.start("own", ["a"]) == ["a"]
+
+
+def test_a_removal_lasts_until_a_worker_starts(fleet, cli):
+    fleet.start("own", ["a"])
+    cli("subscriptions", "remove", "mail")
+    assert fleet.run(120) == []
+    assert fleet.start("next", ["a"]) == ["a"]
+
+
+def test_it_waits_for_the_workers_of_an_earlier_release_and_says_so(fleet, kit, caplog):
+    fleet.start("released", is_earlier=True)
+    assert fleet.start("own", ["a"]) == fleet.run(120) == []
+    text = "is not active while workers of 0.3.0 or earlier are live (released)"
+    assert text in caplog.text
+    assert text in Doctor(kit.outbox, "worker", list)._subscriptions().text
+    fleet.stop("released")
+    assert fleet.run(0) == ["a"]
