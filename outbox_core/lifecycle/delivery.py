@@ -6,7 +6,7 @@ import logging
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.common.tracebacks import stored_traceback
@@ -47,6 +47,7 @@ CONTENDED = timedelta(seconds=1)
 RECONCILING = "#reconcile"
 """Placeholder event id for a failed reconciliation."""
 
+_T = TypeVar("_T")
 _log = logging.getLogger("outbox.lifecycle")
 
 
@@ -82,6 +83,7 @@ class ConsumerPoll:
         self.observer = observer
         self.lease = lease
         self._heartbeat = heartbeat
+        self._time_limit = observer.limit(runtime.limits)
         self._cursor = lease.consumer.cursor
         self._failing = lease.consumer.failing
         self.after_crash = False
@@ -219,8 +221,7 @@ class ConsumerPoll:
             cards=self.store.entities.live(),
         )
         try:
-            with self._user_code(RECONCILING, self.runtime.limits.max_time_limit):
-                require_finished(self.observer.reconcile(reconciliation), "reconcile")
+            self._run(self.observer.reconcile, reconciliation, RECONCILING, self.runtime.limits.max_time_limit)
         except BaseException as error:  # noqa: BLE001 - user code may raise anything
             reraise_shutdown(error)
             attempts = 1 + self._attempts(RECONCILING)
@@ -252,7 +253,8 @@ class ConsumerPoll:
 
     def _deliver_page(self, page: StreamPage) -> bool:
         """Deliver the page's entries. Return False if the poll must end."""
-        while entries := [entry for entry in page.entries if entry.sequence > self._after]:
+        start = self._after
+        while entries := page.entries[self._after - start :]:  # The page has no gaps.
             self.report = replace(self.report, lag=page.head - self._after)
             if not self.may_continue():
                 return False
@@ -334,7 +336,7 @@ class ConsumerPoll:
     @contextmanager
     def transaction(self) -> Iterator[ObserverTransaction]:
         """Open a transaction, suspending lease renewals that would conflict with it. Raises LeaseLostError."""
-        with self._heartbeat.quiet(self.observer.limit(self.runtime.limits) + TRANSACTIONAL_MARGIN) as held:
+        with self._heartbeat.quiet(self._time_limit + TRANSACTIONAL_MARGIN) as held:
             if not held:
                 raise LeaseLostError(f"{self.log_prefix}: the lease was lost")
             with observer_transaction(self.store, self.runtime) as transaction:
@@ -348,26 +350,27 @@ class ConsumerPoll:
 
     def call(self, event: LifecycleEvent, transaction: BotTransaction | None = None, *, replayed: bool = False) -> None:
         """Call the observer. Propagates its exceptions, and raises BotOverstayedError if it times out."""
+        event_id = event.event_id
         observation = Observation(
             event=event,
             consumer_id=self.observer.consumer_id,
             own=event.writer_process_id == self.runtime.writer,
-            attempt=1 + self._attempts(event.event_id),
+            attempt=1 + self._attempts(event_id),
             replayed=replayed,
             transaction=transaction,
         )
-        with self._user_code(event.event_id, self.observer.limit(self.runtime.limits)):
-            require_finished(self.observer.function(observation), "the observer")
+        self._run(self.observer.function, observation, event_id, self._time_limit)
 
-    @contextmanager
-    def _user_code(self, event_id: str, limit: timedelta) -> Iterator[None]:
-        with (
-            self.runtime.scope(self.observer.consumer_id, event_id),
-            observing(self.observer.consumer_id),
-            self._heartbeat.call(limit),
-            self.runtime.interrupt.limit(limit),
-        ):
-            yield
+    def _run(self, function: Callable[[_T], object], argument: _T, event_id: str, limit: timedelta) -> None:
+        """Call user code. Renewal stops after `limit`, and the fence rejects stale writes."""
+        runtime = self.runtime
+        consumer_id = self.observer.consumer_id
+        self._heartbeat.call_deadline = runtime.clock.monotonic() + limit.total_seconds()
+        try:
+            with runtime.scope(consumer_id, event_id), observing(consumer_id), runtime.interrupt.limit(limit):
+                require_finished(function(argument), "reconcile" if event_id == RECONCILING else "the observer")
+        finally:
+            self._heartbeat.call_deadline = None
 
     def _unreadable(self, entry: UnreadableEvent) -> bool:
         if not entry.unknown:

@@ -86,7 +86,7 @@ class KeptLease:
 
 
 class ConsumerHeartbeat(Heartbeat):
-    """A context manager that renews a lease every third of its duration, unless a call has timed out.
+    """A context manager that renews a lease every third of its duration, until a `call_deadline` has passed.
 
     `_held_until` is the monotonic time until which the lease is known to be held. No work starts after it.
     """
@@ -98,7 +98,7 @@ class ConsumerHeartbeat(Heartbeat):
         self._duration = runtime.limits.consumer_lease
         self._lock = threading.Lock()
         self._held_until = sent_at + self._duration.total_seconds()
-        self._call_deadline: float | None = None
+        self.call_deadline: float | None = None
         self._suspended = False
         super().__init__("outbox-lease-heart")
 
@@ -106,15 +106,6 @@ class ConsumerHeartbeat(Heartbeat):
     def holds(self) -> bool:
         """Whether the lease is known to be held."""
         return self._runtime.clock.monotonic() < self._held_until
-
-    @contextmanager
-    def call(self, limit: timedelta) -> Iterator[None]:
-        """Wrap a call to user code. Renewal stops after `limit`, and the fence rejects stale writes."""
-        self._call_deadline = self._runtime.clock.monotonic() + limit.total_seconds()
-        try:
-            yield
-        finally:
-            self._call_deadline = None
 
     @contextmanager
     def quiet(self, duration: timedelta) -> Iterator[bool]:
@@ -148,7 +139,7 @@ class ConsumerHeartbeat(Heartbeat):
                 _log.exception("tenant %s: a lease could not be renewed", self._store.tenant_id)
 
     def _timed_out(self, now: float) -> bool:
-        deadline = self._call_deadline
+        deadline = self.call_deadline
         return deadline is not None and now >= deadline
 
     def _renew(self, duration: timedelta) -> bool:

@@ -219,6 +219,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "tenants",  # As above.
         "unfinished_tenants",  # As above.
         "tenants_to_unblock",  # As above.
+        "tenants_without",  # As above.
         "due_queues",  # As above, and queue names.
         "remember_revoked",  # Celery revokes by task id, without a tenant.
         "forget_revoked",
