@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordStarted, Member, MemberAdded, Part, failed_parts, stored_members
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.model import NewTask, Origin
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, RAISED, DropReason
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import plain_message
@@ -104,12 +104,16 @@ def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...
     return tuple(one for one in dict.fromkeys([*first, *later]) if one != task_id)
 
 
-def continuing(follow_ons: Sequence[NewTask], replaced_ids: Sequence[str]) -> list[NewTask]:
-    """Tell each call which of these replaced tasks wait for the rest of its chain."""
+def continuing(
+    follow_ons: Sequence[NewTask], replaced_ids: Sequence[str], origin: Origin | None = None
+) -> list[NewTask]:
+    """Tell each call which of these replaced tasks wait for the rest of its chain, and their subscription."""
+    begun = origin._replace(dependent=False, provisional=False) if origin else None
     calls = []
     for task in follow_ons:
         later = task.place.later if task.place else ()
-        calls.append(replace(task, continues=tuple(task_id for task_id in replaced_ids if task_id in later)))
+        continues = tuple(task_id for task_id in replaced_ids if task_id in later)
+        calls.append(replace(task, continues=continues, origin=begun if continues or task.members else None))
     return calls
 
 

@@ -339,12 +339,18 @@ class Unique:
 
 
 class Origin(NamedTuple):
-    """The subscription and event that a task runs for. It is `dependent` if removing the subscription drops it."""
+    """The subscription and event that a task runs for.
+
+    It is `dependent` if removing the subscription drops it, and `shared` if other calls were merged into it, which the
+    subscription's pause must not hold. It is `provisional` if it was made during a pause, only to keep its place.
+    """
 
     sub_id: str
     event_id: str
     seq: int
     dependent: bool = False
+    shared: bool = False
+    provisional: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -441,6 +447,8 @@ class StoredCall:
     debounce_key: str = ""
     continues: tuple[str, ...] = ()
     origin: Origin | None = None
+    vars: Mapping[str, Any] | None = None
+    """The subscription's current vars, which replace those of a provisional call."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,15 +9,16 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.effects.chunks import chunk_ids, is_large
 from outbox_core.effects.flow import large_queue
+from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.effects.model import NewTask, Unique
+    from outbox_core.effects.model import NewTask, Origin, Unique
 
 
 def receipt_key(call_id: str) -> str:
@@ -31,11 +32,14 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     own = expires_of(call, now)
     earlier = expiry(waiting["created_at"], json.loads(waiting["message"]).get("expires"))
     expires = max(own, earlier) if own and earlier else None
+    origin = waiting.get("origin") or {}
+    if origin.get("shared") or origin.get("sub_id") != (call.origin and call.origin.sub_id):
+        fields |= _shared(waiting, call)
     if unique.debounce is not None:
         if call.origin:
-            if call.origin.seq < (waiting.get("origin") or {}).get("seq", 0):  # The newest event wins.
+            if call.origin.seq < origin.get("seq", 0):  # The newest event wins.
                 return fields
-            fields["origin"] = call.origin._asdict()
+            fields["origin"] = call.origin._replace(shared="origin" in fields)._asdict()
         fields["not_before"] = _debounced_start(waiting, call, unique, now)
         fields["message"] = _expiring(call.message, expires) if own else call.message
         if is_large(call.message):
@@ -48,6 +52,13 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     if requested < waiting["not_before"]:
         fields["not_before"] = requested
     return fields
+
+
+def _shared(waiting: Mapping[str, Any], call: NewTask) -> dict[str, Any]:
+    """Free a task from the pause of one of its callers. If another pause applies, its claim finds that."""
+    origin = waiting.get("origin") or cast("Origin", call.origin)._asdict()
+    resumed = {"state": State.PENDING.value} if waiting.get("state") == State.PAUSED else {}
+    return {"origin": {**origin, "shared": True}, **resumed}
 
 
 def expires_of(call: NewTask, now: datetime) -> datetime | None:

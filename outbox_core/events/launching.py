@@ -456,7 +456,7 @@ def _in_transaction(store: TenantStore, runtime: Runtime, job: EventJob, launch:
     return outcome
 
 
-def launch_task(runtime: Runtime, job: EventJob) -> Outcome:
+def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -> Outcome:
     """End a launch by enqueuing its subscription's task, which then runs with its own queue and retries."""
     effect = job.effect
     subscription = job.subscription
@@ -471,8 +471,8 @@ def launch_task(runtime: Runtime, job: EventJob) -> Outcome:
             task = handler.call(effect.tenant_id, task_id, args, launch_arguments(subscription, job.event))
     except Exception as error:  # noqa: BLE001 - routers and key functions are user code
         return replace(failure_from_exception(error), definitive=True)
-    # Other calls may be merged into a unique task.
-    origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent=not (subscription.declared or task.unique))
+    dependent = not (subscription.declared or task.unique)  # Other calls may be merged into a unique task.
+    origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent, provisional=provisional)
     job.result.follow_ons.append(replace(task, trace=effect.trace, origin=origin))
     run = RunRecord(
         bot_id=task.bot_id, args=subscription.vars, started_at=now, finished_at=now, result={"task_id": task_id}

@@ -433,7 +433,8 @@ def placement_of(runtime: Runtime, subscription: Subscription, event: Event, *, 
         placement = Placement(flow.stored_queue(flow.queue, bot.bot_id), -flow.priority, key, event.seq)
     else:
         task = runtime.tasks.get(subscription.bot_id)
-        route = task.route if task else subscription.route or Route()
+        # Until one of its workers has stored the route, a name like a task's keeps the order that it may need.
+        route = task.route if task else subscription.route or Route(ordered="." in subscription.bot_id)
         key = OrderingKey(launch_order(subscription), blocks=False) if keyed and route.ordered else None
         placement = Placement(route.queue, route.rank, key, event.seq)
     return placement if placement.queue or placement.rank or key else None

@@ -50,9 +50,10 @@ def _calls_known_task(runtime: Runtime, subscription: Subscription) -> bool:
 
 def launch_in_order(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome | None:
     """Launch a group, and return the job's outcome, or None if another process's group has included it."""
-    known = [one for one in (*store.subscriptions.enabled(), job.subscription) if _calls_known_task(runtime, one)]
-    # A paused subscription's task is stored, so that it keeps its place among those of its key. The pause holds it.
-    subscriptions = {one.sub_id: replace(one, paused=False) if one.paused else one for one in known}
+    known = [one for one in store.subscriptions.enabled() if _calls_known_task(runtime, one)]
+    has_key = runtime.flow(job.subscription.bot_id).ordering_key
+    others = [one for one in known if has_key and runtime.flow(one.bot_id).ordering_key]
+    subscriptions = {one.sub_id: one for one in (*others, job.subscription)}
     outcomes = run_in_transaction(store, runtime, partial(_launch_group, store, runtime, job, subscriptions))
     own: Outcome | None = Postponed(timedelta(0), "earlier events come first") if outcomes else None
     for member, outcome in outcomes.items():
@@ -76,13 +77,15 @@ def _launch_group(
     effects = _group(job, store.effects.ordered_launches(opened.transaction, subscriptions.keys(), keys, _GROUP))
     if not effects:
         return {}
-    context = replace(read_context(store, effects, frozenset()), subscriptions=subscriptions)
+    # A paused subscription's task is stored, so that it keeps its place among those of its key. The pause holds it.
+    paused = {one.sub_id: replace(one, paused=False) for one in subscriptions.values() if one.paused}
+    context = replace(read_context(store, effects, frozenset()), subscriptions={**subscriptions, **paused})
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     built: dict[EventJob, Outcome] = {}
     for effect in effects:  # No write precedes the application's code, so a process that it ends leaves no lock.
         member = replace(job, effect=effect, context=context, result=Result())
-        has_run = effect.effect_id in context.finished
-        built[member] = Delivered() if has_run else check_launch(runtime, member) or launch_task(runtime, member)
+        ended = Delivered() if effect.effect_id in context.finished else check_launch(runtime, member)
+        built[member] = ended or launch_task(runtime, member, provisional=effect.sub_id in paused)
         if runtime.clock.monotonic() >= deadline:
             break
     others = [one.effect.effect_id for one in built if one.effect is not job.effect]

@@ -1,4 +1,4 @@
-"""Stop the waiting tasks of a subscription that was disabled or removed."""
+"""Apply a subscription's removal, disabling or update to its waiting tasks."""
 
 from __future__ import annotations
 
@@ -6,21 +6,22 @@ from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
+from outbox_core.common.payload import copy_json
 from outbox_core.effects.pauses import PAUSE_COPY_AGE, Scope, holds
-from outbox_core.events.subscriptions import Subscription
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.job import Job, Stores
-    from outbox_core.effects.model import StoredCall
+    from outbox_core.effects.model import Origin, StoredCall
+    from outbox_core.events.subscriptions import Subscription
     from outbox_core.store import TenantGroup
 
 
-def revoke_unsubscribed(
+def apply_subscriptions(
     stores: Stores, jobs: Sequence[Job], pauses: Mapping[str, frozenset[Scope]], group: TenantGroup | None
 ) -> None:
-    """Treat such claimed tasks as revoked, as a bot's launches are dropped."""
+    """Revoke claimed tasks where a bot's launches would be dropped, and update provisional ones."""
     dependent = {job: sub_id for job in jobs if (sub_id := _depends_on(job, pauses[job.effect.tenant_id]))}
     if not dependent:
         return
@@ -33,15 +34,26 @@ def revoke_unsubscribed(
         found = {tenant_id: data.subscriptions for tenant_id, data in group.launches({}, sub_ids).items()}
     for job, sub_id in dependent.items():
         subscription = found[job.effect.tenant_id].get(sub_id)
-        if subscription is None or (isinstance(subscription, Subscription) and not subscription.enabled):
-            job.effect = replace(job.effect, call=replace(cast("StoredCall", job.effect.call), revoked=True))
+        job.effect = replace(job.effect, call=_current_call(job, subscription))
+
+
+def _current_call(job: Job, subscription: Subscription | str | None) -> StoredCall:
+    call = cast("StoredCall", job.effect.call)
+    origin = cast("Origin", call.origin)
+    if isinstance(subscription, str):
+        return call
+    if subscription is None or not subscription.enabled:
+        must_finish = call.workflow and call.workflow.steps
+        return replace(call, revoked=True) if origin.dependent and not must_finish else call
+    is_open = origin.provisional and not (origin.shared or call.retries) and subscription.bot_id == job.effect.bot_id
+    return replace(call, vars=copy_json(subscription.vars)) if is_open else call
 
 
 def _depends_on(job: Job, pauses: frozenset[Scope]) -> str:
-    """Return the subscription to check before a task runs, if any. A task with steps must be able to finish."""
+    """Return the subscription to check before a task runs, if any."""
     effect = job.effect
-    call = effect.call
-    if not (call and call.origin and call.origin.dependent) or (call.workflow and call.workflow.steps):
+    origin = effect.call.origin if effect.call else None
+    if origin is None or holds(pauses, origin.sub_id, effect.bot_id):
         return ""
     was_just_checked = effect.claims == 1 and job.claimed_at - effect.created_at < PAUSE_COPY_AGE
-    return "" if was_just_checked or holds(pauses, call.origin.sub_id, effect.bot_id) else call.origin.sub_id
+    return origin.sub_id if origin.provisional or (origin.dependent and not was_just_checked) else ""

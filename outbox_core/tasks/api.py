@@ -248,9 +248,9 @@ def _enqueue_with_retries(
 
 def transaction_of(session: object) -> object:
     """Return the session if there is one, and otherwise the outbox's current transaction, Django's or None."""
-    if session is not None:
-        return session
     current = current_transaction.get()
+    if session is not None:
+        return current if isinstance(current, OutboxTransaction) and current.session is session else session
     if isinstance(current, list):  # The holder of a `using` block, which is empty once the block has ended.
         current = next(iter(current), None)
     return framework.current().transaction() if current is None else current

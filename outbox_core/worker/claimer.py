@@ -174,12 +174,12 @@ class Claimer:
     def _group_size(self, queue: str) -> int:
         admission = Admission.of(self._store, self._runtime, queue)
         if admission is None:
-            return 1 if endpoint_of(queue) else MAX_SHARED_TENANTS
+            return MAX_SHARED_TENANTS
         return sys.maxsize if admission.across_tenants else 1
 
     def _serve(self, turn: Turn, wanted: int) -> None:
-        if sub_id := endpoint_of(turn.queue):
-            wanted = min(wanted, self.endpoints.room(turn.tenant_ids[0], sub_id))
+        if endpoint_of(turn.queue):
+            wanted = min(wanted, self.endpoints.room(turn.queue))
             if wanted <= 0:
                 return  # The end of one of its deliveries gives it another turn.
         admission = Admission.of(self._store, self._runtime, turn.queue)

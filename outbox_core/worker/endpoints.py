@@ -1,13 +1,14 @@
 """Keep one webhook endpoint from filling a worker's pool.
 
-A subscription may use half of the processes that the deliveries of others leave, and at least one. Its further
+A URL may use half of the processes that the deliveries to others leave, and at least one. Its further
 deliveries move to a stored queue of its own, which other claims do not read.
 """
 
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from hashlib import sha256
+from typing import TYPE_CHECKING, cast
 
 from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue
 from outbox_core.effects.job import Result
@@ -26,7 +27,7 @@ _LIMITED_DELAY = timedelta(seconds=2)
 
 
 def endpoint_of(queue: str) -> str:
-    """Return the subscription whose deliveries wait in a stored queue, or ""."""
+    """Return the digest of the URL whose deliveries wait in a stored queue, or ""."""
     return limited_bot(queue).partition(_ENDPOINT)[2]
 
 
@@ -39,18 +40,19 @@ class Endpoints:
         self._pool = pool
 
     def queue_of(self, job: Job) -> str:
-        """Return the stored queue of a delivery's subscription, or "" for any other job."""
+        """Return the stored queue of a delivery's URL, or "" for any other job."""
         bot = bot_of(self._runtime, job) if isinstance(job, EventJob) else None
         if bot is None or not bot.shares_pool:
             return ""
-        return limited_queue(broker_queue(job.effect.queue), _ENDPOINT + job.effect.sub_id)
+        url = str(cast("EventJob", job).subscription.vars.get("url"))
+        return limited_queue(broker_queue(job.effect.queue), _ENDPOINT + sha256(url.encode()).hexdigest()[:16])
 
-    def room(self, tenant_id: str, sub_id: str) -> int:
-        """Return how many more deliveries a subscription may start."""
-        return self._room(self._deliveries(), tenant_id, sub_id)
+    def room(self, queue: str) -> int:
+        """Return how many more deliveries of a stored queue may start."""
+        return self._room(self._deliveries(), queue)
 
-    def _room(self, deliveries: set[Job], tenant_id: str, sub_id: str) -> int:
-        own = sum((job.effect.tenant_id, job.effect.sub_id) == (tenant_id, sub_id) for job in deliveries)
+    def _room(self, deliveries: set[Job], queue: str) -> int:
+        own = sum(self.queue_of(job) == queue for job in deliveries)
         left_by_others = self._pool.share() - (len(deliveries) - own)
         return max(1, left_by_others // 2) - own
 
@@ -64,7 +66,7 @@ class Endpoints:
             return jobs
         deliveries = self._deliveries().difference(new)
         for job in new:
-            if self._room(deliveries, job.effect.tenant_id, job.effect.sub_id) > 0:
+            if self._room(deliveries, self.queue_of(job)) > 0:
                 deliveries.add(job)
             else:
                 self._held.skip(job, Result(self._deferral(job)))
@@ -72,5 +74,5 @@ class Endpoints:
 
     def _deferral(self, job: Job) -> Outcome:
         if self._runtime.quota(limited_bot(job.effect.queue)):  # It must stay in the stored queue of its bot's limit.
-            return Postponed(_LIMITED_DELAY, "its subscription has too many deliveries in progress")
+            return Postponed(_LIMITED_DELAY, "its URL has too many deliveries in progress")
         return Rerouted(Placement(self.queue_of(job), job.effect.rank))

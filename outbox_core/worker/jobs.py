@@ -29,7 +29,7 @@ from outbox_core.events.launching import (
 )
 from outbox_core.events.ordered import is_ordered_launch, launch_in_order
 from outbox_core.events.subscriptions import BOARD_MODE
-from outbox_core.events.unsubscribed import revoke_unsubscribed
+from outbox_core.events.unsubscribed import apply_subscriptions
 from outbox_core.tasks.running.claimed import check_task, run_task, run_tasks
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def accept_claim(
         pauses = _with_missing_pauses(stores, claim, pauses)
         shared = contexts or (read_shared(group, claim.effects) if group else {})
         _read_contexts(stores, claim, jobs, pauses, shared)
-        revoke_unsubscribed(stores, jobs, pauses, group)
+        apply_subscriptions(stores, jobs, pauses, group)
     except BaseException:
         held.give_up(jobs)
         raise

@@ -192,8 +192,9 @@ def test_a_silent_webhook_endpoint_leaves_processes_for_other_work(shop):
         for name, receiver in (("silent", silent), ("healthy", healthy)):
             stack.callback(receiver.stop)
             outbox.subscribe("hooks", name, "webhook", types=[name], vars={"url": receiver.url, "secret": "shop"})
+        outbox.subscribe("hooks", "second", "webhook", types=["silent"], vars={"url": silent.url, "secret": "shop"})
         stack.callback(answers.set)
-        outbox.append_many("hooks", [{"type": "silent"}] * 12 + [{"type": "healthy"}] * 3)
+        outbox.append_many("hooks", [{"type": "silent"}] * 6 + [{"type": "healthy"}] * 3)
         wait_until(lambda: len(healthy.accepted) == 3)
         assert len(arrived) <= 2
         answers.set()

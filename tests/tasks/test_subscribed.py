@@ -216,3 +216,63 @@ def test_subscribe_takes_a_long_name_and_refuses_only_a_new_subscription_that_ca
     kit.publish("due")
     kit.run_to_the_end()
     assert seen == ["ran"]
+
+
+def test_a_router_that_reads_the_arguments_does_not_decide_where_the_launch_waits(app, kit, subscribed, seen):
+    app.conf.task_routes = [lambda _name, args, kwargs, _options, **_: {"queue": f"q{len(args) + len(kwargs)}"}]
+    app.amqp.flush_routes()
+    app.amqp.router = app.amqp.Router()
+    subscribed("mail")
+    kit.publish("mail")
+    kit.outbox.drain_tenant("test")
+    for queue in ("", "q1"):
+        kit.outbox.run_slice("test", queue=queue)
+    assert seen == [1]
+
+
+def test_events_keep_their_order_before_any_worker_has_had_the_task(kit):
+    kit.subscribe("early", "shop.book")
+    for _ in range(3):
+        kit.publish("booked")
+    kit.outbox.drain_tenant("test")
+    assert len(kit.outbox.tenant("test").effects.page("blocked").rows) == 2
+
+
+def test_a_paused_subscription_keeps_its_place_in_a_shared_key_and_runs_with_its_new_vars(app, kit, subscribed, seen):
+    mail = app.task(name="mail", ordering_key=lambda **_: "a")(lambda template: seen.append(template))  # noqa: PLW0108
+    kit.subscribe("mail", mail, types=["mail"], vars={"template": "wrong"})
+    subscribed("paid", ordering_key=by_subject)
+    kit.outbox.pause_subscription("test", "mail", **OPERATOR)
+    for name in ("mail", "paid"):
+        kit.publish(name, subject="a")
+    kit.run_for("1m")
+    kit.outbox.update_subscription("test", "mail", vars={"template": "fixed"})
+    kit.outbox.resume_subscription("test", "mail", **OPERATOR)
+    kit.run_to_the_end()
+    assert seen == ["fixed", 2]
+
+
+def test_a_pause_does_not_hold_a_direct_call_that_is_merged_into_its_task(kit, subscribed, seen):
+    task = subscribed("index", unique_key=lambda event: "all", debounce=10)  # noqa: ARG005
+    kit.publish("index")
+    kit.run_for("1s")
+    kit.outbox.pause_subscription("test", "index", **OPERATOR)
+    kit.run_for("1m")
+    task.apply_async(({"seq": 0},), tenant="test")
+    kit.run_for("1m")
+    assert seen == [0]
+
+
+def test_a_chain_that_replaces_the_task_is_paused_and_reported_with_its_subscription(app, kit, subscribed, seen):
+    divide = app.task(name="divide")(lambda number: seen.append(1 // number))
+    steps = divide.si(1).set(countdown=10) | divide.si(0) | divide.si(1)
+    subscribed("invoice", lambda self, event: self.replace(steps), bind=True)  # noqa: ARG005
+    event_id = kit.publish("invoice")
+    kit.run_for("1s")
+    kit.outbox.pause_subscription("test", "invoice", **OPERATOR)
+    kit.run_for("1m")
+    assert not seen
+    kit.outbox.resume_subscription("test", "invoice", **OPERATOR)
+    kit.run_to_the_end()
+    assert len(list(kit.outbox.dead_letters("test", subscription="invoice"))) == 1
+    assert "ZeroDivisionError" in kit.outbox.explain("test", event=event_id).verdict

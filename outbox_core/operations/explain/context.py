@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_text
+from outbox_core.effects.ending import replacing_tasks
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.quotas import Quota
@@ -85,8 +86,18 @@ class ExplainContext:
         found = {launch_id: tasks[key] for launch_id, key in keys.items() if key in tasks}
         # A bot may also return the id of a task.
         return {
-            key: one for key, one in found.items() if "origin" in one or one.get("bot_id") == runs[key].get("bot_id")
+            key: self._current_task(one)
+            for key, one in found.items()
+            if "origin" in one or one.get("bot_id") == runs[key].get("bot_id")
         }
+
+    def _current_task(self, task: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return a task or, if a canvas has replaced it, a failed or else an unfinished task of that canvas."""
+        if not replacing_tasks(task):
+            return task
+        rows = self.store.effects.rows([task_key(self.store.tenant_id, one) for one in replacing_tasks(task)])
+        unfinished = [row for row in rows.values() if row.get("state") != State.DONE]
+        return min(unfinished, key=lambda row: row.get("state") != State.FAILED, default=task)
 
     def subscription(self, sub_id: str) -> Subscription | str | None:
         """Return a current subscription, its decoding error, or None if it does not exist."""

@@ -85,6 +85,8 @@ class StoredOrigin(StoredDocument):
     event_id: str
     seq: int
     dependent: bool = False
+    shared: bool = False
+    provisional: bool = False
 
 
 def why_invalid(error: ValueError) -> str:

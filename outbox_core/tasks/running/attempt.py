@@ -475,7 +475,7 @@ class Attempt:
         run = self.run
         replaced_by = replacing_ids(run.effect.event_id, run.follow_ons) if self._replacing else ()
         if replaced_ids := [*run.call.continues, *([run.effect.event_id] if replaced_by else ())]:
-            run.follow_ons[:] = continuing(run.follow_ons, replaced_ids)
+            run.follow_ons[:] = continuing(run.follow_ons, replaced_ids, run.call.origin)
         return Dropped(DropReason.REPLACED, replaced_by=replaced_by) if self._replacing else Delivered()
 
     def _call_follow_ons(self) -> None:

@@ -62,7 +62,7 @@ def _is_paused(effect: Effect, handler: TaskHandler | None, pauses: frozenset[Sc
         if any(scope.holds_task(name, queue) for scope in selecting):
             return True
     origin = effect.call and effect.call.origin
-    return holds(pauses, origin.sub_id if origin else "", effect.bot_id)
+    return holds(pauses, origin.sub_id if origin and not origin.shared else "", effect.bot_id)
 
 
 def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:

@@ -274,6 +274,8 @@ class Handler:
         stored = decode_outline(run.call.message) if outline else self._decode(run.call.message)
         stored.pop(PARAMETERS, None)
         task_id = run.effect.event_id
+        if run.call.vars and isinstance(stored.get("kwargs"), dict):
+            stored["kwargs"] |= run.call.vars
         if expires := expiry(run.effect.created_at, stored.get("expires")):
             stored["expires"] = expires.isoformat()
         priority = stored.get("delivery_info", {}).get("priority", 0)

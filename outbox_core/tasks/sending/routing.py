@@ -63,7 +63,7 @@ def usual_route(task: Any, given: Mapping[str, Any]) -> dict[str, Any]:
     # Routing adds a missing queue to the app's, all of which a worker without -Q would then consume.
     router = amqp.Router(amqp.Queues(list(amqp.queues.values())))
     try:
-        return routed(task, (), {}, {**given, "router": router})
+        return routed(task, object(), object(), {**given, "router": router})  # Any use of these arguments raises.
     except Exception:  # noqa: BLE001 - a router may need the arguments
         return {"queue": ""}
 

@@ -49,7 +49,7 @@ class Pausing(EffectCollections):
 def _selected_by(scope: Scope, default_queue: str) -> dict[str, Any]:
     """Return the filter that corresponds to `Scope.holds_task`."""
     if scope.kind is PauseKind.SUBSCRIPTION:
-        return {"origin.sub_id": scope.name}
+        return {"origin.sub_id": scope.name, "origin.shared": {"$ne": True}}
     if scope.kind is PauseKind.BOT:
         return {"bot_id": scope.name}
     own = {"bot_id": {"$regex": OWN_TASKS.pattern}}

@@ -130,7 +130,7 @@ class MongoEffectStore(
                 document = task_document(task.continuing(old), now, revocations, position)
                 successor = self._continued(old, document, transaction)
                 if old.get("origin"):
-                    successor["origin"] = {**old["origin"], "dependent": False}  # Its work has begun.
+                    successor["origin"] = {**old["origin"], "dependent": False, "provisional": False}
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)
         return {by_id[old["_id"]][0].task_id for old in found}
 

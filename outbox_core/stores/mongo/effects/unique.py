@@ -278,7 +278,7 @@ def _launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list
             "result": {"task_id": merged[task.task_id]},
         }
         for task in tasks
-        if task.origin and task.task_id in merged
+        if task.origin and not (task.continues or task.members) and task.task_id in merged
     ]
 
 
