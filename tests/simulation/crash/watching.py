@@ -135,6 +135,9 @@ class Observers:
         self._in_turn: tuple[str, str] | None = None
         self._known = {one.consumer_id: self._noted(one) for one in observers}
 
+    def __iter__(self):
+        return iter(self._known.values())
+
     def get(self, consumer_id: str) -> Observer | None:
         """See the port."""
         return self._known.get(consumer_id)
