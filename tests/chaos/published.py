@@ -11,7 +11,7 @@ from outbox_core.errors import TransientError
 
 WRITTEN = "chaos_subscribed"
 SUBSCRIBERS = ("bill", "book")
-_ORDERS = "chaos_orders"
+_ORDERS = "chaos_published"
 _TENANTS = [f"customer-{number}" for number in range(3)]
 _PACE_S = 0.3
 

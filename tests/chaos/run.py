@@ -377,5 +377,5 @@ class _Driver:
         for caller in self._callers:
             caller.judge(ledger.found, world.watched.all())
         if not ledger.troubles:
-            holes = ledger.found.figures["holes filled"]
+            holes = self._database["board_events"].count_documents({"void": True})
             ledger.troubles += onlookers.judge(self._database, self._outbox, ledger.fenced_out, holes)
