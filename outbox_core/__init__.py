@@ -74,7 +74,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.typed import durable_task as durable_task
     from outbox_core.telemetry.context import log_context as log_context
     from outbox_core.telemetry.metrics import Overview as Overview
-    from outbox_core.worker.install import install as install
+    from outbox_core.worker.celery.install import install as install
     from outbox_core.worker.lifecycle_consumer import LifecycleConsumer as LifecycleConsumer
     from outbox_core.worker.slice import SliceReport as SliceReport
 
@@ -118,7 +118,7 @@ _EXPORTS = {
     "telemetry.context": "log_context",
     "telemetry.metrics": "Overview",
     "_compat.methods": "TurnReport",
-    "worker.install": "install",
+    "worker.celery.install": "install",
     "worker.lifecycle_consumer": "LifecycleConsumer",
     "worker.slice": "SliceReport",
 }

@@ -111,7 +111,7 @@ class LocalOutbox(Outbox):
             progressed |= fire_schedules(self.store, self.runtime) > 0
             progressed |= Firing(self.store, self.runtime, self.entries).fire_all() > 0
             for tenant in maintenance.tenants_to_unblock():
-                unblock(self.tenant(tenant), self.runtime.hints)
+                unblock(self.tenant(tenant).effects, self.runtime.hints)
             for tenant in sorted({*maintenance.undrained_tenants("", _ALL_TENANTS), *maintenance.due_tenants()}):
                 self.before_draining()
                 drained = self.drain_tenant(tenant)
@@ -218,7 +218,7 @@ class Turns:
     def unblock(self, tenant_id: str) -> bool:
         """Pass on the tenant's free ordering keys."""
         outbox = self._outbox
-        return self._at_once and self._submit(lambda: unblock(outbox.tenant(tenant_id), outbox.runtime.hints))
+        return self._at_once and self._submit(lambda: unblock(outbox.tenant(tenant_id).effects, outbox.runtime.hints))
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - Hints defines the names
         """Decline the hint: a local consumer is polled by its own LifecycleConsumer."""

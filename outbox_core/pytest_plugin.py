@@ -11,7 +11,7 @@ import pytest
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.settings import Settings, load_settings
 from outbox_core.tasks import framework
-from outbox_core.worker.install import install
+from outbox_core.worker.celery.install import install
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

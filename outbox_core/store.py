@@ -159,6 +159,9 @@ class TenantGroup(Protocol):
     def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
         """Move each unchanged cursor to the end of its entry, as `DrainProgress.commit` does. Return who moved."""
 
+    def add_cursors(self, tenant_ids: Sequence[str]) -> bool:
+        """Create the cursors that these tenants lack, and return whether there were any."""
+
     def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
         """Clear the flag of each tenant whose counter equals its number. Return the tenants that have more to drain."""
 

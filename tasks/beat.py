@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery.beat import Scheduler as UpstreamScheduler
 
-from outbox_core.worker.beat import TickGate
+from outbox_core.worker.celery.beat import TickGate
 
 if TYPE_CHECKING:
     from celery.beat import ScheduleEntry

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from celery.app.utils import Settings as CelerySettings
 
-from outbox_core.worker.broker import connection_settings
+from outbox_core.worker.celery.broker import connection_settings
 
 if TYPE_CHECKING:
     from outbox_core.settings import Settings

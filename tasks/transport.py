@@ -15,7 +15,7 @@ import redis
 from kombu.transport import redis as upstream
 from kombu.transport.virtual import Message as UpstreamMessage
 
-from outbox_core.worker.internals import RedisChannelHooks, replace_transports
+from outbox_core.worker.celery.internals import RedisChannelHooks, replace_transports
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,6 +7,7 @@ from benchmarks.cases import (
     chords,
     commands,
     dispatcher,
+    distance,
     durable,
     fairness,
     fleet,
@@ -26,6 +27,7 @@ from benchmarks.cases import (
 CASES = (
     *dispatcher.CASES,
     *fleet.CASES,
+    *distance.CASES,
     *durable.CASES,
     *batches.CASES,
     *sql.CASES,

@@ -2,32 +2,31 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-from outbox_core.common.ids import join_key
+from outbox_core.common.limits import MAX_COMMAND_ROWS, MAX_SHARED_TENANTS
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.limits import (
-    PLACE_KEPT,
-    RESERVED_FOR,
     TENANT_LIMIT,
-    Limiter,
-    Permit,
-    PermitRequest,
     Place,
-    next_waiting,
+    Survey,
 )
 from outbox_core.effects.model import Reservation, expired_twice
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import Quota
+from outbox_core.effects.turns import QueueLimit
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from datetime import datetime
 
+    from outbox_core.effects.batches import Batch
     from outbox_core.effects.model import Claim
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
@@ -39,57 +38,41 @@ _SPARE_OFFERS = 16
 """How many more effects than it wants a request offers, because concurrent requests read the same ones."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Limit:
-    key: str
-    quota: Quota
-    limiter: Limiter
-    ended: Sequence[Permit]
-    due: Sequence[Mapping[str, Any]] | None
-    is_claiming: bool
-    """Whether a permit's claim is still to be written."""
-
-    @property
-    def was_full(self) -> bool:
-        """Whether the last grant left no permit, so that a claim may have been refused since."""
-        return 0 < (self.quota.concurrency or 0) <= len(self.limiter.permits) + len(self.ended)
-
-
-@dataclass(frozen=True, slots=True)
-class NextTurn:
-    """Another stored queue of the limit may claim in `wait_s`. With `is_timed`, its own workers know that time."""
-
-    queue: str
-    wait_s: float
-    is_timed: bool
+Row: TypeAlias = "Mapping[str, Any]"
+Waiting: TypeAlias = "Mapping[str, Sequence[Row]]"
+"""The effects of each tenant that has any, in claim order."""
 
 
 def is_closed(runtime: Runtime, queue: str, tenant_id: str) -> bool:
-    """Return whether this process knows that a hold, a rate or a batch keeps a tenant, or for "" all, waiting."""
+    """Return whether a hold, rate, batch or missing task keeps a tenant, or for "" all, waiting in this process."""
     quota = runtime.quota(limited_bot(queue))
     controls = runtime.controls
+    if controls.is_unknown(queue):
+        return True
     return quota is not None and (controls.is_closed(quota, tenant_id) or controls.is_filling(queue, tenant_id))
 
 
 class Admission:
     """Claims from one stored queue within its limits. Under a limit across tenants, it serves all tenants in turn.
 
-    After `claim`, `wait_s` is the time until the hold and the rate allow another start. That start `is_reserved` if
-    other queues must leave it to this one. Otherwise `next_turn` may name the queue that is to have it.
+    The commands of a claim do not grow with its tenants. Afterwards, `limits` says when to claim again.
 
-    A claim for a `Batch` takes one batch, under the permit of the effect that MongoDB claims last. Until then the batch
-    still looks free, so other workers leave the tenant to their next poll.
+    A claim for a `Batch` takes one batch of each tenant, under the permit of the effect that MongoDB claims last.
+    Until then the batch still looks free, so other workers leave the tenant to their next poll.
     """
 
     def __init__(self, store: Store, runtime: Runtime, queue: str) -> None:
         self.store = store
-        self.wait_s = 0.0
-        self.is_reserved = False
-        self.next_turn: NextTurn | None = None
+        self.limits: list[QueueLimit] = []
+        self._free_slots: list[QueueLimit] = []
         self._runtime = runtime
         self._queue = queue
         self._quota = runtime.quota(limited_bot(queue))
         self._batch = runtime.flow(limited_bot(queue)).batch
+        self._slots = Quota(
+            TENANT_LIMIT, concurrency=min(runtime.limits.tenant_slots, _MAX_TENANT_SLOTS) or None, per_tenant=True
+        )
+        self._has_two_limits = bool(self._quota and runtime.limits.tenant_slots)
 
     @classmethod
     def of(cls, store: Store, runtime: Runtime, queue: str) -> Admission | None:
@@ -106,11 +89,16 @@ class Admission:
         """Read the holds and overrides again. A worker's poll does that for its claims."""
         self._runtime.controls.update(self.store.limiters.controls(), self.store.maintenance.estimated_now())
 
+    @property
+    def group_size(self) -> int:
+        """How many tenants' effects one claim reads."""
+        return min(MAX_SHARED_TENANTS, MAX_COMMAND_ROWS // self._batch.size) if self._batch else MAX_SHARED_TENANTS
+
     def time_to_start(self, tenant_id: str) -> float:
         """Return the seconds until the hold, the rate, the batch and the turns of other queues allow a start."""
-        limit = self._first_limit(tenant_id)
+        _, (limit,) = self._read(self._quota or self._slots, [tenant_id])
         limiter = limit.limiter
-        if self._batch and (due := self.store.limiters.waiting(limiter, self._queue, self._batch.size, tenant_id, ())):
+        if self._batch and (due := self.store.limiters.waiting([limiter], self._queue, self._batch.size, [tenant_id])):
             filling_s = self._batch.choose(due, limiter.now).wait_s
             if filling_s > limiter.wait_s:
                 return filling_s
@@ -119,176 +107,177 @@ class Admission:
 
     def claim(
         self,
-        tenant_id: str,
+        tenant_ids: Sequence[str],
         wanted: int,
         *,
         suspects: bool = True,
         paused: Collection[str] | None = None,
         if_refused: bool = False,
+        known: set[str] | None = None,
     ) -> Claim | None:
-        """Claim up to `wanted` effects, or return None. A full limit costs no write.
+        """Claim up to `wanted` effects or batches, or return None. A full limit costs no write.
 
-        `Claim.more` is true if the limits allow another start. Passing the `paused` tenants saves their reads. With
-        `if_refused`, nothing is claimed unless the concurrency may have refused another claim.
+        With `if_refused`, it claims only if the concurrency may have refused another claim. Under a limit of all
+        tenants, passing the `paused` ones and those `known` to have due effects saves their reads. `known` is updated.
         """
-        if if_refused and self._batch and not self._has_two_limits and not self._is_limited(tenant_id):
+        self.limits = []
+        if_refused = if_refused and not self._has_two_limits
+        if if_refused and self._batch and not any(map(self._is_limited, tenant_ids)):
             return None
-        first = self._first_limit(tenant_id)
-        is_awaited = first.was_full or first.limiter.first_other(self._queue) or self._has_two_limits
-        if if_refused and not is_awaited:
+        wanted = min(wanted, _MAX_STARTS)
+        survey, limits = self._read(self._quota or self._slots, tenant_ids)
+        self.limits = [one for one in limits if not if_refused or one.was_full or one.limiter.first_other(self._queue)]
+        self._note_waits()
+        refused = {one: until for one in self.limits if not one.available(1) and (until := one.place_to_keep())}
+        ready = [one for one in self.limits if one.available(1) and not (self._batch and one.is_claiming)]
+        for limit in ready[wanted:]:
+            limit.more = True
+        del ready[wanted:]
+        if not (ready or refused):
             return None
-        self._note(first, first.limiter)
-        if not first.limiter.available(first.quota, wanted):
-            self._keep_place(first, tenant_id, paused)
-            return None
-        if self._batch and first.is_claiming:
-            return None
-        limits, documents = self._choose(first, tenant_id, wanted, paused)
-        documents = [document for document in documents if suspects or not expired_twice(document)]
-        if not documents:
-            self._leave_place(first)
-            return None
-        return self._claim_permitted(limits, documents, wanted)
-
-    @property
-    def _has_two_limits(self) -> bool:
-        return bool(self._quota and self._runtime.limits.tenant_slots)
+        if self.across_tenants:
+            waiting = self._of_next_tenants(survey, max(1, limits[0].available(wanted)), paused, known)
+        else:
+            waiting = self._startable(self._waiting(survey, [one.tenant_id for one in (*ready, *refused)], wanted))
+        self._offer(waiting, suspects=suspects)
+        places = {limit: until for limit, until in refused.items() if limit.offers}
+        self._set_places(places | {limit: EPOCH for limit in ready if not limit.offers and limit.pass_turn()})
+        return self._claim_permitted(_share([limit for limit in ready if limit.offers], wanted), waiting, wanted)
 
     def _is_limited(self, tenant_id: str) -> bool:
         return self._quota is not None and self._runtime.controls.stored.applied(self._quota, tenant_id).limits
 
-    def _choose(
-        self, first: _Limit, tenant_id: str, wanted: int, paused: Collection[str] | None
-    ) -> tuple[Sequence[_Limit], Sequence[Mapping[str, Any]]]:
-        """Return the waiting effects of the next tenant that has a free slot, and the limits that apply to them."""
-        count = first.limiter.available(first.quota, min(wanted, _MAX_STARTS))
-        skipped = self._paused_tenants(paused)
-        if self._batch and self.across_tenants:
-            skipped += self._runtime.controls.filling_tenants(self._queue)
-        while due := self._waiting(first, tenant_id, count, skipped):
-            documents = self._ready(due, first.limiter.now)
-            if documents and not self._has_two_limits:
-                return [first], documents
-            if documents:
-                slots = self._tenant_limit(due[0]["tenant_id"])
-                if slots.limiter.available(slots.quota, count):
-                    return [first, slots], documents
-            if not self.across_tenants:
-                break
-            skipped.append(due[0]["tenant_id"])
-        return (), ()
+    def _read(self, quota: Quota, tenant_ids: Sequence[str]) -> tuple[Survey, list[QueueLimit]]:
+        owners = tenant_ids if quota.per_tenant else tenant_ids[:1]
+        keys = list(map(quota.limiter_key, owners))
+        survey = self.store.limiters.survey(keys, self._queue, owners if quota.per_tenant else None)
+        return survey, [QueueLimit(quota, self._queue, one, survey, self._runtime.controls.stored) for one in owners]
 
-    def _ready(self, due: Sequence[Mapping[str, Any]], now: datetime) -> Sequence[Mapping[str, Any]]:
-        """Return the effects of one tenant that may start. A batch may have to wait for more."""
-        if self._batch is None:
-            return due
-        effects, wait_s = self._batch.choose(due, now)
-        self._runtime.controls.note_filling(self._queue, due[0]["tenant_id"], now, wait_s)
+    def _note_waits(self) -> None:
+        for limit in self.limits:
+            self._runtime.controls.note_wait(limit.key, limit.limiter.now, replace(limit.limiter, ahead=()).rate_wait_s)
+
+    def _set_places(self, places: Mapping[QueueLimit, datetime]) -> None:
+        stored = {one.key: Place(self._queue, one.limiter.last_tenant, until) for one, until in places.items()}
+        if stored:
+            with suppress(TransientError):  # Only the order of turns depends on it.
+                self.store.limiters.set_places(stored)
+
+    # Choosing effects
+
+    def _of_next_tenants(
+        self, survey: Survey, count: int, paused: Collection[str] | None, known: set[str] | None
+    ) -> Waiting:
+        """Return the effects of the first tenants, after the one that was served last, that can start any."""
+        limiter = self.limits[0].limiter
+        if known is None:
+            known = set(() if survey.is_complete else self.store.limiters.due_tenants(self._queue, limiter.now))
+        elif survey.is_complete:
+            known.clear()
+        known.update(row["tenant_id"] for row in survey.due)
+        if paused is None:
+            paused = [
+                pause.scope.tenant_id for pause in self.store.pauses.all() if pause.scope.kind is PauseKind.TENANT
+            ]
+        candidates = known.difference(paused, self._runtime.controls.filling_tenants(self._queue))
+        remaining = sorted(candidates, key=lambda one: (one <= limiter.last_tenant, one))
+        size = min(count + 1, self.group_size)
+        while group := remaining[:size]:
+            waiting = self._waiting(survey, group, count)
+            known.difference_update(set(group) - waiting.keys())
+            if startable := self._startable(waiting):
+                return startable
+            del remaining[:size]
+            size = self.group_size
+        return {}
+
+    def _waiting(self, survey: Survey, tenant_ids: Sequence[str], count: int) -> Waiting:
+        limiters = [limit.limiter for limit in self.limits]
+        size = self._batch.size + 1 if self._batch else 2 + (2 * count + _SPARE_OFFERS) // len(tenant_ids)
+        rows = (
+            survey.due if survey.is_complete else self.store.limiters.waiting(limiters, self._queue, size, tenant_ids)
+        )
+        permitted = {permit.effect_id for limiter in limiters for permit in limiter.permits}
+        found = _by_tenant(row for row in rows if row["_id"] not in permitted)
+        return {tenant_id: found[tenant_id][:size] for tenant_id in tenant_ids if tenant_id in found}
+
+    def _startable(self, waiting: Waiting) -> Waiting:
+        """Leave out the batches that wait for more calls, and what exceeds a tenant's free slots."""
+        if self._batch:
+            waiting = {one: rows for one, due in waiting.items() if (rows := self._full_batch(self._batch, one, due))}
+        if not (waiting and self._has_two_limits):
+            return waiting
+        self._free_slots = [one for one in self._read(self._slots, list(waiting))[1] if one.available(1)]
+        return {
+            one.tenant_id: waiting[one.tenant_id][: None if self._batch else one.available(_MAX_STARTS)]
+            for one in self._free_slots
+        }
+
+    def _full_batch(self, batch: Batch, tenant_id: str, due: Sequence[Row]) -> Sequence[Row]:
+        limit = next(one for one in self.limits if one.key == self.key(tenant_id))
+        effects, wait_s = batch.choose(due, limit.limiter.now)
+        self._runtime.controls.note_filling(self._queue, tenant_id, limit.limiter.now, wait_s)
         if wait_s:
-            self.wait_s = min(self.wait_s or wait_s, wait_s)
-            self.is_reserved = True
+            limit.wait_s = min(limit.wait_s or wait_s, wait_s)
+            limit.is_reserved = True
         return () if wait_s else effects
 
-    def _note(self, limit: _Limit, limiter: Limiter) -> None:
-        """Set the public attributes from the latest state of the queue's own limiter."""
-        self.wait_s = limiter.wait_s
-        if self._quota is None:
-            return
-        unreserved = replace(limiter, ahead=())
-        self._runtime.controls.note_wait(limit.key, limiter.now, unreserved.rate_wait_s)
-        self.is_reserved = not limiter.ahead and limiter.queue != self._queue
-        self.next_turn = self._turn_of(limiter.ahead[0], limit, limiter) if limiter.ahead else None
+    def _offer(self, waiting: Waiting, *, suspects: bool) -> None:
+        """Give each limit the effects that need its permits. Under a limit across tenants, these alternate."""
+        offers = {}
+        for tenant_id, rows in waiting.items():
+            needing = [max(rows, key=lambda row: str(row["_id"]))] if self._batch else rows
+            offers[tenant_id] = [row for row in needing if suspects or not expired_twice(row)]
+        for limit in self.limits:
+            own = offers.values() if self.across_tenants else [offers.get(limit.tenant_id, [])]
+            limit.offers = [row for rows in zip_longest(*own) for row in rows if row]
 
-    def _turn_of(self, place: Place, limit: _Limit, limiter: Limiter) -> NextTurn | None:
-        """If the concurrency is used up, the end of a run passes the turn on instead."""
-        concurrency = limit.quota.concurrency
-        if concurrency and len(limiter.permits) >= concurrency:
+    # Taking permits
+
+    def _claim_permitted(self, limits: Sequence[QueueLimit], waiting: Waiting, wanted: int) -> Claim | None:
+        if not limits:
             return None
-        return NextTurn(place.queue, limiter.seen_from(place.queue).wait_s, is_timed=not concurrency)
-
-    def _keep_place(self, limit: _Limit, tenant_id: str, paused: Collection[str] | None) -> None:
-        """After a refusal, have a permit reserved if other queues use the limit too."""
-        limiter = limit.limiter
-        is_alone = limiter.queue in {"", self._queue} and not limiter.first_other(self._queue)
-        if self._quota is None or is_alone:
-            return
-        until = limiter.now + timedelta(seconds=limiter.wait_s) + PLACE_KEPT
-        own = limiter.place_of(self._queue)
-        is_recent = own is not None and limiter.is_waiting(own) and own.until > until - PLACE_KEPT / 2
-        if not is_recent and self._waiting(limit, tenant_id, 0, self._paused_tenants(paused)):
-            self._set_place(limit, until)
-
-    def _leave_place(self, limit: _Limit) -> None:
-        """Pass on a turn for which the queue has nothing to claim."""
-        limiter = limit.limiter
-        own = limiter.place_of(self._queue)
-        other = limiter.first_other(self._queue) if self._quota else None
-        if other is None:
-            return
-        if own is not None and own.until > limiter.now:
-            self._set_place(limit, EPOCH)
-        self.next_turn = self._turn_of(other, limit, replace(limiter, places=(other,)))
-
-    def _set_place(self, limit: _Limit, until: datetime) -> None:
-        with suppress(TransientError):  # Only the order of turns depends on it.
-            self.store.limiters.set_place(limit.key, Place(self._queue, limit.limiter.last_tenant, until))
-
-    def _waiting(self, limit: _Limit, tenant_id: str, count: int, skipped: list[str]) -> Sequence[Mapping[str, Any]]:
-        tenant = None if self.across_tenants else tenant_id
-        size = self._batch.size + 1 if self._batch else 2 * count + _SPARE_OFFERS
-        if limit.due is not None:
-            return next_waiting(limit.due, limit.limiter, tenant, skipped)[:size]
-        return self.store.limiters.waiting(limit.limiter, self._queue, size, tenant, skipped)
-
-    def _claim_permitted(
-        self, limits: Sequence[_Limit], documents: Sequence[Mapping[str, Any]], wanted: int
-    ) -> Claim | None:
         runtime = self._runtime
         claim_id = runtime.entropy.token()
-        tenant_id = documents[0]["tenant_id"]
-        first = limits[0]
-        now = first.limiter.now
-        batch = documents if self._batch else ()
-        if batch:
-            documents = [max(batch, key=lambda document: str(document["_id"]))]
-        most = 1 if batch or any(document.get("runs_alone") for document in documents) else min(wanted, _MAX_STARTS)
-        count = min(limit.limiter.available(limit.quota, most) for limit in limits)
-        interval = timedelta(seconds=1 / first.quota.rate if first.quota.rate else 0)
-        waits_until = now + interval + PLACE_KEPT if min(wanted, len(documents)) > count else EPOCH
-        more = True
-        granted = 0
-        for limit in limits:
-            is_own = limit is first and self._quota is not None
-            request = PermitRequest(
-                quota=limit.quota,
-                tenant_id=tenant_id,
+        now = limits[0].limiter.now
+        rows = self._grant(limits, claim_id, wanted)
+        self._note_waits()
+        unused = Counter(self.key(row["tenant_id"]) for row in rows)
+        if rows and self._has_two_limits:
+            by_tenant = _by_tenant(rows)
+            for slots in self._free_slots:
+                slots.offers = by_tenant.get(slots.tenant_id, ())
+                slots.count = len(slots.offers)
+            rows = self._grant([slots for slots in self._free_slots if slots.count], claim_id, wanted)
+        tenant_ids = list(_by_tenant(rows))
+        if self._batch:
+            rows = [row for tenant_id in tenant_ids for row in waiting[tenant_id]]
+        claim = None
+        if rows:
+            reserved = Reservation(claim_id, rows, now, is_batch=bool(self._batch))
+            claim = self.store.group(tenant_ids).effects.claim_due(
+                len(rows),
+                worker=runtime.worker,
+                lease=runtime.limits.effect_lease,
                 queue=self._queue,
-                count=count,
-                offers=[Permit(document["_id"], claim_id, now + RESERVED_FOR) for document in documents],
-                ended=limit.ended,
-                waits_until=waits_until if is_own else EPOCH,
-                most_permits=len(limit.limiter.permits) + 1 if is_own and batch else 0,
+                reserved=reserved,
             )
-            after = self.store.limiters.grant(limit.key, request)
-            if is_own:
-                after = after.seen_from(self._queue)
-                self._note(limit, after)
-            more = more and bool(after.available(limit.quota, 1))
-            permitted = {permit.effect_id for permit in after.permits if permit.claim_id == claim_id}
-            documents = [document for document in documents if document["_id"] in permitted]
-            granted = granted or len(documents)  # The first limit is the one that can have a rate.
-            if not documents:
-                self.refund(tenant_id, granted, now)
-                return None
-        claim = self.store.tenant(tenant_id).effects.claim_due(
-            len(batch or documents),
-            worker=runtime.worker,
-            lease=runtime.limits.effect_lease,
-            queue=self._queue,
-            reserved=Reservation(claim_id, batch or documents, now, is_batch=bool(batch)),
-        )
-        refunded = self.refund(tenant_id, max(0, granted - len(claim.effects)), now)
-        return replace(claim, more=more or refunded)
+            unused -= Counter(self.key(effect.tenant_id) for effect in claim.effects)
+        for limit in limits:
+            limit.more |= self.refund(limit.tenant_id, unused[limit.key], now)
+            limit.more &= claim is not None
+        return claim and replace(claim, more=any(limit.more for limit in self.limits))
+
+    def _grant(self, limits: Sequence[QueueLimit], claim_id: str, wanted: int) -> list[Row]:
+        requests = {limit.key: limit.request(claim_id, wanted, is_batch=bool(self._batch)) for limit in limits}
+        granted = self.store.limiters.grant(requests)
+        rows = []
+        for limit in limits:
+            limit.note(granted[limit.key])
+            limit.more = bool(limit.available(1))
+            permitted = {permit.effect_id for permit in limit.limiter.permits if permit.claim_id == claim_id}
+            rows += [row for row in limit.offers if row["_id"] in permitted]
+        return rows
 
     def refund(self, tenant_id: str, count: int, since: datetime) -> bool:
         """Return the rate of permits, granted at or after `since`, whose effects will not begin under them.
@@ -307,32 +296,22 @@ class Admission:
 
     def key(self, tenant_id: str) -> str:
         """Return the key of the limiter of the queue's bot or task, or else of the tenant's slots."""
-        return self._quota.limiter_key(tenant_id) if self._quota else join_key(tenant_id, TENANT_LIMIT)
+        return (self._quota or self._slots).limiter_key(tenant_id)
 
-    def _first_limit(self, tenant_id: str) -> _Limit:
-        if self._quota is None:
-            return self._tenant_limit(tenant_id)
-        limit = self._read(self._runtime.controls.stored.applied(self._quota, tenant_id), tenant_id)
-        return replace(limit, limiter=limit.limiter.seen_from(self._queue))
 
-    def _tenant_limit(self, tenant_id: str) -> _Limit:
-        slots = min(self._runtime.limits.tenant_slots, _MAX_TENANT_SLOTS)
-        return self._read(Quota(TENANT_LIMIT, concurrency=slots, per_tenant=True), tenant_id)
+def _share(limits: Sequence[QueueLimit], wanted: int) -> Sequence[QueueLimit]:
+    """Divide the starts evenly, and return the limits that get any. A reclaimed effect is claimed by itself."""
+    for limit in limits:
+        limit.more = True
+    alone = [limit for limit in limits if any(row.get("runs_alone") for row in limit.offers)]
+    turns = [limit for number in range(wanted) for limit in limits if limit.available(len(limit.offers)) > number]
+    for limit in alone[:1] or turns[:wanted]:
+        limit.count += 1
+    return [limit for limit in limits if limit.count]
 
-    def _read(self, quota: Quota, tenant_id: str) -> _Limit:
-        key = quota.limiter_key(tenant_id)
-        survey = self.store.limiters.survey(key, self._queue, tenant_id if quota.per_tenant else None)
-        limiter = survey.limiter
-        documents = {document["_id"]: document for document in survey.permitted}
-        ended = [permit for permit in limiter.permits if permit.has_ended(documents.get(permit.effect_id), limiter.now)]
-        hold = self._runtime.controls.stored.hold(quota, tenant_id)
-        limiter = limiter.current(quota, hold, ended)
-        is_claiming = any(documents[one.effect_id].get("claim_id") != one.claim_id for one in limiter.permits)
-        return _Limit(key, quota, limiter, ended, survey.due, is_claiming)
 
-    def _paused_tenants(self, known: Collection[str] | None) -> list[str]:
-        if not self.across_tenants:
-            return []
-        if known is not None:
-            return list(known)
-        return [pause.scope.tenant_id for pause in self.store.pauses.all() if pause.scope.kind is PauseKind.TENANT]
+def _by_tenant(rows: Iterable[Row]) -> Waiting:
+    found: dict[str, list[Row]] = {}
+    for row in rows:
+        found.setdefault(row["tenant_id"], []).append(row)
+    return found

@@ -1,30 +1,34 @@
 """Chords: the members that a body waits for, and the part that each reports when it ends.
 
 A write to a chord travels with a call of the `CHECK` task, so it is stored wherever and whenever that call is: with the
-members' calls, in a caller's transaction, or with a member's fenced outcome. The check runs after that commit. No
-counter is shared, so members never conflict with each other.
+members' calls, in a caller's transaction, or with a member's fenced outcome. The check follows that commit. No
+counter is shared, so members never conflict with each other. The worker that stores a success makes the check itself,
+and the stored call runs only if that worker fails to.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import json
+from dataclasses import dataclass, replace
+from datetime import timedelta
 from enum import StrEnum
 from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from outbox_core.effects.flow import unlimited_queue
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.model import Effect, NewTask
 from outbox_core.effects.steps import plain_message
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from datetime import timedelta
 
     from outbox_core.common.system import Entropy
     from outbox_core.effects.places import Place
 
 CHECK = "outbox.chord_check"
 END = "outbox.chord_end"
+
+_CHECK_DELAY = timedelta(seconds=5)
 
 Shape: TypeAlias = "Sequence[str | Shape]"
 """The members' task ids in the order of their results. A member that ends in a group is a nested list."""
@@ -107,6 +111,14 @@ class ChordState(StrEnum):
     ENDED = "ended"
 
 
+class ChordCheck(NamedTuple):
+    """The state of a chord in its current round."""
+
+    chord_id: str
+    state: ChordState
+    round: str
+
+
 @dataclass(frozen=True, slots=True)
 class Chord:
     """A stored chord. `shape` includes the added members, and `parts` has those that have ended, by task id."""
@@ -114,6 +126,7 @@ class Chord:
     body: str
     shape: Shape
     parts: Mapping[str, Part]
+    head: ChordHead
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +172,28 @@ def check_call(
         queue=unlimited_queue(queue),
         chord_write=write,
     )
+
+
+def ending_call(check: NewTask | Effect, message: str, found: ChordCheck) -> NewTask:
+    """Return the call that ends a chord, with the queue and headers of its check."""
+    return NewTask(
+        tenant_id=check.tenant_id,
+        task_id=end_task_id(found.chord_id, found.state, found.round),
+        bot_id=END,
+        message=plain_message(found.chord_id, found.state is ChordState.SUCCEEDED, headers=json.loads(message)),
+        queue=unlimited_queue(check.queue),
+        trace=check.trace,
+    )
+
+
+def with_deferred_checks(calls: Sequence[NewTask]) -> tuple[list[NewTask], dict[tuple[str, str], NewTask]]:
+    """Delay the checks that follow a success. Returns all calls, and those checks by tenant and chord."""
+    checks = {}
+    for call in without_needless_checks(calls):
+        if isinstance(call.chord_write, Part) and call.chord_write.succeeded:
+            checks[call.tenant_id, call.chord_write.chord_id] = call
+    ids = {call.task_id for call in checks.values()}
+    return [replace(call, due=_CHECK_DELAY) if call.task_id in ids else call for call in calls], checks
 
 
 def without_needless_checks(tasks: Sequence[NewTask]) -> list[NewTask]:

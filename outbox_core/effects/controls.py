@@ -21,6 +21,9 @@ _NOTICE = timedelta(seconds=2)
 _LONGEST_WAIT = timedelta(seconds=30)
 """A worker does not learn that another one has returned unused rate, so it asks again after this long."""
 
+_UNKNOWN_WAIT = timedelta(seconds=15)
+"""How often a worker claims some calls of a task that it lacks, to log them and to end those that have expired."""
+
 _MAX_WAITS = 100_000
 
 
@@ -43,10 +46,11 @@ class Override:
 
 @dataclass(frozen=True, slots=True)
 class Controls:
-    """The overrides and holds, by the keys of their limiters."""
+    """The overrides and holds, by the keys of their limiters. Any change gives another `version`."""
 
     overrides: Mapping[str, Override] = field(default_factory=dict)
     holds: Mapping[str, Hold] = field(default_factory=dict)
+    version: int = field(default=0, compare=False)
 
     def applied(self, quota: Quota, tenant_id: str) -> Quota:
         """Return the limit that is in force. A tenant's override wins over the one for all tenants."""
@@ -74,6 +78,7 @@ class KnownControls:
         self.stored = Controls()
         self._read_at = EPOCH
         self._waits: dict[str, datetime] = {}
+        self._unknown: dict[str, datetime] = {}
         self._filling: dict[str, dict[str, datetime]] = {}
 
     @property
@@ -88,7 +93,7 @@ class KnownControls:
         self._read_at = now
         holds = ((hold, stored.holds.get(key, _NO_HOLD)) for key, hold in before.holds.items())
         is_released = any(old.until > max(new.until, now + _NOTICE) for old, new in holds)
-        is_changed = stored.overrides != before.overrides
+        is_changed = stored is not before and stored.overrides != before.overrides
         if is_changed or len(self._waits) > _MAX_WAITS:
             self._waits = {}
         return is_released or is_changed
@@ -101,6 +106,14 @@ class KnownControls:
         else:
             self._waits.pop(key, None)
 
+    def note_unknown(self, queue: str, now: datetime) -> None:
+        """Note that this process has no code for the effects of a stored queue."""
+        self._unknown[queue] = now + _UNKNOWN_WAIT
+
+    def is_unknown(self, queue: str) -> bool:
+        """Return whether that was noted recently."""
+        return self._unknown.get(queue, EPOCH) > self._read_at
+
     def note_filling(self, queue: str, tenant_id: str, now: datetime, wait_s: float) -> None:
         """Note how long a tenant's batch waits for more calls."""
         filling = self._filling.setdefault(queue, {})
@@ -110,7 +123,7 @@ class KnownControls:
 
     def note_new_calls(self, queue: str = "", tenant_id: str = "") -> None:
         """Note that a batch, or without arguments any, may now be full."""
-        if queue:
+        if tenant_id:
             self._filling.get(queue, {}).pop(tenant_id, None)
         else:
             self._filling = {}

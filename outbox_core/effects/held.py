@@ -86,6 +86,11 @@ class HeldJobs:
         """The number of outcomes that wait for `write_outcomes`."""
         return len(self._finished)
 
+    @property
+    def has_unreleased(self) -> bool:
+        """Whether `release` has anything to do."""
+        return bool(self._releasing or self._unused)
+
     def is_behind(self) -> bool:
         """Return whether outcomes are stored more slowly than jobs finish. Their leases are no longer renewed."""
         limits = self._runtime.limits

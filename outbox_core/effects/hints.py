@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from outbox_core.common.ids import task_key
+from outbox_core.effects.chords import without_needless_checks
+from outbox_core.effects.model import DueEffect
 from outbox_core.effects.states import MATERIALIZE
 from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Sequence
     from datetime import datetime
 
     from outbox_core.effects.model import NewEffect, NewTask
-    from outbox_core.store import TenantStore
+    from outbox_core.effects.store import EffectWriter
 
 
 _log = logging.getLogger("outbox.ordering")
@@ -27,6 +31,7 @@ class Hints(Protocol):
     `token` is always None. These methods are optional, because applications may implement this protocol:
 
     - `tasks(tenant_id, queue, token, seconds)` announces effects that are due in a queue after a delay.
+    - `due(effect)` receives a `DueEffect` instead, if its id is known.
     - `permit_freed(tenant_id, queue)` announces that the effects of a stored queue may be able to get a permit.
     - `unblock(tenant_id)` announces effects that wait for an ordering key.
     - `when(ready, send)` calls `send` soon after `ready()` becomes true.
@@ -96,52 +101,52 @@ def hint_unblock(hints: Hints, tenant_id: str) -> None:
         send(tenant_id)
 
 
-def hint_tasks(hints: Hints, tasks: Iterable[NewTask], now: datetime) -> None:
+def _hint_due(hints: Hints, effect: DueEffect, sent: set[object]) -> None:
+    """Announce an effect by its id if the hints support that, and otherwise its queue, unless that is in `sent`."""
+    place = (effect.tenant_id, effect.queue, effect.delay_s)
+    if not effect.delay_s and (send := getattr(hints, "due", None)):
+        send(effect)
+    elif place not in sent:
+        sent.add(place)
+        hint_queue(hints, *place)
+
+
+def hint_tasks(hints: Hints, tasks: Sequence[NewTask], now: datetime) -> None:
     """Announce committed tasks."""
-    due: dict[tuple[str, str, float], None] = {}
-    ordered: dict[str, None] = {}
-    for task in tasks:
-        delay_s = task.delay(now).total_seconds()
-        if task.key:
-            ordered[task.tenant_id] = None
-        if delay_s or not task.key:
-            due[task.tenant_id, task.queue, delay_s] = None
-    for tenant_id in ordered:
+    for tenant_id in dict.fromkeys(task.tenant_id for task in tasks if task.key):
         hint_unblock(hints, tenant_id)
-    for tenant_id, queue, delay_s in due:
-        hint_queue(hints, tenant_id, queue, delay_s)
+    sent: set[object] = set()
+    for task in without_needless_checks(tasks):
+        delay_s = task.delay(now).total_seconds()
+        if delay_s or not task.key:
+            effect_id = "" if task.unique else task_key(task.tenant_id, task.task_id)  # It may have been merged.
+            _hint_due(hints, DueEffect(task.tenant_id, task.queue, delay_s, effect_id), sent)
 
 
-def hint_effects(store: TenantStore, hints: Hints, effects: Collection[NewEffect], now: datetime) -> None:
-    """Announce a tenant's new effects, and unblock those with an ordering key."""
-    due: dict[tuple[str, float], None] = {}
+def hint_effects(writer: EffectWriter, hints: Hints, effects: Collection[NewEffect], now: datetime) -> None:
+    """Announce new effects, and unblock those with an ordering key."""
+    due: dict[tuple[str, str, float], None] = {}
     for effect in effects:
         if effect.not_before or effect.birth is MATERIALIZE:
             queue = effect.placement.queue if effect.placement else ""
             delay = (effect.not_before or now) - now
-            due[queue, max(0.0, delay.total_seconds())] = None
-    for queue, delay_s in due:
-        hint_queue(hints, store.tenant_id, queue, delay_s)
+            due[effect.tenant_id, queue, max(0.0, delay.total_seconds())] = None
+    for tenant_id, queue, delay_s in due:
+        hint_queue(hints, tenant_id, queue, delay_s)
     ordered = [effect.effect_id for effect in effects if effect.placement and effect.placement.key]
     if ordered:
-        unblock(store, hints, ordered)
+        unblock(writer, hints, ordered)
 
 
-def unblock(store: TenantStore, hints: Hints, effect_ids: Collection[str] = ()) -> frozenset[str]:
-    """Pass a tenant's free ordering keys to their next effects. Announces their queues and returns them."""
+def unblock(writer: EffectWriter, hints: Hints, effect_ids: Collection[str] = ()) -> frozenset[str]:
+    """Pass free ordering keys to their next effects. Announces those, and returns their queues."""
     try:
-        unblocked = store.effects.unblock(effect_ids)
+        unblocked = writer.unblock(effect_ids, partial(_hint_due, hints, sent=set()))
     except OutboxError as error:
-        _log.info(
-            "tenant %s: could not release the next calls of its ordering keys; a periodic check will retry: %s",
-            store.tenant_id,
-            error,
-        )
+        _log.info("could not release the next calls of ordering keys; a periodic check will retry: %s", error)
         return frozenset()
-    for queue in sorted(unblocked.queues):
-        hint_queue(hints, store.tenant_id, queue)
-    if unblocked.more:
-        hint_unblock(hints, store.tenant_id)
+    for tenant_id in unblocked.more:
+        hint_unblock(hints, tenant_id)
     return unblocked.queues
 
 

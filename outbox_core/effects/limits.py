@@ -225,25 +225,15 @@ class QueueUse(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """A limiter, and what `LimiterStore.permitted` returns for it.
+    """Limiters by key, and the effects that have their permits by id.
 
-    If few effects are due in the queue, `due` may hold them all, in claim order.
+    `due` are some of a queue's due effects in claim order. If it `is_complete`, there are no others.
     """
 
-    limiter: Limiter
-    permitted: Sequence[Mapping[str, Any]]
-    due: Sequence[Mapping[str, Any]] | None = None
-
-
-def next_waiting(
-    due: Sequence[Mapping[str, Any]], limiter: Limiter, tenant_id: str | None, paused: Collection[str]
-) -> list[Mapping[str, Any]]:
-    """Select from all of a queue's due effects as `LimiterStore.waiting` does."""
-    permitted = {permit.effect_id for permit in limiter.permits}
-    waiting = [effect for effect in due if effect["_id"] not in permitted]
-    tenants = {effect["tenant_id"] for effect in waiting}.difference(paused)
-    chosen = tenant_id or min(tenants, key=lambda one: (one <= limiter.last_tenant, one), default=None)
-    return [effect for effect in waiting if effect["tenant_id"] == chosen]
+    limiters: Mapping[str, Limiter]
+    permitted: Mapping[str, Mapping[str, Any]]
+    due: Sequence[Mapping[str, Any]]
+    is_complete: bool
 
 
 class LimiterStore(Protocol):
@@ -255,22 +245,22 @@ class LimiterStore(Protocol):
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
         """Return the effects that have the limiter's permits, including writes that are not on a majority yet."""
 
-    def survey(self, key: str, queue: str, tenant_id: str | None) -> Survey:
-        """Read what a claim from a stored queue needs, in one command. `tenant_id` is the limiter's, if any."""
+    def survey(self, keys: Collection[str], queue: str, tenant_ids: Collection[str] | None) -> Survey:
+        """Read what a claim from a stored queue needs, in one command. `tenant_ids` are the limiters', if any."""
+
+    def due_tenants(self, queue: str, now: datetime) -> Sequence[str]:
+        """Return the tenants that have due pending effects in a stored queue."""
 
     def waiting(
-        self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
+        self, limiters: Sequence[Limiter], queue: str, limit: int, tenant_ids: Sequence[str]
     ) -> Sequence[Mapping[str, Any]]:
-        """Return a tenant's due pending effects without a permit, in claim order.
+        """Return up to `limit` due pending effects of each tenant in claim order, except those that have a permit."""
 
-        Without `tenant_id`, use the next tenant after the limiter's last one that has any and is not `paused`.
-        """
+    def grant(self, requests: Mapping[str, PermitRequest]) -> Mapping[str, Limiter]:
+        """Grant as much of each limiter's request as `Limiter.available` allows, atomically. Returns the new states."""
 
-    def grant(self, key: str, request: PermitRequest) -> Limiter:
-        """Atomically grant as much of a request as `Limiter.available` allows, and return the new state."""
-
-    def set_place(self, key: str, place: Place) -> None:
-        """Set how long a queue waits at its place. One that has never been served gets the first."""
+    def set_places(self, places: Mapping[str, Place]) -> None:
+        """Set how long a queue waits at its place in each limiter. One that has never been served gets the first."""
 
     def refund(self, key: str, count: int, since: datetime) -> None:
         """Atomically set `owed` to `Limiter.refunded`. It must not be repeated after an error."""

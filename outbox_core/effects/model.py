@@ -284,7 +284,10 @@ class Effect:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """A claim of `rows` that were chosen at server time `at`, by a limit or because they were announced."""
+    """A claim of `rows` that were chosen at server time `at`, by a limit or because they were announced.
+
+    A row with `may_be_locked` is left out if it is locked. With `is_batch`, each tenant's rows are a batch.
+    """
 
     claim_id: str
     rows: Sequence[Mapping[str, Any]]
@@ -292,12 +295,26 @@ class Reservation:
     is_batch: bool = False
 
 
+class DueEffect(NamedTuple):
+    """A tenant has an effect that is due in a stored queue after a delay. Without `effect_id`, it may have several.
+
+    A claim must first check that a task which `is_unique` is not locked.
+    """
+
+    tenant_id: str
+    queue: str = ""
+    delay_s: float = 0.0
+    effect_id: str = ""
+    is_unique: bool = False
+    took_key: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class Unblocked:
-    """The queues of the effects that took their ordering keys. If `more`, other keys remain to be checked."""
+    """The queues of the effects that took their ordering keys, and the tenants that may have `more` keys to check."""
 
     queues: frozenset[str]
-    more: bool
+    more: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -187,7 +187,6 @@ class TransitionValues:
 
     claim_id: str = ""
     worker: str = ""
-    batch_size: int = 0
     duration: timedelta = timedelta(0)
     outcome: str = ""
     error: str = ""

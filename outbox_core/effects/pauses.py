@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from outbox_core.common.ids import ALL_TENANTS, as_id, is_built_in, is_id, join_key, require_id, task_bot_id
 from outbox_core.errors import InvalidInputError
@@ -190,6 +190,14 @@ def scopes_of_subscription(tenant_id: str, sub_id: str, bot_id: str) -> tuple[Sc
         Scope(PauseKind.BOT, tenant_id, bot_id),
         Scope(PauseKind.BOT, "", bot_id),
     )
+
+
+class Unrunnable(NamedTuple):
+    """The calls of a task in a stored queue that a `pause` holds or, without one, that a worker has no code for."""
+
+    queue: str
+    bot_id: str
+    pause: Scope | None = None
 
 
 def holds(pauses: Iterable[Scope], sub_id: str, bot_id: str) -> bool:

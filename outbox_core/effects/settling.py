@@ -8,21 +8,23 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import task_key
+from outbox_core.effects.chords import ChordState, ending_call, with_deferred_checks
 from outbox_core.effects.ending import follow_ons_of_revoked, storing_revoked
 from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot
 from outbox_core.effects.hints import hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
 from outbox_core.effects.outcomes import DropReason, Failed, settlement
 from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
-from outbox_core.errors import ClaimLostError, ContentionError, InvalidInputError, TransientError
+from outbox_core.errors import ClaimLostError, ContentionError, InvalidInputError, OutboxError, TransientError
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Count
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Job, Stores
-    from outbox_core.effects.model import Claim, Effect, NewTask
+    from outbox_core.effects.model import Claim, NewTask
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("outbox.slice")
 
-_MAX_PER_TRANSACTION = 50
+_MAX_PER_TRANSACTION = 100
 
 
 @dataclass(eq=False, slots=True)
@@ -44,6 +46,7 @@ class Finished:
     committed: bool = False
     written: bool = False
     timing: Timing | None = None
+    is_retry: bool = False
 
 
 class OutcomeWriter:
@@ -79,7 +82,9 @@ class OutcomeWriter:
             if one.committed:
                 self._note_settled(one)
             elif one.follow_ons:
-                with_tasks[effect.tenant_id].append(one)
+                # After a failure, tenants are written apart, so that one whose shard is down delays no other.
+                with_tasks[effect.tenant_id if one.is_retry else ""].append(one)
+                one.is_retry = True
             else:
                 if earlier := plain.get(effect.effect_id):  # This worker lost the effect and claimed it again.
                     self._write_plain([earlier])
@@ -95,24 +100,20 @@ class OutcomeWriter:
     def _write_plain(self, finished: Sequence[Finished]) -> None:
         if not finished:
             return
-        settlements = {one.job: one.settlement for one in finished}
-        claims = [
-            (claim, {job.effect.effect_id: settlements[job] for job in jobs}) for claim, jobs in by_claim(settlements)
-        ]
-        owned = self.effects_of(settlements).settle_claims(claims).owned
+        owned = self.effects_of(one.job for one in finished).settle_claims(_claims(finished)).owned
         for one in finished:
             if one.job.effect.effect_id in owned:
                 self._note_settled(one)
             else:
                 self._note_fenced_out(one)
 
-    def _write_with_tasks(self, tenants: Iterable[Sequence[Finished]]) -> None:
-        """Write each tenant's outcomes in one transaction, or separately if one of them prevents that.
+    def _write_with_tasks(self, groups: Iterable[Sequence[Finished]]) -> None:
+        """Write each group of outcomes in one transaction, or separately if one of them prevents that.
 
         Follow-on tasks commit with the fenced outcome, so a stale or repeated run adds none, whatever their ids.
         """
         failure = None
-        for finished in tenants:
+        for finished in groups:
             for start in range(0, len(finished), _MAX_PER_TRANSACTION):
                 try:
                     self._commit_or_split(finished[start : start + _MAX_PER_TRANSACTION])
@@ -123,19 +124,16 @@ class OutcomeWriter:
             raise failure
 
     def _commit_or_split(self, finished: Sequence[Finished]) -> None:
-        """Commit the outcomes together. If one of them is refused, commit each by itself."""
+        """Commit the outcomes together. If one of them is refused, commit each half by itself."""
         try:
             self._commit(finished)
         except (ClaimLostError, InvalidInputError, ContentionError) as error:
             if len(finished) > 1:
-                self._write_with_tasks([one] for one in finished)
+                self._write_with_tasks([finished[: len(finished) // 2], finished[len(finished) // 2 :]])
             elif isinstance(error, ContentionError):
                 raise
             else:
                 self._write_refused(finished[0], error)
-            return
-        for one in finished:
-            self._note_settled(one)
 
     def _write_refused(self, one: Finished, error: Exception) -> None:
         """Settle without the follow-on tasks, because they are invalid or the claim no longer holds the effect.
@@ -149,19 +147,45 @@ class OutcomeWriter:
         self._write_plain([one])
 
     def _commit(self, finished: Sequence[Finished]) -> None:
-        store = self._stores(finished[0].job.effect.tenant_id)
-        with store.transactions.begin() as transaction:
-            calls: list[NewTask] = []
-            for one in finished:
-                calls += settle_with(store, self._runtime, transaction, one.job, one.settlement, one.follow_ons)
+        runtime = self._runtime
+        first = finished[0].job
+        effects = self.effects_of(one.job for one in finished)
+        ids = {(call.tenant_id, call.task_id) for one in finished for call in one.follow_ons}
+        if len({task_id for _, task_id in ids}) < len(ids):
+            raise InvalidInputError("the calls of two tenants have one id, so they cannot be stored together")
+        with self._stores(first.effect.tenant_id).transactions.begin() as transaction:
+            calls, checks = with_deferred_checks(settle_with(effects, runtime, transaction, finished))
             # Second, because a replacement takes over the id of the task that it replaces.
-            store.effects.enqueue(calls, transaction)
+            effects.enqueue(calls, transaction)
             transaction.commit()
+        for one in finished:
+            one.follow_ons = ()
+            self._note_settled(one)
+        hint_tasks(runtime.hints, calls, first.now())
+        if checks:
+            with suppress(OutboxError):  # The stored checks then run as tasks.
+                self._check_chords(effects, checks)
+
+    def _check_chords(self, effects: EffectWriter, checks: Mapping[tuple[str, str], NewTask]) -> None:
+        """Do what these stored checks would. A chord that has ended is left to its check."""
+        found = {
+            key: one for key, one in effects.chord_checks(checks.keys()).items() if one.state is not ChordState.ENDED
+        }
+        ends = [
+            ending_call(checks[key], checks[key].message, one)
+            for key, one in found.items()
+            if one.state is not ChordState.WAITING
+        ]
+        if ends:
+            hint_tasks(self._runtime.hints, ends, effects.enqueue(ends).at)
+        effects.end_checks([task_key(checks[key].tenant_id, checks[key].task_id) for key in found])
 
     def _note_settled(self, one: Finished) -> None:
         one.written = True
         self.settled += 1
         self._runtime.meters.settled(one.job.effect, one.settlement, one.timing)
+        if frees_permit(self._runtime, one.job):
+            hint_permit(self._runtime.hints, one.job.effect.tenant_id, one.job.effect.queue)
         if one.settlement.edge.target is State.FAILED:
             ending = "was dead-lettered" if one.job.effect.call is None else "has failed, and is kept for a retry"
             _warn(one.job, f"{ending}: {one.settlement.error}")
@@ -180,13 +204,12 @@ class OutcomeWriter:
     def _pass_on(self, written: Sequence[Finished]) -> None:
         """Announce the work that these outcomes made due, and pass on their ordering keys."""
         runtime = self._runtime
-        with_keys: dict[str, list[Effect]] = defaultdict(list)
-        with_permits: dict[tuple[str, str], None] = {}
+        with_keys: list[Job] = []
         for one in written:
             effect = one.job.effect
             settled = one.settlement
             if effect.ordering_key or (settled.placement and settled.placement.key):
-                with_keys[effect.tenant_id].append(effect)
+                with_keys.append(one.job)
             if settled.placement and not settled.placement.key:
                 hint_queue(runtime.hints, effect.tenant_id, settled.placement.queue)
             elif settled.edge in (RETRY, RETRY_LATER, RETRY_TASK, SUSPEND):
@@ -198,52 +221,54 @@ class OutcomeWriter:
                 hint_tasks(runtime.hints, one.follow_ons, one.job.now())
             if effect.ordering_key and settled.outcome == DropReason.REPLACED:
                 hint_unblock(runtime.hints, effect.tenant_id)  # Another effect of its key may carry its flag now.
-            if frees_permit(runtime, one.job):
-                with_permits[effect.tenant_id, effect.queue] = None
-        for tenant_id, queue in with_permits:
-            hint_permit(runtime.hints, tenant_id, queue)
-        for tenant_id, effects in with_keys.items():
+        if with_keys:
             # An ordered launch has also settled others, and has stored their tasks.
-            has_group = any(effect.ordering_key.startswith(LAUNCH_KEYS) for effect in effects)
-            effect_ids = [] if has_group else [effect.effect_id for effect in effects]
-            self.unblocked_queues |= unblock(self._stores(tenant_id), runtime.hints, effect_ids)
+            has_group = any(job.effect.ordering_key.startswith(LAUNCH_KEYS) for job in with_keys)
+            effect_ids = [] if has_group else [job.effect.effect_id for job in with_keys]
+            self.unblocked_queues |= unblock(self.effects_of(with_keys), runtime.hints, effect_ids)
 
     def _report_unread(self, written: Sequence[Finished]) -> None:
-        by_tenant: dict[str, list[str]] = defaultdict(list)
+        jobs = []
         for one in written:
-            effect = one.job.effect
-            workflow = effect.call and effect.call.workflow
+            workflow = one.job.effect.call and one.job.effect.call.workflow
             may_have_signals = one.job.result.has_steps or (workflow and workflow.received)
             if may_have_signals and one.settlement.edge.target is State.DONE:
-                by_tenant[effect.tenant_id].append(effect.event_id)
-        for tenant_id, task_ids in by_tenant.items():
-            report_unread_signals(self._stores(tenant_id), task_ids)
+                jobs.append(one.job)
+        if jobs:
+            _log_unread(self.effects_of(jobs), [job.effect.effect_id for job in jobs])
+
+
+def _claims(finished: Sequence[Finished]) -> list[tuple[Claim, dict[str, Settlement]]]:
+    settlements = {one.job: one.settlement for one in finished}
+    return [(claim, {job.effect.effect_id: settlements[job] for job in jobs}) for claim, jobs in by_claim(settlements)]
 
 
 def settle_with(
-    store: TenantStore,
-    runtime: Runtime,
-    transaction: Transaction,
-    job: Job,
-    settled: Settlement,
-    follow_ons: Sequence[NewTask],
-) -> Sequence[NewTask]:
-    """Write an outcome in a transaction, and return the calls to store with it. Raises ClaimLostError."""
-    effect = job.effect
-    is_revoked = store.effects.settle_in(transaction, job.claim, effect.effect_id, settled)
-    if not is_revoked or settled.outcome == DropReason.REVOKED:
-        return follow_ons
-    calls = follow_ons_of_revoked(runtime.entropy, effect, follow_ons)
-    if settled.replaced_by:
-        queue = broker_queue(effect.queue)
-        calls.append(storing_revoked(runtime.entropy, effect.tenant_id, queue, [[effect.event_id, effect.bot_id, ""]]))
+    effects: EffectWriter, runtime: Runtime, transaction: Transaction, finished: Sequence[Finished]
+) -> list[NewTask]:
+    """Write outcomes in a transaction, and return the calls to store with them. Raises ClaimLostError."""
+    revoked = effects.settle_in(transaction, _claims(finished)) if finished else ()
+    calls: list[NewTask] = []
+    for one in finished:
+        effect = one.job.effect
+        if effect.effect_id not in revoked or one.settlement.outcome == DropReason.REVOKED:
+            calls += one.follow_ons
+            continue
+        calls += follow_ons_of_revoked(runtime.entropy, effect, one.follow_ons)
+        if one.settlement.replaced_by:
+            tasks = [[effect.event_id, effect.bot_id, ""]]
+            calls.append(storing_revoked(runtime.entropy, effect.tenant_id, broker_queue(effect.queue), tasks))
     return calls
 
 
 def report_unread_signals(store: TenantStore, task_ids: Sequence[str]) -> None:
     """Log the signals that these tasks have accepted, and ended without reading."""
+    _log_unread(store.effects, [task_key(store.tenant_id, task_id) for task_id in task_ids])
+
+
+def _log_unread(effects: EffectWriter, effect_ids: Sequence[str]) -> None:
     with suppress(TransientError):
-        for task_id, names in store.effects.unread_signals(task_ids).items():
+        for task_id, names in effects.unread_signals(effect_ids).items():
             listed = ", ".join(map(repr, dict.fromkeys(names)))
             _log.warning("task %s has ended without reading %d of its signals: %.500s", task_id, len(names), listed)
 

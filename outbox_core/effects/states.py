@@ -124,6 +124,7 @@ RENEW = Edge(name="renew", sources=_CLAIMED, target=State.CLAIMED, not_before=No
 MARK_CONSUMED = Edge(name="mark_consumed", sources=_CLAIMED, target=State.CLAIMED, consumed=Flag.SET, promise="E36")
 DEAD_LETTER_HUNG = Edge(name="park_hung", sources=_CLAIMED, target=State.FAILED, remembered=True, promise="E29")
 DONE = Edge(name="done", sources=_CLAIMED, target=State.DONE, done_at=Flag.SET, promise="E35")
+CHECKED = Edge(name="checked", sources=_PENDING, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, promise="T10")
 DROP = Edge(name="drop", sources=_CLAIMED, target=State.DONE, done_at=Flag.SET, promise="E34")
 REFUSE = Edge(name="refuse", sources=_CLAIMED, target=State.FAILED, remembered=True, promise="E24")
 RETRY = Edge(name="retry", sources=_CLAIMED, target=State.PENDING, attempts=Attempts.SPEND, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, remembered=True, promise="E33")  # noqa: E501

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 from outbox_core.effects.chunks import CHUNK_CHECK
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.chords import Chord, ChordHead, ChordState
+    from outbox_core.effects.chords import Chord, ChordCheck, ChordHead
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
     from outbox_core.effects.leases import Held, Renewal
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import (
         Attributes,
         Claim,
+        DueEffect,
         Effect,
         Enqueued,
         NewEffect,
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
         Unblocked,
     )
     from outbox_core.effects.outcomes import Settlement, TransitionValues
-    from outbox_core.effects.pauses import Scope
+    from outbox_core.effects.pauses import Scope, Unrunnable
     from outbox_core.effects.steps import Caller, Recipient, Signal, StoredStep
 
 
@@ -90,7 +91,7 @@ class EffectWriter(Protocol):
         Waiting ones become due, so that a worker drops them. With `terminate`, the runs of claimed ones are ended.
         """
 
-    def claim_due(
+    def claim_due(  # noqa: PLR0913 - each narrows the claim
         self,
         limit: int,
         *,
@@ -100,12 +101,13 @@ class EffectWriter(Protocol):
         queue: str = "",
         reserved: Reservation | None = None,
         suspects: bool = True,
+        skipped: Collection[Unrunnable] = (),
     ) -> Claim:
         """Claim up to `limit` due pending effects of a queue, by rank and then in due order, under a new claim_id.
 
         If the oldest was reclaimed, it is claimed by itself, so that one that kills its worker does not always meet the
         same batch (E28). Otherwise the batch is filled from the others. Without `suspects`, those that have
-        `expired_twice` are skipped.
+        `expired_twice` are left out, as the `skipped` tasks are.
 
         `crowded` reduces contention between workers: if four times `limit` are due, an eighth of the batch is the
         oldest and the rest is sampled. `Claim.lost` reports contention.
@@ -140,6 +142,30 @@ class EffectWriter(Protocol):
         record overwrites only one from the same or an older claim.
         """
 
+    def chord_checks(self, chords: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], ChordCheck]:
+        """Read the state of each tenant's chord, unless it has expired. Reads one member of a chord that waits."""
+
+    def end_checks(self, effect_ids: Collection[str]) -> None:
+        """Mark the stored checks of chords as done, unless they have been claimed."""
+
+    def settle_in(
+        self, transaction: Transaction, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]
+    ) -> Collection[str]:
+        """Like `settle_claims`, in a transaction. Returns the ids of the tasks that have been revoked.
+
+        Raises ClaimLostError if a claim no longer holds its effect. The caller must then abort the transaction.
+        """
+
+    def unread_signals(self, effect_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
+        """Return the names of the signals that each of these tasks has ended without reading, if there are any."""
+
+    def unblock(self, effect_ids: Collection[str] = (), announce: Callable[[DueEffect], object] = ...) -> Unblocked:
+        """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.
+
+        With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks. `announce`
+        receives each effect as soon as it is pending.
+        """
+
 
 class EffectStore(EffectWriter, Protocol):
     """One consistency boundary: effects and run records. Every call may raise TransientError.
@@ -152,9 +178,6 @@ class EffectStore(EffectWriter, Protocol):
 
     def chunks(self, chunk_ids: Sequence[str]) -> Mapping[str, str]:
         """Return the text of each of these chunks that exists."""
-
-    def chord_state(self, chord_id: str) -> ChordState:
-        """Return whether a chord waits, or which ending is due. Reads one index key while it waits."""
 
     def chord_head(self, chord_id: str) -> ChordHead | None:
         """Read a chord without its members, or return None if it has expired."""
@@ -200,9 +223,6 @@ class EffectStore(EffectWriter, Protocol):
     ) -> bool:
         """Like `deliver`, for a call that has ended. With `idle`, the task must not have run since it was read."""
 
-    def unread_signals(self, task_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
-        """Return the names of the signals that each of these tasks has ended without reading, if there are any."""
-
     def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[Mapping[str, Any]]:
         """Return the stored fields that link tasks to their chords, their calls and their replacements."""
 
@@ -228,12 +248,6 @@ class EffectStore(EffectWriter, Protocol):
 
     def check(self, effect: NewEffect) -> None:
         """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""
-
-    def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
-        """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.
-
-        With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks.
-        """
 
     def ordered_launches(
         self, transaction: Transaction, sub_ids: Collection[str], keys: Collection[str], limit: int
@@ -266,12 +280,6 @@ class EffectStore(EffectWriter, Protocol):
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         """Mark the effect's labels as consumed, in the transaction that removes them.
-
-        Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
-        """
-
-    def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
-        """Write one effect's run record and settlement in a transaction, and return whether it was revoked.
 
         Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
         """

@@ -7,9 +7,12 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.effects.quotas import Quota
+
+CODE_FIELDS = ("tasks", "limits", "schedules", "declared")
+"""The fields of a report that grow with the application. They are written only when they change."""
 
 RECORD_INTERVAL = timedelta(seconds=10)
 SILENT_AFTER = 3 * RECORD_INTERVAL
@@ -92,8 +95,8 @@ class WorkerStore(Protocol):
     def record(self, report: WorkerReport) -> None:
         """Store a report with the server time, for WORKER_TTL."""
 
-    def all(self) -> Sequence[Worker]:
-        """Return the readable records by name, and those of one name oldest first."""
+    def all(self, without: Collection[str] = ()) -> Sequence[Worker]:
+        """Return the readable records by name, and those of one name oldest first. Fields in `without` are not read."""
 
 
 def current_workers(workers: Sequence[Worker]) -> list[Worker]:

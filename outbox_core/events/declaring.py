@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.effects.pauses import holds
-from outbox_core.effects.workers import GONE_AFTER
+from outbox_core.effects.workers import CODE_FIELDS, GONE_AFTER
 from outbox_core.errors import ContentionError, SubscriptionNotFoundError
 from outbox_core.events.store import Declaration, DeclarationState
 from outbox_core.events.subscriptions import with_declared
@@ -70,6 +70,7 @@ class SubscriptionSync:
         self._store = store
         self._runtime = runtime
         self._is_new = True
+        self._synced_state: object = None
         self._unreported_since: dict[str, float] = {}
         self.routes: Mapping[str, Route] = {}
         self.earlier: Sequence[Worker] = ()
@@ -82,6 +83,19 @@ class SubscriptionSync:
         """Store declarations and routes. Without any subscription, this is one read. May raise TransientError."""
         # After an outage of MongoDB every report is old, so an error starts the count again.
         before, self._unreported_since = self._unreported_since, {}
+        state = self._state() if self.routes else None
+        if state is None or state != self._synced_state:
+            self._synced_state = None
+            self._sync(before)
+            if not (self._is_new or self._unreported_since or self.earlier):
+                self._synced_state = state
+
+    def _state(self) -> object:
+        """Return a value that changes with the live workers and the subscriptions, without reading those."""
+        live = {worker.worker_id for worker in self._store.workers.all(without=CODE_FIELDS) if worker.alive}
+        return live, self._store.declarations.summary(), len(self._runtime.tasks.keys())
+
+    def _sync(self, before: Mapping[str, float]) -> None:
         runtime = self._runtime
         declarations = self._store.declarations
         targets = {name for name in declarations.targets() | self._own.keys() if not runtime.bots.get(name)}

@@ -193,7 +193,7 @@ def _materialize(
     marks = tuple(mark for mark in cursor.marks if mark.last_seq > reached_seq)
     poison = batch.poison.above(reached_seq)
     advanced = store.progress.commit(cursor, seq=reached_seq, marks=marks, poison=poison, entry=entry)
-    _hint_new(store, runtime, batch, new_ids, cursor.now)
+    hint_effects(store.effects, runtime.hints, [one for one in batch.effects if one.effect_id in new_ids], cursor.now)
     if new_ids:
         runtime.meters.count(Count.EFFECTS_CREATED, len(new_ids))
     if not advanced:
@@ -258,10 +258,6 @@ def _refused(batch: Batch, error: RowsRefusedError) -> list[NewEffect]:
     return [effect for effect in batch.effects if effect.effect_id in error.reasons]
 
 
-def _hint_new(store: TenantStore, runtime: Runtime, batch: Batch, new_ids: frozenset[str], now: datetime) -> None:
-    hint_effects(store, runtime.hints, [effect for effect in batch.effects if effect.effect_id in new_ids], now)
-
-
 class _Plan(NamedTuple):
     batch: Batch
     entry: JournalEntry
@@ -283,11 +279,11 @@ def drain_group(
     every tenant failed with one. `materialize` inserts the effects of the shared commands, and returns the new ids.
     """
     group = store.group(tenant_ids)
-    plans = _plan_all(store, runtime, group, len(tenant_ids))
+    plans = _plan_all(store, runtime, group, tenant_ids)
     steps: dict[str, Step] = {}
     errors: dict[str, OutboxError] = {}
     try:
-        steps = _apply(store, runtime, group, plans, materialize) if plans else {}
+        steps = _apply(runtime, group, plans, materialize) if plans else {}
     except UnreachableError:
         raise
     except TransientError as error:
@@ -309,11 +305,15 @@ def drain_group(
     return steps | dict.fromkeys(errors, Step.BLOCKED)
 
 
-def _plan_all(store: Store, runtime: Runtime, group: TenantGroup, tenants: int) -> dict[str, _Plan]:
-    limit = min(_BACKLOG, runtime.limits.event_batch // tenants + 1)
+def _plan_all(store: Store, runtime: Runtime, group: TenantGroup, tenant_ids: Sequence[str]) -> dict[str, _Plan]:
+    limit = min(_BACKLOG, runtime.limits.event_batch // len(tenant_ids) + 1)
     plans = {}
     try:
-        for tenant_id, read in group.read(limit).items():
+        reads = group.read(limit)
+        unread = [tenant_id for tenant_id in tenant_ids if tenant_id not in reads]
+        if len(unread) > 1 and group.add_cursors(unread):
+            reads = group.read(limit)
+        for tenant_id, read in reads.items():
             plan = _plan(store.tenant(tenant_id), runtime, read) if len(read.entries) < limit else None
             if plan is not None:
                 plans[tenant_id] = plan
@@ -336,7 +336,7 @@ def _plan(store: TenantStore, runtime: Runtime, read: Undrained) -> _Plan | None
 
 
 def _apply(
-    store: Store, runtime: Runtime, group: TenantGroup, plans: Mapping[str, _Plan], materialize: Materialize
+    runtime: Runtime, group: TenantGroup, plans: Mapping[str, _Plan], materialize: Materialize
 ) -> dict[str, Step]:
     """Store the effects, then move the cursors. Omits a tenant if the store refused one of its effects."""
     now = min(plan.batch.cursor.now for plan in plans.values())
@@ -348,8 +348,12 @@ def _apply(
         plans = {tenant_id: plan for tenant_id, plan in plans.items() if not _refused(plan.batch, error)}
     if new_ids:
         runtime.meters.count(Count.EFFECTS_CREATED, len(new_ids))
-    for tenant_id, plan in plans.items():
-        _hint_new(store.tenant(tenant_id), runtime, plan.batch, new_ids, now)
+    hint_effects(
+        group.effects,
+        runtime.hints,
+        [one for one in effects if one.effect_id in new_ids and one.tenant_id in plans],
+        now,
+    )
     moved = group.commit({tenant_id: (plan.batch.cursor, plan.entry) for tenant_id, plan in plans.items()})
     runtime.meters.count(Count.EVENTS_DRAINED, sum(plans[tenant_id].batch.length for tenant_id in moved))
     behind = group.clear_undrained({tenant_id: plans[tenant_id].entry.last_seq for tenant_id in moved})

@@ -335,7 +335,8 @@ def promote_card(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome
     def promote(card: Card, transaction: Transaction) -> None:
         if card.bot != subscription.bot_id:
             store.cards.put(replace(card, bot=subscription.bot_id, bot_args=dict(subscription.vars)), transaction)
-        store.effects.settle_in(transaction, job.claim, job.effect.effect_id, Settlement(edge=DONE, outcome=PROMOTED))
+        settlements = {job.effect.effect_id: Settlement(edge=DONE, outcome=PROMOTED)}
+        store.effects.settle_in(transaction, [(job.claim, settlements)])
 
     outcome = _update_card(store, runtime, job, promote)
     if outcome is not None:

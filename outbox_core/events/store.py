@@ -275,6 +275,9 @@ class DeclarationStore(Protocol):
     def put(self, declaration: Declaration) -> bool:
         """Store a declaration with its next revision. Returns False if another process has changed it first."""
 
+    def summary(self) -> object:
+        """Return a small value that changes when a subscription is added, declared again or loses its route."""
+
     def targets(self) -> frozenset[str]:
         """Return the bots and tasks that any subscription names."""
 

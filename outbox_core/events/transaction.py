@@ -15,7 +15,7 @@ from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES
 from outbox_core.effects.outcomes import settlement
 from outbox_core.effects.running import acting_for, assigned, current_transaction
-from outbox_core.effects.settling import settle_with
+from outbox_core.effects.settling import Finished, settle_with
 from outbox_core.errors import ClaimLostError, ContentionError, EventConflictError, InvalidInputError
 from outbox_core.events.append import (
     Appended,
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Job
-    from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.events.model import NewEvent, TenantEvent
     from outbox_core.runtime import Runtime
@@ -332,15 +331,15 @@ def commit_outcomes(
     """Like `commit_outcome`, for the jobs of a batch."""
 
     def write_outcomes(opened: Transaction) -> None:
-        calls: list[NewTask] = []
+        finished = []
         for job, outcome in outcomes.items():
             settled = settlement(job.effect, outcome, job.now(), runtime.limits, 1.0, job.retries or DEFAULT_RETRIES)
             settled = replace(settled, ran=job.run_period(job.result))
             follow_ons = job.result.follow_ons
             if job.effect.batch_size:  # Its outcome need not be a success.
                 follow_ons = [*follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, follow_ons)]
-            calls += settle_with(store, runtime, opened, job, settled, follow_ons)
-        if calls:
+            finished.append(Finished(job, settled, follow_ons))
+        if calls := settle_with(store.effects, runtime, opened, finished):
             store.effects.enqueue(calls, opened)  # Second, because a replacement takes over the replaced task's id.
 
     transaction.commit(write_outcomes)

@@ -14,7 +14,7 @@ from outbox_core.common.user_code import positional_parameters
 from outbox_core.operations.tasks.model import arguments_text
 from outbox_core.tasks.display import PARAMETERS, one_line
 from outbox_core.tasks.periodic.entries import entry_key, entry_name
-from outbox_core.worker.beat import TICKS
+from outbox_core.worker.celery.beat import TICKS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

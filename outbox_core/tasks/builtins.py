@@ -23,7 +23,6 @@ from __future__ import annotations
 import inspect
 import logging
 from contextlib import suppress
-from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
 
@@ -36,7 +35,16 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
-from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, end_task_id, task_ids
+from outbox_core.effects.chords import (
+    CHECK,
+    END,
+    ChordEnded,
+    ChordState,
+    check_call,
+    end_task_id,
+    ending_call,
+    task_ids,
+)
 from outbox_core.effects.chunks import Chunk, is_large, unpacked
 from outbox_core.effects.ending import (
     CLOSE_REPLACED,
@@ -47,7 +55,7 @@ from outbox_core.effects.ending import (
     storing_revoked,
 )
 from outbox_core.effects.event_loop import run_coroutine
-from outbox_core.effects.flow import broker_queue, unlimited_queue
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import FAIL_CANVAS, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
@@ -64,7 +72,7 @@ from outbox_core.tasks.internals import publisher
 from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.claimed import UNKNOWN
-from outbox_core.tasks.sending.calls import ChordResults, inherited_headers
+from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.merged import COPY_RESULT
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
@@ -138,30 +146,28 @@ def register_builtins(app: Any) -> None:
 
 def _check_chord(self: _OwnTask, chord_id: str) -> None:
     """Enqueue `outbox.chord_end` if every member has ended."""
-    effects = self.attempt.run.store.effects
-    state = effects.chord_state(chord_id)
-    head = None if state is ChordState.WAITING else effects.chord_head(chord_id)
-    if head is None:
-        return
-    if state is ChordState.ENDED:
-        if not head.succeeded:  # Its last failed member may have been cancelled.
-            close_abandoned(self.attempt.run.store, head)
-        return
-    task_id = end_task_id(chord_id, state, head.round)
-    options = {"queue": self.request.delivery_info["routing_key"], "headers": inherited_headers(self.request)}
-    with self.attempt.following():
-        self.app.tasks[END].apply_async((chord_id, state == ChordState.SUCCEEDED), task_id=task_id, **options)
     run = self.attempt.run
-    run.follow_ons[:] = [replace(call, queue=unlimited_queue(run.effect.queue)) for call in run.follow_ons]
+    effect = run.effect
+    found = run.store.effects.chord_checks([(effect.tenant_id, chord_id)]).get((effect.tenant_id, chord_id))
+    if found is None or found.state is ChordState.WAITING:
+        return
+    if found.state is not ChordState.ENDED:
+        run.follow_ons.append(ending_call(effect, run.call.message, found))
+        return
+    head = run.store.effects.chord_head(chord_id)
+    if head is not None and not head.succeeded:  # Its last failed member may have been cancelled.
+        close_abandoned(run.store, head)
 
 
 def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa: FBT001 - a task's argument
     """Call the body or its error links, with this task's outcome."""
     run = self.attempt.run
-    head = run.store.effects.chord_head(chord_id)
     chord = run.store.effects.chord(chord_id)
-    if head is None or chord is None:
+    if chord is None:
         return
+    head = chord.head
+    if self.request.id != end_task_id(chord_id, ChordState.SUCCEEDED, head.round):
+        head = run.store.effects.chord_head(chord_id) or head  # The latest round may not be on a majority yet.
     if not succeeded and self.request.id != end_task_id(chord_id, ChordState.FAILED, head.round):
         return  # It has been reopened meanwhile.
     parts = [chord.parts.get(task_id) for task_id in task_ids(chord.shape)]

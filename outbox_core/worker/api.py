@@ -37,19 +37,19 @@ class WorkerMethods(Wiring):
 
     def drain_tick(self) -> None:
         """Tell `offers` about every tenant with undrained events."""
-        from outbox_core.worker.ticks import dispatch_drains
+        from outbox_core.worker.upkeep.ticks import dispatch_drains
 
         self._effects_tick("the check for new events", dispatch_drains)
 
     def sweep_tick(self) -> None:
         """Fire schedules, and tell `offers` about every tenant with due effects."""
-        from outbox_core.worker.ticks import dispatch_slices
+        from outbox_core.worker.upkeep.ticks import dispatch_slices
 
         self._effects_tick("the check for due work", dispatch_slices)
 
     def repair_undrained(self) -> None:
         """Restore missing undrained flags (E16)."""
-        from outbox_core.worker.ticks import repair_undrained
+        from outbox_core.worker.upkeep.ticks import repair_undrained
 
         self._effects_tick("the periodic repair", repair_undrained)
 

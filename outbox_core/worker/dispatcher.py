@@ -9,22 +9,25 @@ delay the renewal of its own lease.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.held import HeldJobs
+from outbox_core.effects.outcomes import Delivered
 from outbox_core.errors import OutboxError
-from outbox_core.worker.claimer import Claimer
-from outbox_core.worker.direct import DirectClaims
-from outbox_core.worker.drainer import Drainer
-from outbox_core.worker.leases import Leases
-from outbox_core.worker.listener import InsertHints, QueueListener
-from outbox_core.worker.members import Members
-from outbox_core.worker.oversight import Oversight
-from outbox_core.worker.poller import Poller
-from outbox_core.worker.settler import Settler
-from outbox_core.worker.unblocker import Unblocker
+from outbox_core.worker.dispatch.claimer import Claimer
+from outbox_core.worker.dispatch.direct import DirectClaims
+from outbox_core.worker.dispatch.drainer import Drainer
+from outbox_core.worker.dispatch.listener import InsertHints, QueueListener
+from outbox_core.worker.dispatch.members import Members
+from outbox_core.worker.dispatch.messages import PermitFreed, RunEnded
+from outbox_core.worker.dispatch.poller import Poller
+from outbox_core.worker.dispatch.settler import Settler
+from outbox_core.worker.dispatch.unblocker import Unblocker
+from outbox_core.worker.upkeep.leases import Leases
+from outbox_core.worker.upkeep.oversight import Oversight
 
 if TYPE_CHECKING:
     from outbox_core.effects.job import Job, Result
@@ -32,6 +35,8 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.worker.dispatch.watcher import Watcher
+    from outbox_core.worker.loop import Loop
     from outbox_core.worker.pool import Pool
 
 
@@ -68,7 +73,7 @@ class Dispatcher:
         poller.on_polled += [listener.note_polled, self.unblocker.note_polled, self.drainer.note_polled]
         self.leases = Leases(store, runtime, self.held, pool, poller.poll_now)
         self._oversight = Oversight(store.workers, finder, runtime, self.held, pool, members)
-        self.loops = [
+        self.loops: list[Loop | Watcher[Any]] = [
             poller.loop,
             self.claimer.loop,
             self._settler.loop,
@@ -82,10 +87,11 @@ class Dispatcher:
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Take the result of a running job, and return how it will be settled. Never blocks."""
+        returning_id = "" if isinstance(result.outcome, Delivered) else job.effect.effect_id
         settlement = self._settler.finish(job, result)
         if queue := self.claimer.endpoints.queue_of(job):
-            self.claimer.note_permit_freed(queue, job.effect.tenant_id)
-        self.claimer.note_finished(self._runtime.clock.monotonic() - job.started_at)
+            self.claimer.post(PermitFreed(queue, job.effect.tenant_id))
+        self.claimer.post(RunEnded(self._runtime.clock.monotonic() - job.started_at, returning_id))
         return settlement
 
     def flush(self, patience_s: float) -> None:
@@ -95,6 +101,8 @@ class Dispatcher:
         self.claimer.loop.join(patience_s)
         self.drainer.loop.join(patience_s)
         self._settler.loop.join(patience_s)
+        with suppress(OutboxError):  # The effects of a drain's last claim are then released.
+            self.claimer.read_messages()
         self.held.give_up_waiting()
         try:
             for write in (self.held.mark_shutdown, self.held.write_outcomes, self.held.release):

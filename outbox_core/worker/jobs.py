@@ -84,7 +84,12 @@ def accept_claim(
             runnable.append(job)
         else:
             held.skip(job, Result(outcome))
-    return held.join(runnable) if runnable and runnable[0].effect.batch_size else runnable
+    if not (runnable and runnable[0].effect.batch_size):
+        return runnable
+    batches = defaultdict(list)
+    for job in runnable:
+        batches[job.effect.tenant_id].append(job)
+    return [first for batch in batches.values() for first in held.join(batch)]
 
 
 def new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from contextlib import suppress
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 POLL_S = 1.0
+IDLE = math.inf
 
 _RETRY_S = 0.5
 _WARNING_INTERVAL_S = 60
@@ -21,9 +23,19 @@ _log = logging.getLogger("outbox.dispatcher")
 
 
 class Loop:
-    """Calls `step` again after the seconds that it returns, or when woken. It survives every error."""
+    """Calls `step` again after the seconds that it returns, or when woken. It survives every error.
 
-    def __init__(self, activity: str, step: Callable[[], float], finish: Callable[[], None] = lambda: None) -> None:
+    A loop that runs `on_demand` has no thread until it is woken, and none again soon after its step returns IDLE.
+    """
+
+    def __init__(
+        self,
+        activity: str,
+        step: Callable[[], float],
+        finish: Callable[[], None] = lambda: None,
+        *,
+        on_demand: bool = False,
+    ) -> None:
         """The thread calls `finish` after its last step."""
         self._finish = finish
         self._activity = activity
@@ -31,16 +43,31 @@ class Loop:
         self._woken = threading.Event()
         self._stopped = threading.Event()
         self._warned_at = -float(_WARNING_INTERVAL_S)
-        self._thread = threading.Thread(target=self._run, name=f"outbox: {activity}", daemon=True)
+        self._on_demand = on_demand
+        self._is_started = False
+        self._thread: threading.Thread | None = None
+        self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
 
     def start(self) -> None:
-        """Start the thread."""
-        self._thread.start()
+        """Start the thread, or let `wake` do so."""
+        self._is_started = True
+        if not self._on_demand or self._woken.is_set():
+            self._start_thread()
+
+    def _start_thread(self) -> None:
+        with self._lock:
+            if self._thread is None and self._is_started and not self._stopped.is_set():
+                thread = threading.Thread(target=self._run, name=f"outbox: {self._activity}", daemon=True)
+                thread.start()
+                self._thread = thread
 
     def wake(self) -> None:
         """Run the next step now."""
         if not self._woken.is_set():
             self._woken.set()
+        if self._on_demand:
+            with suppress(RuntimeError):  # The process has too many threads. The next call tries again.
+                self._start_thread()
 
     def stop(self) -> None:
         """End the thread after its current step."""
@@ -49,12 +76,13 @@ class Loop:
 
     def is_alive(self) -> bool:
         """Return whether the thread has started and not yet ended."""
-        return self._thread.is_alive()
+        thread = self._thread
+        return thread is not None and thread.is_alive()
 
     def join(self, timeout_s: float) -> None:
         """Wait for a stopped thread to end."""
-        if self._thread.is_alive():
-            self._thread.join(timeout_s)
+        if (thread := self._thread) and thread.is_alive():
+            thread.join(timeout_s)
 
     def _run(self) -> None:
         while not self._stopped.is_set():
@@ -66,7 +94,11 @@ class Loop:
                 self._stopped.wait(_RETRY_S)
                 continue
             if wait_s > 0 and not self._stopped.is_set():
-                self._woken.wait(wait_s)
+                self._woken.wait(POLL_S if wait_s == IDLE else wait_s)
+            with self._lock:
+                if self._on_demand and wait_s == IDLE and not self._woken.is_set():
+                    self._thread = None
+                    return
         with suppress(OutboxError):
             self._finish()
 

@@ -8,6 +8,9 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from outbox_core.worker import timings
+from outbox_core.worker.loop import POLL_S
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -41,12 +44,12 @@ class TenantQueue:
                 del self._tenants[tenant_id]
         return taken
 
-    def serve(self, action: Callable[[str], object]) -> None:
-        """Call `action` for the first tenants, after a delay if they arrive very frequently."""
+    def serve(self, action: Callable[[list[str]], object]) -> None:
+        """Call `action` with the first tenants, after a delay if they arrive very frequently."""
         self._spacing.wait()
         tenant_ids = self.take(_TENANTS_PER_STEP)
-        for tenant_id in tenant_ids:
-            action(tenant_id)
+        if tenant_ids:
+            action(tenant_ids)
         self._spacing.note(len(tenant_ids))
 
 
@@ -72,41 +75,28 @@ class Rate:
 
 
 class Spacing:
-    """Delays a step only while it would be very frequent, so that each run then handles several items.
-
-    Workers that compete for the same items each wait longer, because together they still run often.
-    """
-
-    _GAP_S = 0.08
-    _WINDOW_S = 0.25
-    _HOLD_S = 1.0
-    _CONTENTION_COST = 8
-    _CONTENDED_GAP_S = 0.2
-    _CONTENDED_HOLD_S = 3.0
+    """Delays a step only while it would be very frequent, so that each run then handles several items."""
 
     def __init__(self, runtime: Runtime, leader: Spacing | None = None, threshold_per_s: int = 120) -> None:
         """The step is delayed from `threshold_per_s` items a second on, and also whenever its `leader` is."""
         self._runtime = runtime
         self._clock = runtime.clock
         self._leader = leader
-        self._frequent = int(threshold_per_s * self._WINDOW_S)
-        self._items = Rate(runtime.clock, self._WINDOW_S, self._frequent)
+        self._frequent = int(threshold_per_s * timings.GROUP_WINDOW_S)
+        self._items = Rate(runtime.clock, timings.GROUP_WINDOW_S, self._frequent)
         self._ran_at = 0.0
         self._frequent_until = 0.0
-        self._contended_until = 0.0
 
     def follower(self) -> Spacing:
         """Return a spacing for another step, which is also delayed whenever this one is."""
         return Spacing(self._runtime, self)
 
-    def note(self, items: int, *, contended: bool = False) -> None:
-        """Record that the step has just handled everything that was waiting, or that another worker did."""
-        self._items.note(items + (self._CONTENTION_COST if contended else 0))
+    def note(self, items: int) -> None:
+        """Record that the step has just handled everything that was waiting."""
+        self._items.note(items)
         self._ran_at = self._clock.monotonic()
         if self._items.recent() >= self._frequent:
-            self._frequent_until = self._ran_at + self._HOLD_S
-        if contended:
-            self._contended_until = self._ran_at + self._CONTENDED_HOLD_S
+            self._frequent_until = self._ran_at + POLL_S
 
     def is_frequent(self) -> bool:
         """Return whether the step is delayed at the moment."""
@@ -114,15 +104,9 @@ class Spacing:
             self._leader is not None and self._leader.is_frequent()
         )
 
-    def is_contended(self) -> bool:
-        """Return whether another worker has recently taken this step's items."""
-        return self._clock.monotonic() < self._contended_until or (
-            self._leader is not None and self._leader.is_contended()
-        )
-
     def wait(self) -> None:
         """Sleep until the step may run again. The gap varies, so that workers do not all run at the same moment."""
         if self.is_frequent():
-            gap_s = self._CONTENDED_GAP_S if self.is_contended() else self._GAP_S
+            gap_s = timings.GROUP_GAP_S
             gap_s *= 2 * self._runtime.entropy.jitter() - 1  # From 0.6 to 1.4.
             self._clock.sleep(max(0.0, self._ran_at + gap_s - self._clock.monotonic()))

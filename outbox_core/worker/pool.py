@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.job import Job
     from outbox_core.effects.workers import WorkerReport
-    from outbox_core.worker.pool_process import PoolCall
+    from outbox_core.worker.celery.pool_process import PoolCall
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,6 @@ from outbox_core.effects.admission import Admission
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DropReason
-from outbox_core.effects.settling import by_claim
 from outbox_core.errors import TransientError
 from outbox_core.tasks.running.claimed import drop_reason, is_stored_call_expired
 
@@ -26,10 +25,13 @@ _PAGES = (20, 200, 200, 200, 200, 200)
 
 def refund(store: Store, runtime: Runtime, jobs: Sequence[Job]) -> None:
     """Refund the permits of jobs that never began. A failure only delays other calls, and is not retried."""
-    for claim, group in by_claim(jobs):
+    groups: dict[object, list[Job]] = {}
+    for job in jobs:
+        groups.setdefault((job.claim_id, job.effect.tenant_id), []).append(job)
+    for group in groups.values():
         effect = group[0].effect
         admission = Admission(store, runtime, effect.queue)
-        if admission.refund(effect.tenant_id, len(group), claim.claimed_at) and any(map(_has_expired, group)):
+        if admission.refund(effect.tenant_id, len(group), group[0].claimed_at) and any(map(_has_expired, group)):
             with suppress(TransientError):
                 _exempt_expired(admission, runtime, effect.queue, effect.tenant_id)
 
@@ -44,7 +46,7 @@ def _exempt_expired(admission: Admission, runtime: Runtime, queue: str, tenant_i
     effects = admission.store.tenant(tenant_id).effects
     limiter = limiters.read(admission.key(tenant_id))
     for size in _PAGES:
-        waiting = effects.rows(row["_id"] for row in limiters.waiting(limiter, queue, size, tenant_id, ()))
+        waiting = effects.rows(row["_id"] for row in limiters.waiting([limiter], queue, size, [tenant_id]))
         expired = [effect_id for effect_id, row in waiting.items() if is_stored_call_expired(row, limiter.now)]
         if expired:
             limiters.exempt(queue, tenant_id, expired)

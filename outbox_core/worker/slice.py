@@ -92,9 +92,9 @@ def _claim(
         return store.effects.claim_due(
             limits.claim_batch, worker=runtime.worker, lease=limits.effect_lease, crowded=crowded, queue=queue
         )
-    claim = admission.claim(store.tenant_id, 1)  # Permits are taken only for effects that start at once.
-    if claim is None and admission.wait_s:
-        hint_queue(runtime.hints, store.tenant_id, queue, admission.wait_s)
+    claim = admission.claim([store.tenant_id], 1)  # Permits are taken only for effects that start at once.
+    if claim is None and (wait_s := admission.limits[0].wait_s):
+        hint_queue(runtime.hints, store.tenant_id, queue, wait_s)
     return claim
 
 

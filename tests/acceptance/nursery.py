@@ -37,8 +37,8 @@ IMPORTED = (
     "outbox_core.outbox",
     "outbox_core.cli",
     "outbox_core.stores.mongo.store",
-    "outbox_core.worker.feeder",
-    "outbox_core.worker.install",
+    "outbox_core.worker.celery.feeder",
+    "outbox_core.worker.celery.install",
     "outbox_core.worker.service",
 )
 """Nothing of ours that reads the environment: `tasks` does so at its import."""

@@ -15,7 +15,7 @@ from outbox_core.effects.pausing import pause_work
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker.ticks import dispatch_drains, dispatch_slices
+from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices
 from tests.harness.base import ACME
 from tests.harness.examples import append, materialize, said, subscription
 

@@ -9,7 +9,7 @@ import pytest
 from outbox_core import DefinitiveError
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.worker.ticks import dispatch_slices
+from outbox_core.worker.upkeep.ticks import dispatch_slices
 from tests.effects.world import LIMITED, World, first_letter, use_limiter
 from tests.harness.faults import Death, Fault, FaultyStore, When
 from tests.stores.mongo.test_query_plans import profiled
@@ -65,7 +65,12 @@ def test_a_late_claim_is_not_written(world):
 
     def late(*args):
         found = survey(*args)
-        return replace(found, limiter=replace(found.limiter, now=world.harness.now() - timedelta(seconds=6)))
+        return replace(
+            found,
+            limiters={
+                key: replace(one, now=world.harness.now() - timedelta(seconds=6)) for key, one in found.limiters.items()
+            },
+        )
 
     world.store.limiters.survey = late
     assert world.claim().effects == ()

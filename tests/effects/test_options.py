@@ -13,7 +13,7 @@ from outbox_core.events.subscriptions import Subscription
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import STANDARD_BACKOFF
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import dispatch_slices
+from outbox_core.worker.upkeep.ticks import dispatch_slices
 from tests.effects.world import first_letter
 from tests.harness.workers import report
 

@@ -13,7 +13,7 @@ from outbox_core.effects.pausing import pause_work, resume_work
 from outbox_core.errors import TransientError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import dispatch_slices, repair_undrained
+from outbox_core.worker.upkeep.ticks import dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import materialize, said, subscription
 from tests.harness.faults import with_calls

@@ -25,7 +25,7 @@ def first_letter(event):
 def run_queues(store, runtime, tenant):
     """Do one sweep's work for a tenant."""
     if tenant in store.maintenance.tenants_to_unblock():
-        unblock(store.tenant(tenant), runtime.hints)
+        unblock(store.tenant(tenant).effects, runtime.hints)
     for queue in ("", *(queue for queue, tenants in store.maintenance.due_queues().items() if tenant in tenants)):
         run_slice(store.tenant(tenant), runtime, queue, Admission.of(store, runtime, queue))
 
@@ -58,7 +58,7 @@ class World:
 
     def claim(self, tenant="acme", store=None):
         """Claim under the limit, and leave the effect running."""
-        return Admission(store or self.store, self.runtime, LIMITED).claim(tenant, 1)
+        return Admission(store or self.store, self.runtime, LIMITED).claim([tenant], 1)
 
     def operate(self, action, event_id):
         store, request = self.harness.acme, operator_request("me", "test", self.harness.entropy.token())
@@ -79,4 +79,4 @@ def use_limiter(store, key, claim_id="claim"):
     request = PermitRequest(
         quota=Quota("work", rate_limit="1/h"), tenant_id="acme", queue=LIMITED, count=5, offers=offers
     )
-    return sum(permit.claim_id == claim_id for permit in store.limiters.grant(key, request).permits)
+    return sum(permit.claim_id == claim_id for permit in store.limiters.grant({key: request})[key].permits)

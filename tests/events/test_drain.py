@@ -17,7 +17,7 @@ from outbox_core.errors import EventConflictError, InvalidInputError, TransientE
 from outbox_core.events.drain import Step, drain_tenant
 from outbox_core.events.subscribing import add_subscription, enable_subscription
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import event, subscription
 from tests.harness.faults import FaultyStore, When, transient_at, with_calls

@@ -200,7 +200,7 @@ class World:
             lambda: self.outbox.task("unique"),
             lambda: self.outbox.workflow("chord"),
             lambda: store.effects.chord("chord"),
-            lambda: store.effects.chord_state("chord"),
+            lambda: store.effects.chord_checks([(store.tenant_id, "chord")]),
             lambda: self.outbox.enqueue(stored_call("another", unique=Unique(key="key"))),
             lambda: self.harness.store.results.values(["result"]),
             lambda: self.harness.store.results.put("result", "[]", None),

@@ -207,7 +207,7 @@ class Lockstep(TwoStores):
             store = one.store.tenant(tenant)
             with store.transactions.begin() as transaction:
                 done = self.settlement(one, lifecycle.DONE, UNIT, "fine")
-                store.effects.settle_in(transaction, claims[one.name], ids[0], done)
+                store.effects.settle_in(transaction, [(claims[one.name], {ids[0]: done})])
                 if commits:
                     transaction.commit()
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from celery.concurrency import asynpool
 from celery.worker.control import control_command
 
-from outbox_core.worker.request import EffectRequest
+from outbox_core.worker.celery.request import EffectRequest
 from tests.tasks.shop import note
 
 FAULTS = {}

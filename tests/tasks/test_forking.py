@@ -14,7 +14,7 @@ FORK = """
 import functools, logging, os, signal, sys, threading, time
 import kombu.utils.objects
 from celery import signals
-from outbox_core.worker.forking import free_locks_after_fork
+from outbox_core.worker.celery.forking import free_locks_after_fork
 
 free_locks_after_fork()
 parent = os.getpid()

@@ -20,7 +20,7 @@ from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.tasks.canvas import batches
 from outbox_core.tasks.canvas.batches import STORE_CALLS
 from outbox_core.tasks.sending import calls
-from outbox_core.worker.ticks import repair_undrained
+from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.tasks.flows import Flows
 from tests.tasks.test_canvas import OPERATOR
 from tests.waiting import wait_until

@@ -14,12 +14,12 @@ from outbox_core.effects.model import NewTask
 from outbox_core.effects.outcomes import Delivered
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.tasks.api import enqueue_tasks
-from outbox_core.worker.claimer import Claimer
+from outbox_core.worker.dispatch.claimer import Claimer
+from outbox_core.worker.dispatch.members import Members
+from outbox_core.worker.dispatch.poller import Poller
+from outbox_core.worker.dispatch.settler import Settler
 from outbox_core.worker.jobs import run_effect
-from outbox_core.worker.members import Members
-from outbox_core.worker.poller import Poller
 from outbox_core.worker.pool import Duties
-from outbox_core.worker.settler import Settler
 from tests.stores.mongo.test_query_plans import profiled
 
 LEASE = timedelta(minutes=1)

@@ -11,7 +11,7 @@ import pytest
 
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.model import DueEffect, NewTask
 from outbox_core.effects.outcomes import Delivered
 from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, Scope
 from outbox_core.effects.pausing import pause_work, resume_work
@@ -22,9 +22,9 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.finding import WorkFinder
+from outbox_core.worker.dispatch.members import queue_topic
 from outbox_core.worker.dispatcher import Dispatcher
 from outbox_core.worker.jobs import run_effect
-from outbox_core.worker.members import queue_topic
 from outbox_core.worker.pool import Duties
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import subscription
@@ -61,6 +61,7 @@ class Worker:
         self.claimer = self.parts.claimer
         harness.store.workers.record(report(worker_id=self.runtime.worker))
         self.poll()
+        self.claimer.step()
 
     def poll(self):
         self.parts.poller.poll_within(0)
@@ -71,11 +72,12 @@ class Worker:
         """Store tasks and announce them."""
         for task in tasks:
             self.harness.store.tenant(task.tenant_id).effects.enqueue([task])
-            self.claimer.announce("", task.tenant_id, effect_id=f"{task.tenant_id}|#task|{task.task_id}")
+            self.claimer.post(DueEffect(task.tenant_id, effect_id=f"{task.tenant_id}|#task|{task.task_id}"))
 
     def drain(self):
         direct = partial(self.parts.direct.materialize, self.runtime.clock.monotonic())
-        return drain_group(self.harness.store, self.runtime, ["acme"], direct)
+        drain_group(self.harness.store, self.runtime, ["acme"], direct)
+        self.claimer.read_messages()
 
     def claimed(self):
         self.claimer.step()
@@ -197,7 +199,7 @@ def test_a_full_worker_tells_the_others_a_few_times_and_then_leaves_it_to_their_
     monkeypatch.setattr("outbox_core.stores.mongo.announcing._OVERFLOW_WRITE_S", 10)
     mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")]))
     worker, announced_at = Worker(mongo_harness, 0), {}
-    monkeypatch.setattr(worker.claimer._overflow, "_clock", clock)
+    monkeypatch.setattr(worker.claimer.planner.overflow, "_clock", clock)
     for number in range(40):
         elapsed_s = number / 16
         worker.send(call(f"t{number}"))
@@ -228,7 +230,8 @@ def test_the_tasks_of_a_paused_tenant_cost_an_idle_worker_no_claim(mongo_harness
     pause_work(mongo_harness.store, mongo_harness.runtime({}), tenant, request("pause"))
     mongo_harness.store.tenant("acme").effects.enqueue([call(f"t{number}") for number in range(150)])
     worker = Worker(mongo_harness, 2)
-    assert not worker.claimer.due
+    worker.claimer.read_messages()
+    assert not worker.claimer.planner.due
     resume_work(mongo_harness.store, worker.runtime, tenant, request("resume"))
     worker.parts.poller.poll_now()
     worker.poll()

@@ -128,7 +128,7 @@ def test_where_a_queue_cannot_be_looked_into_beat_sends_as_it_did_and_says_so(
     one = broker.beat()
     assert one.tick("b") == 1
     with monkeypatch.context() as patch, caplog.at_level(logging.WARNING):
-        patch.setattr("outbox_core.worker.beat.waiting_in", away)
+        patch.setattr("outbox_core.worker.celery.beat.waiting_in", away)
         assert one.tick("a", "a") == 2
     assert "beat cannot inspect queue ticks-of-a-test: ConnectionError" in caplog.text
     assert one.tick("a", "a") == 0, "it has sent one since the queue was empty"

@@ -6,7 +6,7 @@ from celery import Celery
 
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import load_settings
-from outbox_core.worker.broker import RETRY_SETTINGS, connection_settings, consumed_queues, missing_settings
+from outbox_core.worker.celery.broker import RETRY_SETTINGS, connection_settings, consumed_queues, missing_settings
 from tasks.app import app
 from tasks.broker import broker_settings
 from tests.acceptance.stack import refusing_port

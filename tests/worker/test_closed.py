@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from outbox_core.stores.mongo.polling import Polling
-from outbox_core.worker.members import Members
-from outbox_core.worker.poller import Poller
+from outbox_core.worker.dispatch.members import Members
+from outbox_core.worker.dispatch.poller import Poller
 from tests.effects.test_turns import Sharing
 from tests.stores.mongo.test_query_plans import profiled
 

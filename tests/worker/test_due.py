@@ -1,14 +1,12 @@
 """What a worker remembers of announced effects."""
 
-from types import SimpleNamespace
-
-from outbox_core.worker.due import DueWork
+from outbox_core.worker.dispatch.due import DueWork
 
 
 def test_announced_effects_are_taken_once_each_in_the_order_announced():
     due = DueWork()
     ids = [f"task-{number}" for number in range(20, 0, -1)]
     for effect_id in [*ids, ids[0]]:
-        due.add_effects("celery", "acme", [effect_id])
-    turn = due.take(SimpleNamespace(queues=["celery"], in_order=False), lambda _: 1)
-    assert turn.effect_ids == ids
+        due.add_effects("celery", "acme", {effect_id: False})
+    turn = due.take("celery", 1)
+    assert list(turn.effect_ids) == ids

@@ -14,7 +14,7 @@ from outbox_core.errors import TransientError
 from outbox_core.events.bots import Bot
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.worker.jobs import accept_claim
-from outbox_core.worker.recovery import Recovery
+from outbox_core.worker.upkeep.recovery import Recovery
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import subscription
 from tests.harness.faults import FaultyStore, When, transient_at

@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from outbox_core.effects.workers import Member, Share
-from outbox_core.worker.members import MAX_LISTENERS, Members
+from outbox_core.worker.dispatch.members import MAX_LISTENERS, Members
 
 TOPIC = "queue:mail"
 NUMBERS = range(840)

@@ -9,9 +9,9 @@ import pytest
 
 from outbox_core.events.drain import Step, drain_tenant
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.worker import ticks as drains_module
-from outbox_core.worker import ticks as repair_module
-from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.worker.upkeep import ticks as drains_module
+from outbox_core.worker.upkeep import ticks as repair_module
+from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import event, materialize, subscription
 from tests.harness.faults import with_calls

@@ -25,7 +25,7 @@ from outbox_core.events.bots import Bot
 from outbox_core.events.drain import Step
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import dispatch_slices
+from outbox_core.worker.upkeep.ticks import dispatch_slices
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import append as append_raw
 from tests.harness.examples import claim, done, ids_of, materialize, run_record, settle_claim, subscription

@@ -96,7 +96,7 @@ from unittest.mock import MagicMock, patch
 from outbox_core import bot
 from outbox_core.handlers import registry
 from outbox_core.events.subscriptions import Subscription
-from outbox_core.worker.receiving import EffectRequest, Receiver
+from outbox_core.worker.celery.receiving import EffectRequest, Receiver
 from tasks.app import installation
 @bot("slow", time_limit=timedelta(minutes=7))
 def slow(run): ...

@@ -10,14 +10,17 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import (
     Chord,
     ChordEnded,
+    ChordHead,
     ChordKept,
     ChordReopened,
     ChordStarted,
     MemberAdded,
     Part,
+    stored_members,
     task_ids,
 )
 from outbox_core.effects.chunks import is_large
+from outbox_core.effects.ending import stored_ids
 from outbox_core.errors import DefinitiveError
 from outbox_core.stores.codec.base import chunk_fields
 
@@ -112,7 +115,18 @@ def _chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | Non
     added.sort(key=lambda member: member["added_at"])
     ended = [member for member in members if member.get("waiting") is not True]
     parts = {member["task_id"]: _part(chord_id, member) for member in ended}
-    return Chord(own["body"], [*shape, *(member["task_id"] for member in added)], parts)
+    return Chord(own["body"], [*shape, *(member["task_id"] for member in added)], parts, decode_head(own))
+
+
+def decode_head(own: Mapping[str, Any]) -> ChordHead:
+    """Decode a chord's own document."""
+    return ChordHead(
+        round=stored_text(own, "round"),
+        succeeded=bool(own.get("succeeded")),
+        failed=bool(own.get("failed")),
+        outer=stored_members(own.get("outer")),
+        later=tuple(stored_ids(own.get("related"))),
+    )
 
 
 def _part(chord_id: str, document: Mapping[str, Any]) -> Part:

@@ -86,7 +86,7 @@ def starts_since(stored: Mapping[str, Any], since: datetime) -> int:
 
 
 def placing(place: Place) -> Stages:
-    """Return the update of `LimiterStore.set_place`."""
+    """Return the update of `LimiterStore.set_places`."""
     queue = {"$literal": place.queue}
     own = {"queue": "$$this.queue", "tenant": "$$this.tenant", "until": place.until}
     changed = {"$map": {"input": "$places", "in": {"$cond": [{"$eq": ["$$this.queue", queue]}, own, "$$this"]}}}
@@ -118,23 +118,46 @@ def operating(override: Override | None, hold: Hold | None) -> dict[str, Any]:
     return {"$set": {"override": asdict(override) if override else None, **held}}
 
 
+def _in_force(now: datetime) -> dict[str, datetime]:
+    """Return the fields that date a hold and an override, each with the time that it exceeds if it is in force."""
+    return {"held_until": now, "override.at": EPOCH}
+
+
+def _version(field: str, after: datetime) -> dict[str, Any]:
+    return {"$cond": [{"$gt": [_date(f"${field}"), after]}, {"$toLong": _date(f"${field}")}, 0]}
+
+
 def control_stages(now: datetime) -> Stages:
     """Return the stages that read what `decode_controls` needs."""
-    in_force = [{"held_until": {"$gt": now}}, {"override.at": {"$gte": EPOCH}}]
-    return [{"$match": {"$or": in_force}}, {"$project": {"held_until": 1, "held_by": 1, "override": 1}}]
+    in_force = [{field: {"$gt": after}} for field, after in _in_force(now).items()]
+    version = {"$add": [_version(field, after) for field, after in _in_force(now).items()]}
+    return [
+        {"$match": {"$or": in_force}},
+        {"$project": {"held_until": 1, "held_by": 1, "override": 1, "version": version}},
+    ]
+
+
+def version_stages(now: datetime) -> list[Stages]:
+    """Return pipelines whose results add up to `Controls.version`, which is the sum of those times."""
+    return [
+        [{"$match": {field: {"$gt": after}}}, {"$group": {"_id": None, "version": {"$sum": _version(field, after)}}}]
+        for field, after in _in_force(now).items()
+    ]
 
 
 def decode_controls(documents: Iterable[Mapping[str, Any]]) -> Controls:
     """Decode limiters and operators' documents. What is damaged is left out."""
     overrides = {}
     holds: dict[str, Hold] = {}
+    version = 0
     for document in documents:
+        version += document["version"]
         key = str(document["_id"]).removeprefix(OPERATED)
         if override := decode_override(document):
             overrides[key] = override
         if hold := decode_hold(document):
             holds[key] = max(hold, holds.get(key, hold))
-    return Controls(overrides, holds)
+    return Controls(overrides, holds, version)
 
 
 def decode_hold(document: Mapping[str, Any]) -> Hold | None:

@@ -123,7 +123,7 @@ def edge_update(
             # A malformed count may hide an earlier claim, and a first claim skips the check for a finished run.
             "claims": _plus_one("claims", unreadable=1),
             "waits_for": "$$REMOVE",
-            "batch_size": values.batch_size or "$$REMOVE",
+            "batch_size": "$$REMOVE",
         }
     if edge.attempts is not Attempts.KEEP:
         fields["attempts"] = _plus_one("attempts") if edge.attempts is Attempts.SPEND else 0
@@ -142,9 +142,9 @@ def edge_update(
     fields |= _given(values)
     fields |= _restart(edge, values)
     if ran:
-        fields["ran"] = _own_entry({effect_id: list(period) for effect_id, period in ran.items()})
+        fields["ran"] = own_entry({effect_id: list(period) for effect_id, period in ran.items()})
     if results:
-        fields["result"] = {"$ifNull": [_own_entry(results), "$result"]}
+        fields["result"] = {"$ifNull": [own_entry(results), "$result"]}
     if edge.remembered:
         fields["history"] = _history(edge, values, fields.get("ran"))
     return [{"$set": fields}]
@@ -165,10 +165,10 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     return fields
 
 
-def _own_entry(entries: Mapping[str, object]) -> dict[str, Any]:
+def own_entry(entries: Mapping[str, object], key: str = "$_id") -> dict[str, Any]:
     """Return an expression for an effect's own entry, or null if it has none."""
     values = {"$literal": [*entries.values(), None]}
-    return {"$arrayElemAt": [values, {"$indexOfArray": [{"$literal": list(entries)}, "$_id"]}]}
+    return {"$arrayElemAt": [values, {"$indexOfArray": [{"$literal": list(entries)}, key]}]}
 
 
 def _retry_fields(retry: NewTask) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from outbox_core.stores.codec.limiters import decode_quota
 from outbox_core.stores.codec.transitions import NOW
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from outbox_core.effects.quotas import Quota
     from outbox_core.effects.workers import WorkerReport
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 WORKERS = "workers"
 
 
-def report_update(report: WorkerReport) -> list[dict[str, Any]]:
+def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list[dict[str, Any]]:
     """Return the update that stores a report in the document with its `worker_id`."""
     lists = {name: list(getattr(report, name)) for name in ("queues", "tasks", "topics", "schedules")}
     lists["limits"] = [{"task": bot_id, **asdict(quota)} for bot_id, quota in report.limits.items()]
     values = asdict(report) | lists
-    fields = {name: {"$literal": value} for name, value in values.items() if name != "worker_id"}
+    fields = {name: {"$literal": value} for name, value in values.items() if name not in {"worker_id", *unchanged}}
     return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
 
 

@@ -193,6 +193,7 @@ _CONVERSIONS: dict[str, Callable[[Any], Any]] = {"double": float, "int": int, "l
 _EAGER: dict[str, Callable[..., Any]] = {
     "$add": _unless_null(_add),
     "$arrayElemAt": _unless_null(_item_at),
+    "$concat": lambda *texts: "".join(texts),
     "$concatArrays": _unless_null(lambda *arrays: [item for array in arrays for item in _array(array)]),
     "$eq": _compared(operator.eq),
     "$first": _unless_null(lambda items: _item_at(items, 0)),

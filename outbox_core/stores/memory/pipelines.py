@@ -57,7 +57,7 @@ class Pipeline:
             case "$facet":
                 return [{field: self.run(documents, stages) for field, stages in operand.items()}]
             case "$unionWith":
-                return documents + self.run(self._read(operand["coll"], {}), operand["pipeline"])
+                return documents + self.run(self._read(operand.get("coll", ""), {}), operand["pipeline"])
             case "$lookup":
                 return [{**one, operand["as"]: self._lookup(operand, one)} for one in documents]
             case _:

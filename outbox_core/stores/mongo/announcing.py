@@ -52,8 +52,7 @@ class Watched(StrEnum):
 class Inserted:
     """A new document. An effect is either `blocked` by its ordering key, or due in `queue` after `delay_s`.
 
-    It has an `effect_id` if it can be claimed without being read. With `overflow`, it is not new: another worker could
-    not take the effects that were announced to it.
+    With `overflow`, it is not new: another worker could not take the effects that were announced to it.
     """
 
     tenant_id: str
@@ -62,6 +61,7 @@ class Inserted:
     blocked: bool = False
     effect_id: str = ""
     overflow: bool = False
+    is_unique: bool = False
 
 
 class Announcing:
@@ -137,12 +137,14 @@ def _inserted(change: Mapping[str, Any]) -> Inserted:
     key = stored_text(change, "key")
     if WOKEN in change:
         cause, _, queue = stored_text(change, WOKEN).partition("|")
-        return Inserted(split_key(key)[0], queue, overflow=cause.startswith(_OVERFLOW))
+        overflow = cause.startswith(_OVERFLOW)
+        return Inserted(split_key(key)[0], queue, effect_id="" if overflow else key, overflow=overflow)
     delayed = isinstance(change.get("not_before"), datetime) and isinstance(change.get("created_at"), datetime)
     return Inserted(
         tenant_id=stored_text(change, "tenant_id"),
         queue=stored_text(change, "queue"),
         delay_s=(change["not_before"] - change["created_at"]).total_seconds() if delayed else 0.0,
         blocked=change.get("state") == State.BLOCKED,
-        effect_id="" if change.get("unique_key") else key,  # A claim must first check that a unique task is not locked.
+        effect_id=key,
+        is_unique=bool(change.get("unique_key")),
     )

@@ -47,6 +47,15 @@ class MongoDeclarations:
         query = {"_id": fields.pop("_id"), "tenant_id": ALL_TENANTS, "rev": declaration.rev}
         return not write_unless_duplicate(self._subscriptions, [UpdateOne(query, {"$set": fields}, upsert=True)])
 
+    def summary(self) -> object:
+        counts = {"all": {"$sum": 1}, "routed": {"$sum": {"$cond": ["$route", 1, 0]}}, "revisions": {"$sum": "$rev"}}
+        stages: list[dict[str, Any]] = [
+            {"$match": {"bot_id": {"$gt": ""}}},
+            {"$group": {"_id": None, "newest": {"$max": "$created_at"}, **counts}},
+        ]
+        with translated():
+            return list(self._subscriptions.aggregate(stages))
+
     def targets(self) -> frozenset[str]:
         with translated():
             return frozenset(filter(is_id, self._subscriptions.distinct("bot_id", {"bot_id": {"$gt": ""}})))

@@ -1,17 +1,21 @@
-"""The reads across tenants that a worker's dispatcher makes."""
+"""The commands across tenants that a worker's dispatcher makes."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
+from outbox_core.effects.flow import limited_queue
 from outbox_core.effects.model import TASK
-from outbox_core.effects.states import State
-from outbox_core.stores.codec.transitions import LAST_DATE
+from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.states import PAUSE_DUE, State
+from outbox_core.stores.codec.transitions import DUE, LAST_DATE, edge_update
 from outbox_core.stores.mongo.announcing import Announcing
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
+from outbox_core.stores.mongo.effects.pausing import unrunnable_filter
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.locks import locked_ids
 from outbox_core.stores.mongo.maintenance import distinct_values
 from outbox_core.stores.mongo.polling import Polling
 
@@ -21,12 +25,14 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
+    from outbox_core.effects.pauses import Unrunnable
+
 
 _PENDING = State.PENDING.value
 
 
 class WorkFinder:
-    """Reads across tenants, in time that does not grow with history. Every call may raise TransientError."""
+    """The time of these commands does not grow with history. Every call may raise TransientError."""
 
     def __init__(self, database: Database[dict[str, Any]], timeout: timedelta) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
@@ -41,6 +47,21 @@ class WorkFinder:
     def queues(self) -> Sequence[str]:
         """Return the stored queues that have pending effects, apart from the default one."""
         return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
+
+    def set_aside(self, calls: Unrunnable, limit: int) -> int:
+        """Pause due calls or, if their task is unknown, move them to a stored queue of its own. Returns the count."""
+        query = {"tenant_id": {"$gt": ""}, **unrunnable_filter(calls), "state": _PENDING, **DUE}
+        moving = [{"$set": {"queue": {"$literal": limited_queue(calls.queue, calls.bot_id)}}}]
+        update = edge_update(PAUSE_DUE, TransitionValues()) if calls.pause else moving
+        with translated():
+            found = list(self._effects.find(query, ["unique_key"], hint="tasks_by_name", limit=limit, batch_size=limit))
+            locked = list(locked_ids(self._effects, query["tenant_id"], found))
+            ids = [one["_id"] for one in found if one["_id"] not in locked]
+            return (
+                self._effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID).matched_count
+                if ids
+                else 0
+            )
 
     def terminated_claims(self, effect_ids: Sequence[str]) -> Mapping[str, str]:
         """Return, for those of these tasks that an operator has terminated, the claim whose run must end."""

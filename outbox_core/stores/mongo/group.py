@@ -16,10 +16,12 @@ from outbox_core.errors import InvariantError
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.subscriptions import Subscription, by_id, with_declared
 from outbox_core.store import MAX_SUBSCRIPTIONS, LaunchData, Undrained
+from outbox_core.stores.codec.events import new_cursor
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.events import CURSOR_FIELDS, MongoDrainProgress, decode_entry
+from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.subscriptions import decode_subscription
 
 if TYPE_CHECKING:
@@ -123,6 +125,10 @@ class MongoGroup:
                 with suppress(ValueError, InvariantError):
                     found[document["_id"]] = self._decode(document, declared)
         return found
+
+    def add_cursors(self, tenant_ids: Sequence[str]) -> bool:
+        cursors = [new_cursor(one) for one in self._tenants if one in tenant_ids]
+        return len(insert_all(self._cursors, cursors)) < len(cursors)
 
     def _decode(self, document: RawBSONDocument, declared: Sequence[Subscription]) -> Undrained:
         cursor = self._progress[document["_id"]].decode(decode(_detached(document["cursor"])))

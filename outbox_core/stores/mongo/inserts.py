@@ -19,7 +19,7 @@ from outbox_core.stores.mongo.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
+    from collections.abc import Container, Mapping, Sequence
 
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
@@ -113,6 +113,22 @@ def write_unless_duplicate(collection: Collection[dict[str, Any]], writes: Seque
                 raise
             return {item["index"] for item in error.details["writeErrors"]}
     return set()
+
+
+def upserted(
+    collection: Collection[dict[str, Any]], updates: Mapping[str, Any], session: ClientSession | None = None
+) -> list[Any]:
+    """Upsert documents by id, and return them as they are afterwards. One takes one command, and more take two."""
+    with translated():
+        if len(updates) == 1:
+            ((key, update),) = updates.items()
+            return [
+                collection.find_one_and_update({"_id": key}, update, upsert=True, return_document=True, session=session)
+            ]
+        collection.bulk_write(
+            [UpdateOne({"_id": key}, one, upsert=True) for key, one in updates.items()], session=session
+        )
+        return list(collection.find({"_id": {"$in": list(updates)}}, session=session).batch_size(len(updates) + 1))
 
 
 def only_duplicates(error: BulkWriteError) -> bool:

@@ -57,6 +57,12 @@ def options_of(session: object) -> object:
     return getattr(getattr(session, "_transaction", None), "opts", None)
 
 
+def note_aborted(session: Any) -> None:
+    """Tell the driver that the server has aborted a session's transaction, so that it sends no command to do so."""
+    if options_of(session) is not None:
+        session._transaction.reset()
+
+
 def set_write_concern(options: Any, concern: object) -> None:
     """Change the write concern of a transaction that has begun. The driver reads it at the commit."""
     options._write_concern = concern

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
-from pymongo import ReturnDocument
+from pymongo import UpdateOne
 
-from outbox_core.common.ids import ID_PATTERN, is_id, split_key
+from outbox_core.common.ids import is_id, split_key
 from outbox_core.effects.chunks import CHUNK_CHARS
 from outbox_core.effects.flow import limited_bot, unlimited_queue
 from outbox_core.effects.limits import MAX_COUNTED, ROW_FIELDS, Limiter, QueueUse, Survey
@@ -16,8 +16,10 @@ from outbox_core.stores.codec.transitions import DUE, NOW
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
-from outbox_core.stores.mongo.locks import claimable
+from outbox_core.stores.mongo.inserts import upserted
+from outbox_core.stores.mongo.locks import claimable, locked_ids
 from outbox_core.stores.mongo.maintenance import distinct_values
+from outbox_core.stores.mongo.polling import Polling
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
@@ -37,7 +39,6 @@ _WAITING_FIELDS = {
     **dict.fromkeys((*ROW_FIELDS, "batch_limit"), 1),
     "bytes": {"$add": [{"$strLenBytes": _MESSAGE}, {"$multiply": [_CHUNKS, CHUNK_CHARS]}]},
 }
-_IS_ID = {"$regex": f"^{ID_PATTERN}\\z"}
 
 
 class MongoLimiters:
@@ -60,14 +61,13 @@ class MongoLimiters:
         with translated():
             return list(self._effects.find(query, ROW_FIELDS).hint(BY_ID).batch_size(len(ids) + 1)) if ids else []
 
-    def survey(self, key: str, queue: str, tenant_id: str | None) -> Survey:
-        own = {"tenant_id": tenant_id or {"$gt": ""}}
+    def survey(self, keys: Collection[str], queue: str, tenant_ids: Collection[str] | None) -> Survey:
+        own = {"tenant_id": {"$in": list(tenant_ids)} if tenant_ids else {"$gt": ""}}
         fields = dict.fromkeys(ROW_FIELDS, 1)
         join = {"from": self._effects.name, "localField": "permits.effect_id", "foreignField": "_id", "as": "permitted"}
         read_limiter = [
-            {"$match": {"_id": key}},
+            {"$match": {"_id": {"$in": list(keys)}}},
             {"$lookup": {**join, "pipeline": [{"$match": own}, {"$project": fields}]}},
-            {"$set": {"now": NOW}},
         ]
         pipeline: list[dict[str, Any]] = [
             {"$match": {"queue": queue or None, "state": State.PENDING.value, **own, **DUE}},
@@ -75,46 +75,63 @@ class MongoLimiters:
             {"$sort": dict(CLAIM_ORDER)},
             {"$project": {**_WAITING_FIELDS, "unique_key": 1}},
             {"$unionWith": {"coll": self._limiters.name, "pipeline": read_limiter}},
+            {"$set": {"now": NOW}},
         ]
         with translated():
-            found = list(self._effects.aggregate(pipeline, hint="queued" if tenant_id else "due"))
+            found = list(self._effects.aggregate(pipeline, hint="queued" if tenant_ids else "due"))
         due = [document for document in found if "permitted" not in document]
-        stored: dict[str, Any] = next((document for document in found if "permitted" in document), {})
-        limiter = Limiter.of(stored, stored["now"] if stored else server_now(self._database))
-        # `waiting` checks whether unique tasks are locked, and skips damaged effects.
-        plain = all(is_id(effect.get("tenant_id")) and not effect.get("unique_key") for effect in due)
-        return Survey(limiter, stored.get("permitted", ()), due if plain and len(due) <= _FEW_DUE else None)
+        stored = {document["_id"]: document for document in found if "permitted" in document}
+        now = found[0]["now"] if found else server_now(self._database)
+        intact = [effect for effect in due if is_id(effect.get("tenant_id"))]
+        return Survey(
+            limiters={key: Limiter.of(stored.get(key, {}), now) for key in keys},
+            permitted={row["_id"]: row for one in stored.values() for row in one["permitted"]},
+            due=intact,
+            # `waiting` checks whether unique tasks are locked.
+            is_complete=len(due) <= _FEW_DUE and not any(effect.get("unique_key") for effect in due),
+        )
+
+    def due_tenants(self, queue: str, now: datetime) -> Sequence[str]:
+        return [one.tenant_id for one in Polling(self._effects.database).due_tenants(queue, now)]
 
     def waiting(
-        self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
+        self, limiters: Sequence[Limiter], queue: str, limit: int, tenant_ids: Sequence[str]
     ) -> Sequence[Mapping[str, Any]]:
         query = {
             "queue": queue or None,
             "state": State.PENDING.value,
-            "not_before": {"$lte": limiter.now},
-            "_id": {"$nin": [permit.effect_id for permit in limiter.permits]},
+            "not_before": {"$lte": limiters[0].now},
+            "_id": {"$nin": [permit.effect_id for limiter in limiters for permit in limiter.permits]},
         }
-        with translated():
-            for after in (limiter.last_tenant, ""):
-                if tenant_id is None:
-                    later = {**query, "tenant_id": {"$gt": after, "$nin": list(paused), **_IS_ID}}
-                    first = self._effects.find_one(later, ["tenant_id"], sort=[("tenant_id", 1)], hint="queued")
-                    tenant_id = None if first is None else first["tenant_id"]
-        if tenant_id is None:
-            return []
-        return claimable(self._effects, {**query, "tenant_id": tenant_id}, _WAITING_FIELDS, limit)
+        rows = self._first_of_each(query, limit, tenant_ids) if len(tenant_ids) > 1 else None
+        if rows is not None and not any(locked_ids(self._effects, {"$in": list(tenant_ids)}, rows)):
+            return rows
+        queries = [{**query, "tenant_id": tenant_id} for tenant_id in tenant_ids]
+        return [row for one in queries for row in claimable(self._effects, one, _WAITING_FIELDS, limit)]
 
-    def grant(self, key: str, request: PermitRequest) -> Limiter:
+    def _first_of_each(self, query: Mapping[str, Any], limit: int, tenant_ids: Sequence[str]) -> list[dict[str, Any]]:
+        first = [
+            {"$match": query},
+            {"$sort": dict(CLAIM_ORDER)},
+            {"$limit": limit},
+            {"$project": {**_WAITING_FIELDS, "unique_key": 1}},
+        ]
+        join = {"from": self._effects.name, "localField": "tenant_id", "foreignField": "tenant_id", "as": "rows"}
+        stages: list[dict[str, Any]] = [
+            {"$documents": [{"tenant_id": one} for one in tenant_ids]},
+            {"$lookup": {**join, "pipeline": first}},
+        ]
         with translated():
-            found = self._limiters.find_one_and_update(
-                {"_id": key}, codec.granting(request), upsert=True, return_document=ReturnDocument.AFTER
-            )
-        stored = cast("dict[str, Any]", found)  # An upsert always returns one.
-        return Limiter.of(stored, stored["granted_at"])
+            found = self._effects.database.aggregate(stages)
+            return [row for one in found for row in one["rows"] if row["tenant_id"] == one["tenant_id"]]
 
-    def set_place(self, key: str, place: Place) -> None:
+    def grant(self, requests: Mapping[str, PermitRequest]) -> Mapping[str, Limiter]:
+        found = upserted(self._limiters, {key: codec.granting(request) for key, request in requests.items()})
+        return {stored["_id"]: Limiter.of(stored, stored["granted_at"]) for stored in found}
+
+    def set_places(self, places: Mapping[str, Place]) -> None:
         with translated():
-            self._limiters.update_one({"_id": key}, codec.placing(place))
+            self._limiters.bulk_write([UpdateOne({"_id": key}, codec.placing(one)) for key, one in places.items()])
 
     def hold(self, key: str, length: timedelta, by: str) -> None:
         """Implement `EffectStore.hold_limiter`."""

@@ -17,6 +17,7 @@ from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo.client import LOCAL
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER
+from outbox_core.stores.mongo.internals import note_aborted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -76,5 +77,7 @@ def can_update(effects: Effects, query: Mapping[str, Any], update: object) -> bo
         # An option that is left out is taken from the URL. Ending the transaction must not wait for a majority.
         session.start_transaction(read_concern=LOCAL, write_concern=WriteConcern(w=1), read_preference=Primary())
         reply = effects.database.command("update", effects.name, updates=statements, session=session)
-        return [error["index"] for error in reply.get("writeErrors", ())] == [1]
+        if [error["index"] for error in reply.get("writeErrors", ())] == [1]:
+            note_aborted(session)
+            return True
     return False

@@ -164,24 +164,24 @@ class MongoMaintenance:
             return revocation_times(self._tolerant("revocations").find({"_id": {"$in": list(keys)}}))
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
-        with translated():
-            counters = list(
-                self._tolerant("event_sequences")
-                .find({"_id": {"$gt": after}}, {"last_seq": _number("last_seq"), "undrained": 1})
-                .sort("_id", 1)
-                .limit(limit)
-            )
-            ids = [counter["_id"] for counter in counters]
-            cursors = self._database["trigger_cursors"].find({"_id": {"$in": ids}}, {"seq": _number("seq")})
-            reached = {cursor["_id"]: cursor["seq"] for cursor in cursors}
+        join = {"from": "trigger_cursors", "localField": "_id", "foreignField": "_id", "as": "cursor"}
+        is_ahead = {"$gt": [_number("last_seq"), _number("reached")]}
         lagging = [
-            counter["_id"]
-            for counter in counters
-            if is_id(counter["_id"])
-            and counter.get("undrained") is not True
-            and counter["last_seq"] > reached.get(counter["_id"], 0)
+            {"$match": {"undrained": {"$ne": True}}},
+            {"$lookup": join},
+            {"$set": {"reached": {"$first": "$cursor.seq"}}},
+            {"$match": {"$expr": is_ahead}},
+            {"$project": {"_id": 1}},
         ]
-        return lagging, ids[-1] if len(ids) == limit else ""
+        page = [{"$group": {"_id": None, "count": {"$sum": 1}, "last": {"$max": "$_id"}}}, {"$match": {"count": limit}}]
+        stages: list[dict[str, Any]] = [{"$match": {"_id": {"$gt": after}}}, {"$sort": {"_id": 1}}, {"$limit": limit}]
+        with translated():
+            (found,) = self._tolerant("event_sequences").aggregate(
+                [*stages, {"$facet": {"lagging": lagging, "full": page}}]
+            )
+        return [one["_id"] for one in found["lagging"] if is_id(one["_id"])], found["full"][0]["last"] if found[
+            "full"
+        ] else ""
 
     def _tolerant(self, collection: str) -> Collection[dict[str, Any]]:
         return self._database[collection].with_options(codec_options=TOLERANT)

@@ -19,7 +19,7 @@ from outbox_core.effects.flow import broker_queue, limited_queue, queue_prefixes
 from outbox_core.effects.states import State
 from outbox_core.effects.workers import MEMBER_FOR
 from outbox_core.errors import AccessDeniedError
-from outbox_core.stores.codec.limiters import LIMITERS, control_stages, decode_controls
+from outbox_core.stores.codec.limiters import LIMITERS, version_stages
 from outbox_core.stores.codec.pauses import IS_OVER, PAUSES, scopes_of
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 from outbox_core.stores.codec.workers import WORKERS, decode_member
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.effects.controls import Controls
     from outbox_core.effects.pauses import Scope
     from outbox_core.effects.workers import Member
 
@@ -78,11 +77,13 @@ class DueSchedule:
 class LimitReads:
     """What a poll reads of limits. The `closed` stored queues stay out of its sample.
 
-    For those that are `searched`, it reads one index key of each tenant instead.
+    For those that are `searched`, it reads one index key of each tenant instead. For those of `batches`, it reads the
+    calls that are about to come due. With `controls`, it reads their version.
     """
 
     closed: Collection[str] = ()
     searched: Collection[str] = ()
+    batches: Collection[str] = ()
     controls: bool = False
 
 
@@ -96,7 +97,7 @@ class Polled:
     `waiting` is a sample. If it is complete only up to a stored queue, `cut_at` names that queue. `undrained` and
     `blocked` hold up to SAMPLE tenants with new events and changed ordering keys, and whether no worker seems to be
     handling them. `ticks` holds the time until each tick is due. If `pause_is_over`, a pause must be lifted.
-    `schedules` has the first one that was set at run time, and a sample of the app's entries. `searched` and `controls`
+    `schedules` has the first one that was set at run time, and a sample of the app's entries. The last three fields
     answer the `LimitReads`.
     """
 
@@ -110,7 +111,8 @@ class Polled:
     pause_is_over: bool = False
     schedules: Sequence[DueSchedule] = ()
     searched: Sequence[Waiting] = ()
-    controls: Controls | None = None
+    joining_batches: Sequence[Waiting] = ()
+    controls: int | None = None
 
 
 class Polling:
@@ -143,7 +145,7 @@ class Polling:
                 raise
             found = self._read(pipeline)  # The reports need a privilege of their own.
             self._denied_until = time.monotonic() + _DENIED_RETRY_S
-        searched = ((queue, one["_id"]) for queue in limits.searched for one in found[queue])
+        searched = ((one["queue"], tenant["_id"]) for one in found["searched"] for tenant in one["tenants"])
         sample = found[_EFFECTS]
         return Polled(
             waiting=_waiting(sample),
@@ -156,7 +158,8 @@ class Polling:
             ticks={one["_id"]: one["next_at"] - one["now"] for one in found["ticks"] if _has_time(one)},
             schedules=[_due_schedule(one) for one in found[SCHEDULES] if isinstance(one.get("fire_at"), datetime)],
             searched=[Waiting(queue, tenant_id, now, -math.inf) for queue, tenant_id in searched if is_id(tenant_id)],
-            controls=decode_controls(found[LIMITERS]) if limits.controls else None,
+            joining_batches=_waiting([{**one, **one["_id"]} for one in found["batches"]]),
+            controls=sum(int(one["version"]) for one in found[LIMITERS]) if limits.controls else None,
         )
 
     def _read(self, pipeline: Stages) -> Mapping[str, list[dict[str, Any]]]:
@@ -177,7 +180,7 @@ class Polling:
         while queue is not None:
             is_sampled = waiting and waiting[-1].delay_s > 0  # The sample has all of the queue's due effects.
             if not is_sampled and queue not in closed:
-                rest += self._due_tenants(queue, now)
+                rest += self.due_tenants(queue, now)
             with translated():
                 pipeline = _sample(queues, now + horizon, closed, after=queue)
                 sample = list(self._effects.aggregate(pipeline, hint="due"))
@@ -187,7 +190,7 @@ class Polling:
             queue = following if following and following > queue else None  # A damaged name does not sort later.
         return rest
 
-    def _due_tenants(self, queue: str, now: datetime) -> list[Waiting]:
+    def due_tenants(self, queue: str, now: datetime) -> list[Waiting]:
         """Read one index key for each tenant that has pending effects in the queue."""
         with translated():
             # For the default queue, only `distinct` skips over a tenant's keys; a $group reads them all.
@@ -218,11 +221,30 @@ def _poll_stages(
     if app:
         pipeline.append(_union(SCHEDULES, _schedules(app, now + horizon, SAMPLE)))
     if limits.controls:
-        pipeline.append(_union(LIMITERS, control_stages(now)))
-    for queue in limits.searched:
-        tenants: Stages = [{"$match": _due_in(queue, now)}, {"$group": {"_id": "$tenant_id"}}]
-        pipeline.append(_union(_EFFECTS, tenants, source=queue))
+        pipeline += [_union(LIMITERS, stages) for stages in version_stages(now)]
+    if limits.searched:
+        pipeline.append({"$unionWith": {"pipeline": _tenants_of_each(limits.searched, now)}})
+    if limits.batches:
+        soon = {
+            "state": _PENDING,
+            "queue": {"$in": list(limits.batches)},
+            "not_before": {"$gt": now, "$lte": now + horizon},
+        }
+        last = {"_id": {"queue": "$queue", "tenant_id": "$tenant_id"}, "not_before": {"$max": "$not_before"}}
+        pipeline.append(
+            _union(_EFFECTS, [{"$match": soon}, {"$group": last}, {"$set": {"now": NOW}}], source="batches")
+        )
     return pipeline
+
+
+def _tenants_of_each(queues: Collection[str], now: datetime) -> Stages:
+    """Hosted servers limit the stages of a pipeline, so their number must not depend on the queues."""
+    due = {name: condition for name, condition in _due_in("", now).items() if name != "queue"}
+    join = {"from": _EFFECTS, "localField": "queue", "foreignField": "queue", "as": "tenants"}
+    return [
+        {"$documents": {"$literal": [{"queue": queue, "source": "searched"} for queue in queues]}},
+        {"$lookup": {**join, "pipeline": [{"$match": due}, {"$group": {"_id": "$tenant_id"}}]}},
+    ]
 
 
 def _members(now: datetime) -> dict[str, Any]:

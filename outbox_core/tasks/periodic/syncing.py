@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, split_key
-from outbox_core.effects.workers import GONE_AFTER
+from outbox_core.effects.workers import CODE_FIELDS, GONE_AFTER
 from outbox_core.tasks.periodic.saving import defined, readable, write
 from outbox_core.tasks.periodic.stored import ENTRIES, digest
 
@@ -50,7 +50,11 @@ class EntrySync:
         before, self._unreported = self._unreported, set()
         stored = self._stored()
         now = self._store.maintenance.now()
-        workers = [worker for worker in self._store.workers.all() if now - worker.seen_at < GONE_AFTER]
+        workers = [
+            worker
+            for worker in self._store.workers.all(without={*CODE_FIELDS} - {"schedules"})
+            if now - worker.seen_at < GONE_AFTER
+        ]
         tokens = {token for worker in workers for token in worker.schedules}
         reported = tokens | {split_key(token)[0] for token in tokens}
         unreported = set()

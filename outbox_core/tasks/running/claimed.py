@@ -42,7 +42,7 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
     handler = handler_of(runtime, job)
     if effect.call is not None and effect.call.revoked:
         return Dropped(DropReason.REVOKED) if handler is None else None
-    if pauses and _is_paused(effect, handler, pauses):
+    if pauses and is_paused(effect, handler, pauses):
         return Paused()
     if handler is None:
         return _unknown(effect.bot_id)
@@ -54,8 +54,8 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
     return None
 
 
-def _is_paused(effect: Effect, handler: TaskHandler | None, pauses: frozenset[Scope]) -> bool:
-    """A long name is stored shortened, and the default queue without its name, so the handler gives both."""
+def is_paused(effect: Effect, handler: TaskHandler | None, pauses: frozenset[Scope]) -> bool:
+    """Return whether a pause holds a task. The handler gives its full name, and the name of the default queue."""
     selecting = [scope for scope in pauses if scope.kind in {PauseKind.PATTERN, PauseKind.QUEUE}]
     if selecting:
         name, queue = handler.name_and_queue(effect.queue) if handler else (effect.bot_id, broker_queue(effect.queue))

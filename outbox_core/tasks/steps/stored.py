@@ -142,10 +142,12 @@ class StoredStepLog(StepLog):
             require_room(waiting, self._size)
             return waiting
 
-        return self.transact(step, body)
+        return self.transact(step, body, is_quick=not signature.subtask_type)
 
-    def transact(self, step: StoredStep, body: Callable[[OutboxTransaction], StoredStep]) -> StoredStep:
-        """Commit the body's writes together with the step that it returns."""
+    def transact(
+        self, step: StoredStep, body: Callable[[OutboxTransaction], StoredStep], *, is_quick: bool = False
+    ) -> StoredStep:
+        """Commit the body's writes together with the step that it returns. A quick body can simply be repeated."""
         run = self.run
         committing = False
 
@@ -159,8 +161,8 @@ class StoredStepLog(StepLog):
             return ended
 
         self.before_work()
-        # A renewal would abort the transaction, unless the lease is longer already.
-        self._patiently(lambda: run.extend_lease(run.limits.transactional_time_limit + TRANSACTIONAL_MARGIN))
+        if not is_quick:  # A renewal would abort the transaction, unless the lease is longer already.
+            self._patiently(lambda: run.extend_lease(run.limits.transactional_time_limit + TRANSACTIONAL_MARGIN))
         with self.running(step):
             try:
                 ended = run_in_transaction(run.store, run.runtime, write)

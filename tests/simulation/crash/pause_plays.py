@@ -10,7 +10,7 @@ from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED, PauseKind, S
 from outbox_core.effects.pausing import pause_work, resume_work, sweep_lifted
 from outbox_core.events.drain import drain_tenant
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import repair_undrained
+from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.harness.examples import said
 from tests.simulation.crash.plays import THING, Play, logged, nothing, owed, rules, says
 

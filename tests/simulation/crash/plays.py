@@ -39,7 +39,7 @@ from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.worker import slice as slices
 from outbox_core.worker.jobs import accept_claim, run_effect
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import repair_undrained
+from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import Death
 from tests.harness.on_mongo import MongoHarness

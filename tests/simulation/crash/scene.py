@@ -13,7 +13,7 @@ from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import dispatch_polls, wake_consumers
 from outbox_core.operations.audit import audit_tenant
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import dispatch_drains, dispatch_slices
+from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices
 from tests.harness.faults import FaultyStore
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.surroundings import KnownBots, KnownProjectors, RecordingHints

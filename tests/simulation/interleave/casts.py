@@ -14,7 +14,7 @@ from outbox_core.events.drain import Step, drain_group, drain_tenant
 from outbox_core.events.subscribing import add_subscription, enable_subscription
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import repair_undrained
+from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import with_calls

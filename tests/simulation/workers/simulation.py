@@ -13,7 +13,7 @@ from kombu.utils.uuid import uuid as task_id
 from outbox_core.common.limits import Limits
 from outbox_core.local import choose_bots
 from outbox_core.stores.memory.store import MemoryStore
-from outbox_core.worker.pool_process import outboxes
+from outbox_core.worker.celery.pool_process import outboxes
 from tests.oracle import Evidence, Execution, Rule, judge, task_checks
 from tests.oracle.flow_checks import peak_leases
 from tests.simulation.workers.application import CONCURRENCY, TENANTS, Application
@@ -21,7 +21,7 @@ from tests.simulation.workers.server import EFFECTS, Chances, Server
 from tests.simulation.workers.threads import Process, Scheduler
 from tests.simulation.workers.worker import POOL, SimulatedOutbox, Worker
 
-_THREADED = ("loop", "claimer", "settler", "service")
+_THREADED = ("loop", "dispatch.settler", "upkeep.consumer_polls")
 _REST_WITHIN_S = 400
 
 

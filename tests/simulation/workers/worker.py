@@ -16,9 +16,9 @@ from outbox_core.stores.mongo.finding import WorkFinder
 from outbox_core.tasks.periodic.firing import Entries
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
+from outbox_core.worker.celery.pool_process import run_call
 from outbox_core.worker.jobs import run_effect
 from outbox_core.worker.pool import Duties
-from outbox_core.worker.pool_process import run_call
 from outbox_core.worker.service import WorkerService
 from tests.harness.workers import report
 from tests.simulation.workers.threads import Process

@@ -260,11 +260,11 @@ def test_a_settle_inside_a_transaction_is_seen_exactly_if_it_commits(harness: Ha
     settlement = done(run_record(harness.now(), result=1))
     before = harness.row(effect_id)
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.effects.settle_in(transaction, held, effect_id, settlement)
+        harness.acme.effects.settle_in(transaction, [(held, {effect_id: settlement})])
         assert harness.row(effect_id) == before
     assert (harness.row(effect_id), harness.raw("runs")) == (before, [])
     with harness.acme.transactions.begin() as transaction:
-        harness.acme.effects.settle_in(transaction, held, effect_id, settlement)
+        harness.acme.effects.settle_in(transaction, [(held, {effect_id: settlement})])
         transaction.commit()
     assert (harness.row(effect_id)["state"], harness.raw("runs")[0]["result"]) == ("done", 1)
     assert (harness.row(effect_id)["claim_id"], harness.row(effect_id)["state"]) == (held.claim_id, "done")
@@ -282,7 +282,9 @@ def test_a_transaction_of_a_claim_that_lost_its_row_is_refused(harness: Harness,
         settle_claim(harness.acme.effects, holder, {effect_id: done(run_record(harness.now(), result="new"))})
     before = harness.row(effect_id), harness.raw("runs")
     with harness.acme.transactions.begin() as transaction, pytest.raises(ClaimLostError):
-        harness.acme.effects.settle_in(transaction, stale, effect_id, done(run_record(harness.now(), result="late")))
+        harness.acme.effects.settle_in(
+            transaction, [(stale, {effect_id: done(run_record(harness.now(), result="late"))})]
+        )
     assert (harness.row(effect_id), harness.raw("runs")) == before
 
 

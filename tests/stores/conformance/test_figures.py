@@ -13,7 +13,7 @@ from outbox_core.events.model import Poison
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.telemetry.meters import REST, Raised
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
-from outbox_core.worker.ticks import dispatch_drains
+from outbox_core.worker.upkeep.ticks import dispatch_drains
 from tests.harness.examples import (
     append,
     by_edge,

@@ -10,7 +10,7 @@ import pytest
 
 from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.effects import states as lifecycle
-from outbox_core.effects.chords import CHECK, ChordStarted, ChordState
+from outbox_core.effects.chords import CHECK, ChordStarted
 from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.leases import Held
@@ -231,12 +231,14 @@ ATTACKS: dict[str, Attack] = {
     "effects.finished_runs": (lambda acme, _: acme.effects.finished_runs(["other|e1|sub"]), frozenset()),
     "effects.settle_in": (
         lambda acme, v: _raises(
-            ClaimLostError, lambda: _in_transaction(acme, lambda t: acme.effects.settle_in(t, v.claim, _HELD, done()))
+            ClaimLostError,
+            lambda: _in_transaction(acme, lambda t: acme.effects.settle_in(t, [(v.claim, {_HELD: done()})])),
         ),
         True,
     ),
     "effects.enqueue": (lambda acme, _: _raises(InvariantError, lambda: acme.effects.enqueue([_TASK])), True),
-    "effects.chord_state": (lambda acme, _: acme.effects.chord_state("theirs"), ChordState.ENDED),
+    "effects.chord_checks": (lambda acme, _: acme.effects.chord_checks([("other", "theirs")]), {}),
+    "effects.end_checks": (lambda acme, _: acme.effects.end_checks(["other|#task|t"]), None),
     "effects.chord": (lambda acme, _: acme.effects.chord("theirs"), None),
     "effects.record_step": (
         lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_step(v.claim, 0, _STEP)),
@@ -252,7 +254,7 @@ ATTACKS: dict[str, Attack] = {
     ),
     "effects.caller": (lambda acme, _: acme.effects.caller("t"), None),
     "effects.end_call": (lambda acme, v: acme.effects.end_call(v.harness.other.effects.caller("t"), 0, _STEP), False),
-    "effects.unread_signals": (lambda acme, _: acme.effects.unread_signals(["t"]), {}),
+    "effects.unread_signals": (lambda acme, _: acme.effects.unread_signals(["other|#task|t"]), {}),
     "effects.relatives": (lambda acme, _: acme.effects.relatives(["t"]), []),
     "effects.rerun": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.rerun(t, [_HELD], [_HELD], TransitionValues())),

@@ -19,7 +19,7 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.dead_letters import whole_letter
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import repair_undrained
+from outbox_core.worker.upkeep.ticks import repair_undrained
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import claim, materialize, subscription
 from tests.simulation.play import append, cursor_of, drain_whole

@@ -17,7 +17,7 @@ from outbox_core.events.subscriptions import Subscription
 from outbox_core.lifecycle.consumers import Start
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import claim, materialize, new_effect, said, subscription
 from tests.harness.faults import Death

@@ -15,7 +15,7 @@ from outbox_core.effects.model import NewTask
 from outbox_core.effects.steps import Signal, StepKind, StoredStep
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.codec.transitions import DUE, MALFORMED
-from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, ids_of, materialize, settle_claim, subscription
 from tests.simulation.play import append, drain, drain_whole, run_whole

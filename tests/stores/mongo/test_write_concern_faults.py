@@ -27,7 +27,7 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.stores.mongo.store import MongoStore
 from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.worker.upkeep.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.cluster.failpoints import NETWORK_ERROR, Placed, failing, refused, write_concern_error
 from tests.cluster.proxy import Cut, Proxy, ProxyThread, Side
 from tests.cluster.striker import Sent, Striker, listened

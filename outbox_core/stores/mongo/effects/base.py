@@ -137,3 +137,13 @@ class EffectCollections:
 
     def _task(self, task_id: str) -> dict[str, Any]:
         return {"_id": {"$in": [task_key(self._tenant, task_id)]}, "tenant_id": self._tenant}
+
+
+def first_of_tenant(
+    collection: str, name: str, joined: tuple[str, str], stages: Sequence[Mapping[str, Any]], fields: Sequence[str]
+) -> dict[str, Any]:
+    """Return a stage that joins the first document with the same tenant and the same value in two fields."""
+    own = {"$match": {"$expr": {"$eq": ["$tenant_id", "$$tenant"]}}}
+    pipeline = [own, *stages, {"$limit": 1}, {"$project": dict.fromkeys(fields, 1)}]
+    join = {"localField": joined[0], "foreignField": joined[1], "let": {"tenant": "$tenant_id"}}
+    return {"$lookup": {**join, "from": collection, "pipeline": pipeline, "as": name}}

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.chords import END, ChordHead, ChordState, failed_parts, stored_members
-from outbox_core.effects.ending import stored_ids
+from outbox_core.effects.chords import END, ChordCheck, ChordHead, ChordState, failed_parts, stored_members
 from outbox_core.effects.model import id_taken
-from outbox_core.effects.states import State
-from outbox_core.stores.codec.chords import CHORDS, chord_key, chord_updates, decode_chord
+from outbox_core.effects.outcomes import DELIVERED, TransitionValues
+from outbox_core.effects.states import CHECKED, State
+from outbox_core.stores.codec.chords import CHORDS, chord_key, chord_updates, decode_chord, decode_head
 from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.mongo.effects.base import EffectCollections
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT
+from outbox_core.stores.mongo.effects.base import EffectCollections, first_of_tenant
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
+    from collections.abc import Collection, Container, Mapping, Sequence
     from datetime import datetime
 
     from pymongo.client_session import ClientSession
@@ -35,32 +35,33 @@ _MEMBERS_BATCH = 5_000
 class Chords(EffectCollections):
     """The methods of `EffectStore` for chords."""
 
-    def chord_state(self, chord_id: str) -> ChordState:
+    def chord_checks(self, chords: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], ChordCheck]:
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"_id": {"$in": [chord_key(*one) for one in chords]}, "tenant_id": self._tenants}},
+            {"$project": dict.fromkeys(("tenant_id", "chord_id", "succeeded", "failed", "round", "ended_round"), 1)},
+            _any_member("waiting", "chord_id", {"waiting": True}),
+            # This search reads all members, so a chord that waits gets an id that has none.
+            {"$set": {"complete_id": {"$cond": [{"$size": "$waiting"}, "", "$chord_id"]}}},
+            _any_member("unsuccessful", "complete_id", {"member": True, "succeeded": {"$ne": True}}),
+        ]
         # A new primary's majority snapshot may lack the last part, and no later check would then end the chord.
-        find = partial(self._find, CHORDS, limit=1, latest=True)
-        own = {"tenant_id": self._tenant, "chord_id": chord_id}
-        if find({**own, "waiting": True}, ["_id"], hint="waiting"):
-            return ChordState.WAITING
-        key = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}}
-        found = find({**key, **own}, ["succeeded", "failed", "round", "ended_round"], hint=BY_ID)
-        ended = found[0] if found and found[0].get("round") == found[0].get("ended_round") else {}
-        if not found or ended.get("succeeded"):
-            return ChordState.ENDED
-        if not find({**own, "member": True, "succeeded": {"$ne": True}}, ["_id"], hint="by_chord"):
-            return ChordState.SUCCEEDED
-        return ChordState.ENDED if ended.get("failed") else ChordState.FAILED
+        latest = self._database.get_collection(CHORDS, read_concern=LOCAL, codec_options=TOLERANT)
+        with translated():
+            found = {one["_id"]: one for one in latest.aggregate(pipeline, hint="_id_", batchSize=len(chords) + 1)}
+        return {
+            (tenant_id, chord_id): ChordCheck(chord_id, _state(own), stored_text(own, "round"))
+            for tenant_id, chord_id in chords
+            if (own := found.get(chord_key(tenant_id, chord_id)))
+        }
+
+    def end_checks(self, effect_ids: Collection[str]) -> None:
+        self._move(CHECKED, effect_ids, TransitionValues(outcome=DELIVERED))
 
     def chord_head(self, chord_id: str) -> ChordHead | None:
         query = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}, "tenant_id": self._tenant, "chord_id": chord_id}
         fields = ["succeeded", "failed", "round", "outer", "related"]
         for own in self._find(CHORDS, query, fields, hint=BY_ID, latest=True):
-            return ChordHead(
-                round=stored_text(own, "round"),
-                succeeded=bool(own.get("succeeded")),
-                failed=bool(own.get("failed")),
-                outer=stored_members(own.get("outer")),
-                later=tuple(stored_ids(own.get("related"))),
-            )
+            return decode_head(own)
         return None
 
     def _parts_of_duplicates(self, tasks: Sequence[NewTask], duplicates: Container[str]) -> list[NewTask]:
@@ -93,6 +94,21 @@ class Chords(EffectCollections):
     def chord(self, chord_id: str) -> Chord | None:
         query = {"tenant_id": self._tenant, "chord_id": chord_id}
         return decode_chord(chord_id, self._find(CHORDS, query, hint="by_chord", batch_size=_MEMBERS_BATCH))
+
+
+def _any_member(name: str, id_field: str, query: Mapping[str, Any]) -> dict[str, Any]:
+    return first_of_tenant(CHORDS, name, (id_field, "chord_id"), [{"$match": query}], ["_id"])
+
+
+def _state(own: Mapping[str, Any]) -> ChordState:
+    if own["waiting"]:
+        return ChordState.WAITING
+    ended = own if own.get("round") == own.get("ended_round") else {}
+    if ended.get("succeeded"):
+        return ChordState.ENDED
+    if not own["unsuccessful"]:
+        return ChordState.SUCCEEDED
+    return ChordState.ENDED if ended.get("failed") else ChordState.FAILED
 
 
 def write_chords(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -19,19 +20,21 @@ from outbox_core.effects.states import State
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_effect
-from outbox_core.stores.codec.transitions import DUE, MALFORMED, NOW, edge_filter, edge_update
+from outbox_core.stores.codec.transitions import DUE, MALFORMED, NOW, edge_filter, edge_update, own_entry
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import decode, decode_leniently, ids_of, raw
 from outbox_core.stores.mongo.effects.base import EffectCollections
+from outbox_core.stores.mongo.effects.pausing import unrunnable_filter
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
 from outbox_core.stores.mongo.locks import claimable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.effects.model import Reservation
+    from outbox_core.effects.pauses import Unrunnable
 
 
 _SINGLE_WINDOW = 16
@@ -58,7 +61,7 @@ def _split_at_tie(chosen: Sequence[Any], candidates: Sequence[Mapping[str, Any]]
 class Claiming(EffectCollections):
     """Claims effects."""
 
-    def claim_due(
+    def claim_due(  # noqa: PLR0913 - as in the protocol
         self,
         limit: int,
         *,
@@ -68,10 +71,13 @@ class Claiming(EffectCollections):
         queue: str = "",
         reserved: Reservation | None = None,
         suspects: bool = True,
+        skipped: Collection[Unrunnable] = (),
     ) -> Claim:
         claim_id = reserved.claim_id if reserved else self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
-        candidates = reserved.rows if reserved else self._candidates(window, queue, suspects=suspects)
+        candidates = (
+            self._unlocked(reserved) if reserved else self._candidates(window, queue, skipped, suspects=suspects)
+        )
         read_at = self._clock.monotonic()
         if not candidates:
             # MongoDB compares a missing or mistyped `not_before` as always or never due (E45).
@@ -93,9 +99,10 @@ class Claiming(EffectCollections):
         sent_at = self._clock.monotonic()
         unclear = False
         returned: list[RawBSONDocument] | int = 0
-        batch_size = wanted if reserved and reserved.is_batch else 0
-        values = TransitionValues(claim_id=claim_id, worker=worker, batch_size=batch_size, duration=lease)
+        values = TransitionValues(claim_id=claim_id, worker=worker, duration=lease)
         update = edge_update(states.CLAIM, values)
+        if reserved and reserved.is_batch:
+            update[0]["$set"]["batch_size"] = own_entry(Counter(row["tenant_id"] for row in candidates), "$tenant_id")
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
                 for ids in _split_at_tie(chosen, candidates) if wanted == 1 else [chosen]:
@@ -145,9 +152,17 @@ class Claiming(EffectCollections):
         # Only a raw read shows whether a replacement character stands for invalid UTF-8.
         return 1 if "\N{REPLACEMENT CHARACTER}".encode() in encoded else [RawBSONDocument(encoded)]
 
-    def _candidates(self, limit: int, queue: str, *, suspects: bool) -> list[dict[str, Any]]:
+    def _unlocked(self, reserved: Reservation) -> list[Mapping[str, Any]]:
+        locked = self._locked({**row, "unique_key": True} for row in reserved.rows if row.get("may_be_locked"))
+        return [row for row in reserved.rows if row["_id"] not in locked]
+
+    def _candidates(
+        self, limit: int, queue: str, skipped: Collection[Unrunnable], *, suspects: bool
+    ) -> list[dict[str, Any]]:
         """Return a queue's due pending effects in order, with the server time."""
         query = self._due_filter(queue, suspects=suspects)
+        if skipped:
+            query["$nor"] = [*query.get("$nor", ()), *map(unrunnable_filter, skipped)]
         return claimable(self._effects, query, {"runs_alone": 1, "now": NOW, "due_ms": _DUE_MS}, limit)
 
     def _claim_filter(self, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:

@@ -13,22 +13,23 @@ from typing import TYPE_CHECKING, Any
 from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import join_key
+from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import LAUNCH_KEYS
-from outbox_core.effects.model import Unblocked
+from outbox_core.effects.model import DueEffect, Unblocked
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import JOIN_CLAIM, UNBLOCK, State
 from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.codec.effects import decode_effect
+from outbox_core.stores.codec.effects import EFFECTS, decode_effect
 from outbox_core.stores.codec.transitions import DUE, NOW, edge_filter, edge_update
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.documents import ids_of
-from outbox_core.stores.mongo.effects.base import EffectCollections
+from outbox_core.stores.mongo.effects.base import EffectCollections, first_of_tenant
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.inserts import write_unless_duplicate
+from outbox_core.stores.mongo.inserts import upserted, write_unless_duplicate
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
@@ -38,41 +39,54 @@ if TYPE_CHECKING:
 
 _BY_ID = {"_id": 1}
 _IN_ORDER = [("position", 1), ("_id", 1)]
-_HEAD = {"id": {"$first": "$_id"}, "queue": {"$first": "$queue"}, "unique_key": {"$first": "$unique_key"}}
 
 
 class Ordering(EffectCollections):
     """Passes each ordering key to its next effect."""
 
-    def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
+    def unblock(
+        self, effect_ids: Collection[str] = (), announce: Callable[[DueEffect], object] = lambda _: None
+    ) -> Unblocked:
         limit = self._limits.command_rows
         effects = self._effects.with_options(codec_options=TOLERANT)
         named = {"_id": {"$in": list(effect_ids)}} if effect_ids else {}
         # The session keeps each read at least as recent as the first, across a failover.
         with translated(), self._database.client.start_session(causal_consistency=True) as session:
-            query: dict[str, Any] = {**named, "tenant_id": self._tenant, "key_changed": True}
-            found = effects.find(query, ["ordering_key", "state", "claims"], session=session)
+            query = {**named, "tenant_id": self._tenants, "key_changed": True}
+            found = effects.find(query, ["tenant_id", "ordering_key", "state", "claims"], session=session)
             changed = list(found.hint("_id_" if named else "key_changed").limit(limit).batch_size(limit))
-            keys = sorted({one["ordering_key"] for one in changed if isinstance(one.get("ordering_key"), str)})
-            if any(one.get("state") != State.DONE for one in changed):  # Far cheaper than the duplicate key errors.
-                query = {"tenant_id": self._tenant, "ordering_key": {"$in": keys}, "key_held": True}
-                holders = effects.find(query, ["ordering_key"], session=session).hint("key_held").batch_size(limit + 1)
-                keys = sorted(set(keys).difference(str(holder["ordering_key"]) for holder in holders))
-            pipeline: list[dict[str, Any]] = [
-                {"$match": {"tenant_id": self._tenant, "ordering_key": {"$in": keys}, "state": State.BLOCKED.value}},
-                {"$sort": {"ordering_key": 1, "position": 1, "_id": 1}},
-                {"$group": {"_id": "$ordering_key", **_HEAD}},
-            ]
-            heads = list(effects.aggregate(pipeline, session, hint="ordered", batchSize=limit + 1)) if keys else []
-        locked = self._locked({**one, "_id": one["id"]} for one in heads)
-        postponed = [one["_id"] for one in heads if one["id"] in locked]  # Their flags stay for the sweep.
-        heads = [one for one in heads if one["id"] not in locked]
+            heads = self._next_of_free_keys(changed, session)
+        locked = self._locked(heads)
+        postponed = [_key_of(one) for one in heads if one["_id"] in locked]  # Their flags stay for the sweep.
+        heads = [one for one in heads if one["_id"] not in locked]
         update = edge_update(UNBLOCK, TransitionValues())
-        writes = [UpdateOne(edge_filter(UNBLOCK, self._tenant, [one["id"]]), update, hint=_BY_ID) for one in heads]
+        writes = [UpdateOne(edge_filter(UNBLOCK, one["tenant_id"], [one["_id"]]), update, hint=_BY_ID) for one in heads]
         held = write_unless_duplicate(self._effects, writes)
-        self._clear_flags([one for one in changed if one.get("ordering_key") not in postponed])
-        queues = frozenset(str(one["queue"] or "") for index, one in enumerate(heads) if index not in held)
-        return Unblocked(queues, more=len(changed) == limit and not postponed)
+        pending = [_due_effect(one) for index, one in enumerate(heads) if index not in held]
+        for one in pending:
+            announce(one)
+        cleared = {one.effect_id for one in pending}
+        self._clear_flags([one for one in changed if _key_of(one) not in postponed and str(one["_id"]) not in cleared])
+        has_more = len(changed) == limit and not postponed
+        return Unblocked(frozenset(one.queue for one in pending), [self._tenant, *self._others] if has_more else ())
+
+    def _next_of_free_keys(self, changed: Sequence[Mapping[str, Any]], session: ClientSession) -> list[dict[str, Any]]:
+        keys = sorted({key for key in map(_key_of, changed) if all(key)})
+        if not keys:
+            return []
+        joined = ("ordering_key", "ordering_key")
+        stages: list[dict[str, Any]] = [
+            {"$documents": {"$literal": [{"tenant_id": one, "ordering_key": key} for one, key in keys]}}
+        ]
+        if any(one.get("state") != State.DONE for one in changed):  # Far cheaper than the duplicate key errors.
+            stages.append(first_of_tenant(EFFECTS, "holder", joined, [{"$match": {"key_held": True}}], ["_id"]))
+            stages.append({"$match": {"holder": []}})
+        in_order: list[dict[str, Any]] = [{"$match": {"state": State.BLOCKED.value}}, {"$sort": dict(_IN_ORDER)}]
+        stages.append(first_of_tenant(EFFECTS, "next", joined, in_order, ["queue", "unique_key"]))
+        found = self._database.with_options(codec_options=TOLERANT).aggregate(
+            stages, session=session, batchSize=len(keys) + 1
+        )
+        return [{**one, **head} for one in found for head in one["next"]]
 
     def _clear_flags(self, changed: Sequence[Mapping[str, Any]]) -> None:
         """Clear the flags that were read. An effect that has moved on since then has set its flag again."""
@@ -82,7 +96,7 @@ class Ordering(EffectCollections):
         writes = []
         for group in groups.values():
             unchanged = {name: {"$eq": group[0].get(name)} for name in ("state", "claims")}
-            query = {"_id": {"$in": ids_of(group)}, "tenant_id": self._tenant, **unchanged}
+            query = {"_id": {"$in": ids_of(group)}, "tenant_id": self._tenants, **unchanged}
             writes.append(UpdateMany(query, {"$unset": {"key_changed": ""}}, hint=_BY_ID))
         if writes:
             with translated():
@@ -122,6 +136,17 @@ class Ordering(EffectCollections):
             return self._effects.with_options(codec_options=TOLERANT).find_one(query, ["state"], hint="key_held")
 
 
+def _key_of(effect: Mapping[str, Any]) -> tuple[str, str]:
+    return stored_text(effect, "tenant_id"), stored_text(effect, "ordering_key")
+
+
+def _due_effect(effect: Mapping[str, Any]) -> DueEffect:
+    queue = stored_text(effect, "queue")
+    return DueEffect(
+        effect["tenant_id"], queue, 0.0, stored_text(effect, "_id"), bool(effect.get("unique_key")), took_key=True
+    )
+
+
 def task_positions(
     database: Database[dict[str, Any]], tasks: Sequence[NewTask], session: ClientSession | None
 ) -> list[int]:
@@ -135,19 +160,12 @@ def task_positions(
         return [0] * len(tasks)
     stored = {"$convert": {"input": "$last", "to": "long", "onError": 0, "onNull": 0}}
     last = {"$max": [stored, {"$multiply": [{"$toLong": NOW}, 1000]}]}
-    writes = [
-        UpdateOne(
-            {"_id": key},
-            [{"$set": {"tenant_id": {"$literal": tenant_id}, "last": {"$add": [last, count]}, "at": NOW}}],
-            upsert=True,
-        )
+    updates = {
+        key: [{"$set": {"tenant_id": {"$literal": tenant_id}, "last": {"$add": [last, count]}, "at": NOW}}]
         for (tenant_id, key), count in remaining.items()
-    ]
+    }
     counters = database.get_collection("ordering_keys", read_concern=LOCAL)
-    with translated():
-        counters.bulk_write(writes, session=session)
-        found = counters.find({"_id": {"$in": [key for _, key in remaining]}}, ["last"], session=session)
-        reached = {one["_id"]: one["last"] for one in found.batch_size(len(writes) + 1)}
+    reached = {one["_id"]: one["last"] for one in upserted(counters, updates, session)}
     positions = []
     for counter in ids:
         if counter is None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import OWN_TASKS
+from outbox_core.common.ids import OWN_TASKS, is_id
 from outbox_core.effects import states
+from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.effects.pauses import PauseKind, Scope, Unrunnable
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.tasks import in_queue
@@ -44,6 +45,16 @@ class Pausing(EffectCollections):
             # If another process resumed this batch, more paused effects may remain.
             if resumed or not paused:
                 return resumed
+
+
+def unrunnable_filter(calls: Unrunnable) -> dict[str, Any]:
+    """Return the filter for these calls. It leaves out the revoked ones, which any worker can end."""
+    query = {"kind": TASK, "queue": calls.queue or None, "bot_id": calls.bot_id, "revoked": {"$ne": True}}
+    if calls.pause and is_id(calls.pause.tenant_id):
+        query["tenant_id"] = calls.pause.tenant_id
+    if calls.pause and calls.pause.kind is PauseKind.SUBSCRIPTION:
+        query |= _selected_by(calls.pause, "")
+    return query
 
 
 def _selected_by(scope: Scope, default_queue: str) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from outbox_core.errors import ClaimLostError, TransientError
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.runs import run_document, run_fields, run_filter
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
+from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated
 from outbox_core.stores.mongo.indexes import BY_ID
@@ -26,7 +27,7 @@ from outbox_core.stores.mongo.inserts import insert_all, only_duplicates, write_
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import Claim, Effect
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.states import Edge
 
     _Run = tuple[str, Effect, Claim, RunRecord]
+    _Claims = Sequence[tuple[Claim, Mapping[str, Settlement]]]
 
 _SHARED_RESULT_CHARS = 2_000
 
@@ -41,27 +43,16 @@ _SHARED_RESULT_CHARS = 2_000
 class OutcomeWrites(EffectCollections):
     """Settles effects, in batches or inside a transaction."""
 
-    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
-        groups: dict[tuple[str, Edge, TransitionValues], dict[str, Settlement]] = defaultdict(dict)
-        expected: dict[str, tuple[str, State]] = {}
-        for claim, settlements in claims:
-            for effect_id, settlement in settlements.items():
-                values = settlement.transition_values()
-                if len(settlements) > 1 and _has_short_result(settlement):
-                    values = replace(values, result="")
-                groups[claim.claim_id, settlement.edge, values][effect_id] = settlement
-                expected[effect_id] = (claim.claim_id, settlement.edge.target)
+    def settle_claims(self, claims: _Claims) -> Settled:
+        expected = {
+            effect_id: (claim.claim_id, settlement.edge.target)
+            for claim, settlements in claims
+            for effect_id, settlement in settlements.items()
+        }
         if not expected:
             return Settled(frozenset(), frozenset())
         self._write_runs(claims)
-        writes = [
-            UpdateMany(
-                edge_filter(edge, self._tenants, group, claim_id),
-                edge_update(edge, values, _periods(group), {} if values.result else _results(group)),
-                hint={"_id": 1},
-            )
-            for (claim_id, edge, values), group in groups.items()
-        ]
+        writes = self._transitions(claims)
         try:
             with translated():
                 written = self._effects.bulk_write(writes, ordered=False)
@@ -70,6 +61,23 @@ class OutcomeWrites(EffectCollections):
         if written.matched_count == len(expected):
             return Settled(frozenset(expected), frozenset())
         return self._check_settled(expected, None)
+
+    def _transitions(self, claims: _Claims) -> list[UpdateMany]:
+        groups: dict[tuple[str, Edge, TransitionValues], dict[str, Settlement]] = defaultdict(dict)
+        for claim, settlements in claims:
+            for effect_id, settlement in settlements.items():
+                values = settlement.transition_values()
+                if len(settlements) > 1 and _has_short_result(settlement):
+                    values = replace(values, result="")
+                groups[claim.claim_id, settlement.edge, values][effect_id] = settlement
+        return [
+            UpdateMany(
+                edge_filter(edge, self._tenants, group, claim_id),
+                edge_update(edge, values, _periods(group), {} if values.result else _results(group)),
+                hint={"_id": 1},
+            )
+            for (claim_id, edge, values), group in groups.items()
+        ]
 
     def _check_settled(self, expected: Mapping[str, tuple[str, State]], error: TransientError | None) -> Settled:
         """Given each effect's claim and new state, determine which were settled and which were lost."""
@@ -81,16 +89,20 @@ class OutcomeWrites(EffectCollections):
         owned = {effect_id for effect_id, state in current.items() if state == expected[effect_id][1].value}
         return Settled(frozenset(owned), frozenset(expected) - owned)
 
-    def _write_runs(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> None:
-        inserts: list[_Run] = []
-        upserts: list[_Run] = []
+    def _runs_of(self, claims: _Claims) -> Iterator[_Run]:
         for claim, settlements in claims:
             for effect in claim.effects:
                 settlement = settlements.get(effect.effect_id)
                 if settlement is not None and settlement.run is not None:
-                    # A first attempt rarely has a run record yet, and an insert costs a seventh of an upsert.
-                    runs = upserts if effect.attempts else inserts
-                    runs.append((self._tenant_of(effect), effect, claim, settlement.run))
+                    yield self._tenant_of(effect), effect, claim, settlement.run
+
+    def _write_runs(self, claims: _Claims) -> None:
+        inserts: list[_Run] = []
+        upserts: list[_Run] = []
+        for tenant_id, effect, claim, run in self._runs_of(claims):
+            # A first attempt rarely has a run record yet, and an insert costs a seventh of an upsert.
+            runs = upserts if effect.attempts else inserts
+            runs.append((tenant_id, effect, claim, run))
         if inserts:
             documents = [run_document(*one) for one in inserts]
             upserts += [inserts[rejection.index] for rejection in insert_all(self._runs, documents)]
@@ -104,25 +116,31 @@ class OutcomeWrites(EffectCollections):
         with translated():
             self._transition_in(transaction, claim, effect_id, Settlement(edge=states.MARK_CONSUMED))
 
-    def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
+    def settle_in(self, transaction: Transaction, claims: _Claims) -> Collection[str]:
         session = session_of(transaction)
-        effect = next(effect for effect in claim.effects if effect.effect_id == effect_id)
+        ids = [effect_id for _, settlements in claims for effect_id in settlements]
         try:
-            if settlement.run is not None:
-                self._runs.bulk_write([_run_update(self._tenant, effect, claim, settlement.run)], session=session)
-            # The state change comes last. If it matches no effect, the transaction must not commit.
-            return self._transition_in(transaction, claim, effect_id, settlement)
+            if runs := [_run_update(*one) for one in self._runs_of(claims)]:
+                self._runs.bulk_write(runs, session=session)
+            # The state changes come last. If one matches no effect, the transaction must not commit.
+            if len(ids) == 1:
+                ((claim, settlements),) = claims
+                return ids if self._transition_in(transaction, claim, ids[0], settlements[ids[0]]) else ()
+            if self._effects.bulk_write(self._transitions(claims), session=session).matched_count < len(ids):
+                raise ClaimLostError("a claim no longer holds one of its effects")
+            revoked = {"_id": {"$in": ids}, "tenant_id": self._tenants, "revoked": True}
+            return ids_of(self._read(revoked, ["_id"], transaction))
         except BulkWriteError as error:
             if is_contention(error) or not only_duplicates(error):
                 raise as_outbox_error(error) from error
-            raise ClaimLostError(f"{effect_id}: a newer claim has written the run record") from error
+            raise ClaimLostError("a newer claim has written a run record") from error
         except DRIVER_ERRORS as error:
             raise as_outbox_error(error) from error
 
     def _transition_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
         """Apply a transition to one effect, and return whether it was revoked. Raises ClaimLostError."""
         found = self._effects.find_one_and_update(
-            edge_filter(settlement.edge, self._tenant, [effect_id], claim.claim_id),
+            edge_filter(settlement.edge, self._tenants, [effect_id], claim.claim_id),
             edge_update(settlement.edge, settlement.transition_values(), _periods({effect_id: settlement})),
             ["revoked"],
             hint=BY_ID,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
@@ -130,9 +129,8 @@ class StepWrites(EffectCollections):
             query |= {"state": caller.state, "claim_id": caller.claim_id}
         return self._update(query, delivery_update(caller.queue, received, position, step), transaction)
 
-    def unread_signals(self, task_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
-        keys = [task_key(self._tenant, task_id) for task_id in task_ids]
-        query = {"_id": {"$in": keys}, "tenant_id": self._tenant, "received": {"$gt": 0}}
+    def unread_signals(self, effect_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants, "received": {"$gt": 0}}
         unread = {}
         for task in self._read(query, ["event_id", "state", "outcome", "done_at", *WORKFLOW_FIELDS]):
             if task.get("state") != State.DONE or is_continued(task):

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
+    from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
     from pymongo.database import Database
 
@@ -91,19 +92,10 @@ class MongoEffectStore(
         revocations = self._revocations(tasks)
         positions = task_positions(database, tasks, session)
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
-        successors = [(task, at) for task, at in zip(tasks, positions, strict=True) if task.takes_over]
+        stored = _insert_new(effects, tasks, documents, session)
+        successors = [(tasks[index], positions[index]) for index in stored if tasks[index].takes_over]
         taken_over = self._take_over(effects, successors, now, revocations, transaction) if successors else set()
-        if session is not None and any(task.may_exist for task in tasks):
-            inserted = insert_missing(effects, documents, session)
-            return {task.task_id for index, task in enumerate(tasks) if index not in inserted} - taken_over
-        if session is None and any(positions):
-            rejections = insert_in_order(effects, documents)
-        else:
-            rejections = insert_all(effects, documents, session)
-        for rejection in rejections:
-            if rejection.code != DUPLICATE_KEY:
-                raise InvalidInputError(f"task {tasks[rejection.index].task_id} cannot be stored: {rejection.reason}")
-        return {tasks[rejection.index].task_id for rejection in rejections} - taken_over
+        return {tasks[index].task_id for index in stored} - taken_over
 
     def _take_over(
         self,
@@ -167,3 +159,23 @@ class MongoEffectStore(
         if refused:
             raise RowsRefusedError(refused, frozenset(inserted))
         return frozenset(inserted)
+
+
+def _insert_new(
+    effects: Collection[dict[str, Any]],
+    tasks: Sequence[NewTask],
+    documents: Sequence[dict[str, Any]],
+    session: ClientSession | None,
+) -> list[int]:
+    """Return the indexes of the tasks that existed already."""
+    if session is not None and any(task.may_exist for task in tasks):
+        inserted = insert_missing(effects, documents, session)
+        return [index for index in range(len(tasks)) if index not in inserted]
+    if session is None and any(task.key for task in tasks):
+        rejections = insert_in_order(effects, documents)
+    else:
+        rejections = insert_all(effects, documents, session)
+    for rejection in rejections:
+        if rejection.code != DUPLICATE_KEY:
+            raise InvalidInputError(f"task {tasks[rejection.index].task_id} cannot be stored: {rejection.reason}")
+    return [rejection.index for rejection in rejections]

@@ -28,6 +28,8 @@ from outbox_core.errors import InvariantError, TransientError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.effects.base import first_of_tenant
 from outbox_core.stores.mongo.effects.chunks import ChunkWrites
 from outbox_core.stores.mongo.effects.relatives import RelativeWrites
 from outbox_core.stores.mongo.errors import translated
@@ -208,8 +210,15 @@ class UniqueWrites(RelativeWrites, ChunkWrites):
 
     def _newest(self, key: str) -> Document | None:
         """Earlier releases do not write `newest`. The task that it then names has started, and takes no call."""
-        task_id = stored_text(self._key(key, "newest"), "newest")
-        return next(iter(self._read(self._task(task_id), _FIELDS)), None) if task_id else None
+        newest = {"$cond": [{"$eq": [{"$type": "$newest"}, "string"]}, "$newest", ""]}
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"_id": {"$in": [join_key(self._tenant, key)]}, "tenant_id": self._tenant}},
+            {"$project": {"tenant_id": 1, "effect_id": {"$concat": [task_key(self._tenant, ""), newest]}}},
+            first_of_tenant(EFFECTS, "tasks", ("effect_id", "_id"), (), _FIELDS),
+        ]
+        with translated():
+            found = self._database.get_collection(UNIQUE_KEYS, codec_options=TOLERANT).aggregate(pipeline, hint="_id_")
+            return next((task for one in found for task in one["tasks"]), None)
 
     def _key(self, key: str, field: str) -> Document:
         query = {"_id": {"$in": [join_key(self._tenant, key)]}, "tenant_id": self._tenant}

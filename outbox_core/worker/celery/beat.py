@@ -1,0 +1,167 @@
+"""The beat schedule, and the Celery tasks that receive its ticks and the hints of earlier releases.
+
+A worker acknowledges them on receipt and passes them to its dispatcher, so they never wait for a pool process.
+An invalid message changes nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+import runpy
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery, Task
+from kombu.entity import Exchange, Queue
+
+from outbox_core.common.ids import is_id
+from outbox_core.errors import OutboxError
+from outbox_core.tasks.own_tasks import own_class
+from outbox_core.tasks.sending.routing import own_router
+from outbox_core.worker.celery.broker import waiting_in
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.outbox import Outbox
+
+
+# Loaded by path, because the application may have its own module called beat_schedule.
+TICKS = runpy.run_path(str(Path(__file__).parents[3] / "beat_schedule.py"))["TICKS"]
+
+TICKS_SUFFIX = ".outbox-ticks"
+
+_beat_logger = logging.getLogger("tasks.beat")
+_logger = logging.getLogger("outbox.bootstrap")
+
+_TICK_TASKS = tuple(tick.task for tick in TICKS)
+_HINTS = {
+    "drain_tenant": ("tenant", "token"),
+    "run_turn": ("tenant", "token"),
+    "run_slice": ("tenant", "token"),
+    "run_tasks": ("tenant", "token", "queue"),
+    "poll_consumer": ("tenant", "consumer"),
+    "wake_consumers": ("tenant",),
+    "prune_more": ("what", "after", "queued"),
+}
+
+
+def ticks(limits: Limits) -> dict[str, dict[str, object]]:
+    """Return the beat schedule with the deployment's intervals."""
+    return {
+        tick.name: {
+            "task": tick.task,
+            "schedule": getattr(limits, tick.limit).total_seconds(),
+            "options": {"expires": limits.tick_expiry.total_seconds(), "queue": tick.queue},
+        }
+        for tick in TICKS
+    }
+
+
+def tick_queue(app: Celery) -> Any:
+    """Return the queue of the ticks, registered with the app so that beat and workers declare it alike.
+
+    It has the type of the application's default queue, which may be a quorum queue.
+    """
+    name = app.conf.task_default_queue + TICKS_SUFFIX
+    default = app.amqp.queues.get(app.conf.task_default_queue)
+    default_arguments = getattr(default, "queue_arguments", None) or {}
+    queue: Any = Queue(name, Exchange(name), name)  # type: ignore[no-untyped-call]
+    if default_arguments.get("x-queue-type"):
+        queue.queue_arguments = {"x-queue-type": default_arguments["x-queue-type"]}
+    queue.auto_delete = getattr(default, "auto_delete", False)
+    queue.expires = getattr(default, "expires", None)
+    return app.amqp.queues.add(queue)
+
+
+class TickGate:
+    """Allows a tick only if its queue has been seen empty since this beat last sent that kind of tick.
+
+    So at most one tick of each kind is queued per running beat, even across restarts, and no kind starves another.
+    """
+
+    def __init__(self) -> None:
+        self._sendable: dict[str, set[str]] = {}
+
+    def allows(self, producer: Any, queue: str, kind: str, kinds: Iterable[str]) -> bool:
+        """Return whether to send a tick of this kind now. Never raises."""
+        sendable = self._sendable.setdefault(queue, set())
+        try:
+            waiting = waiting_in(producer, queue)
+        except Exception as error:  # noqa: BLE001 - beat must survive any broker error
+            # Send anyway: publishing either reconnects or reports the error.
+            _beat_logger.warning("beat cannot inspect queue %s: %s", queue, type(error).__name__)
+            sendable.discard(kind)
+            return True
+        if not waiting:
+            sendable.update(kinds)
+        allowed = kind in sendable
+        sendable.discard(kind)
+        return allowed
+
+
+class MessageTask(Task):
+    """A task that a worker handles in its main process."""
+
+    send_events = False
+    throws = (OutboxError,)
+    _gate = TickGate()
+
+    @classmethod
+    def on_bound(cls, _app: Celery) -> None:
+        """Override the application's defaults and annotations."""
+        cls.ignore_result = True
+
+    def apply_async(self, *args: Any, producer: Any = None, **options: Any) -> Any:
+        """Send a tick to its queue, unless one is still waiting there. Dedicated queues have routes instead."""
+        if self.name in _TICK_TASKS and self.app.outbox_installation.dedicated_queues is None:
+            queue = tick_queue(self.app)
+            if producer is not None and not self._gate.allows(producer, queue.name, self.name, _TICK_TASKS):
+                return self.AsyncResult("skipped")
+            options["queue"] = queue
+            options["router"] = own_router(self.app)
+        return super().apply_async(*args, producer=producer, **options)
+
+    def start_strategy(self, app: Any, consumer: Any, **_options: Any) -> Callable[..., None]:  # noqa: ARG002 - Celery's signature
+        """Return the worker's handler of this task's messages."""
+        name = self.name.removeprefix("outbox.")
+
+        def handle(message: Any, _body: Any, acknowledge: Callable[..., None], *_: Any) -> None:
+            # First, because Celery acknowledges a message that cannot be decoded.
+            tenant_id = _tenant(message) if name in {"poll_consumer", "wake_consumers"} else None
+            acknowledge(_logger, consumer.connection_errors)
+            service = getattr(consumer, "outbox_service", None)
+            if service is None:
+                return
+            service.ticker.receive(name)
+            if tenant_id:
+                service.wake(tenant_id)
+
+        return handle
+
+
+def _tenant(message: Any) -> str | None:
+    match message.payload:
+        case [_, {"tenant": str() as tenant_id}, _] if is_id(tenant_id):
+            return tenant_id
+        case _:
+            return None
+
+
+def register_tasks(app: Any, outbox: Outbox) -> None:
+    """Register the tasks. Their functions run only if a program calls them directly."""
+    base = own_class(app, MessageTask)
+    for tick in TICKS:
+        name = tick.task.removeprefix("outbox.")
+        app.task(name=tick.task, base=base, shared=False)(_function(outbox, name, ()))
+    for name, parameters in _HINTS.items():
+        app.task(name=f"outbox.{name}", base=base, shared=False)(_function(outbox, name, parameters))
+
+
+def _function(outbox: Outbox, name: str, parameters: tuple[str, ...]) -> Callable[..., None]:
+    def call(**arguments: object) -> None:
+        method = getattr(outbox, "run_slice" if name == "run_tasks" else name)
+        method(*(arguments.get(parameter, "" if parameter == "queue" else None) for parameter in parameters))
+
+    return call

@@ -1,0 +1,152 @@
+"""Extend a worker's remote control commands to the calls that are stored instead of held in its memory."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
+from datetime import datetime, timedelta
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
+
+from celery.utils.functional import maybe_list
+from celery.worker import state as worker_state
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.quotas import is_no_rate
+from outbox_core.errors import OutboxError
+from outbox_core.operations.limits.reading import OF_TASK
+from outbox_core.tasks.display import read_message
+from outbox_core.tasks.sending.notices import STORED
+from outbox_core.tasks.task import is_durable
+from outbox_core.worker.celery.internals import wrap_command
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.outbox import Outbox
+
+_logger = logging.getLogger("outbox.run")
+
+MAX_SCHEDULED = 100
+_REPLY_WAIT_S = 0.7
+"""The reply is built in the worker's event loop, and `inspect` waits for a second by default."""
+
+
+@cache
+def extend_panel() -> None:
+    """Replace the commands in this process, once."""
+    for name in ("revoke", "terminate"):
+        wrap_command(_revoke, name)
+    wrap_command(_scheduled, "scheduled", "dump_schedule")
+    wrap_command(_rate_limit, "rate_limit")
+
+
+def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
+    """Also store the revocation, for senders that have no outbox, such as `celery control` and Flower."""
+    task_ids = maybe_list(options.get("task_id")) or ()
+    if options.get(STORED):  # The worker that claims the call stores its result.
+        worker_state.revoked.update(task_ids)
+        return None
+    if service := getattr(state.consumer, "outbox_service", None):
+        _in_thread(partial(_store_revocation, service.outbox, task_ids))
+    return original(state, **options)
+
+
+def _store_revocation(outbox: Outbox, task_ids: Sequence[str]) -> None:
+    try:
+        outbox.revoke(*task_ids)
+    except OutboxError as error:
+        _logger.warning("a revocation was not fully applied to durable tasks: %s", error)
+
+
+def _rate_limit(original: Callable[..., Any], state: Any, **options: Any) -> Any:
+    """Override the limit of a durable task. Every worker that receives the command stores the same values."""
+    name = options.get("task_name")
+    service = getattr(state.consumer, "outbox_service", None)
+    if service is None or service.outbox.finder is None or not is_durable(state.app.tasks.get(name)):
+        return original(state, **options)
+    rate = None if is_no_rate(options.get("rate_limit")) else options["rate_limit"]
+    stored = _in_thread(partial(_store_rate_limit, service.outbox, state.app.tasks[name], rate))
+    try:
+        return stored.result(_REPLY_WAIT_S)
+    except TimeoutError:
+        return {"error": "MongoDB has not answered yet; `outbox limits` shows whether the rate limit was stored"}
+
+
+def _store_rate_limit(outbox: Outbox, task: Any, rate: object) -> dict[str, str]:
+    name = OF_TASK + task.name
+    try:
+        outbox.set_limit(name, by="remote control", why=f"rate_limit of {task.name:.200}", rate_limit=rate)
+    except OutboxError as error:
+        _logger.warning("the rate limit of %s was not changed: %s", task.name, error)
+        return {"error": str(error)}
+    change = "rate limit disabled" if rate is None else "new rate limit set"
+    return {"ok": f"{change} successfully, for all workers until `outbox limits reset {name}`"}
+
+
+def _scheduled(original: Callable[..., Any], state: Any, **options: Any) -> Any:
+    """Also list the stored calls that wait in this worker's queues."""
+    scheduled = original(state, **options)
+    service = getattr(state.consumer, "outbox_service", None)
+    if service is None or service.outbox.finder is None:
+        return scheduled
+    consumer = state.consumer
+    queues = service.pool.duties().queues
+    try:
+        documents = _in_thread(partial(_read_scheduled, service.outbox, queues)).result(_REPLY_WAIT_S)
+    except (TimeoutError, OutboxError) as error:
+        _logger.warning("the scheduled durable tasks could not be listed: %r", error)
+        return scheduled
+    return [*scheduled, *(_entry(consumer, document) for document in documents)]
+
+
+def _read_scheduled(outbox: Outbox, queues: Sequence[str]) -> Sequence[Mapping[str, Any]]:
+    finder = outbox.finder
+    if finder is None:
+        return []
+    stored = [queue for queue in ("", *finder.queues()) if broker_queue(queue) in queues]
+    return sorted(finder.scheduled(stored, MAX_SCHEDULED), key=lambda document: document["not_before"])
+
+
+def _entry(consumer: Any, document: Mapping[str, Any]) -> dict[str, Any]:
+    call = read_message(document.get("message"))
+    handler = consumer.app.outbox.tasks.get(str(document.get("bot_id")))
+    name = handler.task.name if handler else str(document.get("bot_id"))
+    queue = broker_queue(document.get("queue") or "") or consumer.app.conf.task_default_queue
+    priority = call.get("delivery_info", {}).get("priority", 0)
+    request = {
+        "id": str(document.get("event_id")),
+        "name": call.get("shadow") or name,
+        "type": name,
+        "args": call.get("args"),
+        "kwargs": call.get("kwargs"),
+        "hostname": consumer.hostname,
+        "time_start": None,
+        "acknowledged": False,
+        "delivery_info": {"exchange": "", "routing_key": queue, "priority": priority, "redelivered": False},
+        "worker_pid": None,
+    }
+    return {"eta": _eta(call, document["not_before"]), "priority": 6, "request": request}
+
+
+def _eta(call: Mapping[str, Any], due: datetime) -> str:
+    """Return the due time, with the caller's microseconds if it is still the caller's. MongoDB keeps milliseconds."""
+    with suppress(KeyError, TypeError, ValueError):
+        if abs(datetime.fromisoformat(call["eta"]) - due) < timedelta(milliseconds=1):
+            return str(call["eta"])
+    return due.isoformat()
+
+
+def _in_thread(function: Callable[[], Any]) -> Future[Any]:
+    future: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except Exception as error:  # noqa: BLE001 - it is raised by `result`
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="outbox: remote control", daemon=True).start()
+    return future

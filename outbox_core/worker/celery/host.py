@@ -1,0 +1,33 @@
+"""What a request needs from the feeder that has created it."""
+
+# ruff: noqa: D102 - `PoolFeeder` documents the members of its protocol
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from outbox_core.worker.celery.stopping import RunStopper
+    from outbox_core.worker.dispatcher import Dispatcher
+
+
+class RequestHost(Protocol):
+    """The part of `PoolFeeder` that its requests, its receiver and its check of the pool call."""
+
+    consumer: Any
+    dispatcher: Dispatcher
+    stopper: RunStopper
+    has_limits: bool
+    has_processes: bool
+    is_solo: bool
+
+    @property
+    def sends_events(self) -> bool: ...
+
+    def is_stopping(self) -> bool: ...
+
+    def forget(self, request: Any, *, feed: bool = False) -> None: ...
+
+    def submit_again(self, request: Any) -> None: ...
+
+    def send_event(self, kind: str, task_id: str, **fields: Any) -> None: ...

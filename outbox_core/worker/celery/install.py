@@ -1,0 +1,410 @@
+"""`install`: connect an outbox to a Celery app and its workers, leaving its settings and other tasks unchanged."""
+
+from __future__ import annotations
+
+import gc
+import json
+import logging
+import os
+import sys
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from functools import cached_property, partial
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import billiard
+from celery import Celery, bootsteps, signals
+from celery.utils.imports import symbol_by_name
+
+from outbox_core.common.terminal import report_error
+from outbox_core.effects.hints import NoHints
+from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
+from outbox_core.handlers import import_from_here, load_bots, observers, registry
+from outbox_core.outbox import Outbox
+from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
+from outbox_core.tasks.internals import default_app, extend_flower, on_finalize
+from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.sending.misspelt import warn_of_task_options
+from outbox_core.tasks.sending.selection import (
+    durable_names,
+    parse_patterns,
+    patterns_of,
+    select_tasks,
+    unused_patterns,
+    with_own_strategy,
+)
+from outbox_core.tasks.sending.send import extend_sending
+from outbox_core.tasks.task import DurableTask
+from outbox_core.worker.celery.beat import register_tasks, tick_queue, ticks
+from outbox_core.worker.celery.broker import consumed_queues, missing_settings
+from outbox_core.worker.celery.scope import task_scope
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from outbox_core.runtime import RunScope
+    from outbox_core.settings import Settings
+    from outbox_core.tasks.periodic.firing import Entries
+    from outbox_core.worker.celery.health import HealthFile
+
+_logger = logging.getLogger("tasks.worker")
+_WORKER = "_OUTBOX_WORKER"
+"""The variable that passes a worker's name and time limits to its pool processes, which may be spawned."""
+
+_WORKER_MODULES = (
+    "worker.celery.step",
+    "tasks.periodic.entries",
+    "tasks.running.revoking",
+    "lifecycle.poll",
+    "lifecycle.ticks",
+)
+"""Imported before a worker starts threads. A process forked during an import in another thread could hang."""
+
+
+def install(
+    app: Celery,
+    settings: Settings | None = None,
+    *,
+    durable: str | Iterable[str] = (),
+    periodic: bool = False,
+    lifespan: Callable[..., AbstractAsyncContextManager[object]] | None = None,
+) -> Outbox:
+    """Add the outbox to a Celery app and return it. It is also available as `app.outbox`.
+
+    The app's workers and beat then run durable tasks, bots and observers. This neither connects nor loads the app's
+    configuration. `settings` defaults to the OUTBOX_* variables. `durable` holds the names or patterns, such as
+    "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of
+    `beat_schedule` instead of beat. Each process enters `lifespan` before its first async task, which finds what it
+    yields in `self.lifespan`. Raises ConfigurationError.
+    """
+    if not isinstance(app, Celery):
+        raise ConfigurationError(f"install() takes a Celery app, not {app!r:.80}")
+    if not isinstance(periodic, bool):
+        raise ConfigurationError(f"periodic: {periodic!r:.80} must be True or False")
+    patterns = parse_patterns(durable)
+    if not hasattr(app, "outbox"):
+        if _has_running_worker(app):
+            raise ConfigurationError("install() must be called before the app's worker starts; move it beside Celery()")
+        Installation(app, settings or _default_settings())
+    outbox: Outbox = app.outbox
+    if settings is not None and settings != outbox.settings:
+        raise ConfigurationError("install() was already called for this app with other settings")
+    select_tasks(app, patterns)
+    app.outbox_installation.is_periodic |= periodic
+    if lifespan is not None:
+        app.outbox_installation.tasks.lifespan.define(lifespan, app)
+    return outbox
+
+
+def _default_settings() -> Settings | Callable[[], Settings]:
+    """Check the environment now, but read Django's settings later: Django may be importing them."""
+    settings = parse_settings({})
+    return load_settings if may_use_django() else settings
+
+
+def _has_running_worker(app: Celery) -> bool:
+    """Return whether one of the app's workers is running in this process. Celery keeps no list of them."""
+    if "celery.worker.components" not in sys.modules:  # Creating a worker imports it. The search below is slow.
+        return False
+    controller = symbol_by_name("celery.worker.worker:WorkController")
+    workers = [one for one in gc.get_objects() if issubclass(type(one), controller)]
+    return any(one.app is app and getattr(one.blueprint, "state", None) == bootsteps.RUN for one in workers)
+
+
+class DutyQueues(NamedTuple):
+    """The queue whose workers do each kind of work. `effects` serves the effects that name no queue."""
+
+    effects: str
+    drain: str
+    lifecycle: str
+    maintenance: str
+
+
+class Installation:
+    """An app's outbox, and the signal handlers that start and stop it in that app's workers.
+
+    The workers of the app's default queue do every kind of work, and every worker also consumes the queue of the ticks.
+    An app with `dedicated_queues` instead routes and schedules the ticks itself. `scope` wraps each run of a handler.
+    """
+
+    def __init__(self, app: Any, settings: Settings | Callable[[], Settings]) -> None:
+        self.in_worker = False
+        self.is_periodic = False
+        self.dedicated_queues: DutyQueues | None = None
+        self.scope: RunScope = self._task_scope
+        self.after_loading: Callable[[], None] = lambda: None
+        self._health: HealthFile | None = None
+        self.tasks = AppTasks(app)
+        self.outbox = Outbox(
+            settings,
+            hints=NoHints(),
+            offers=NoHints(),
+            stopping=lambda: False,
+            scope=lambda name, run_id: self.scope(name, run_id),  # noqa: PLW0108 - it may be replaced
+            tasks=self.tasks,
+        )
+        self._attach(app)
+        if app.set_as_current and default_app() is None:
+            app.set_default()  # Otherwise `shared_task` finds an unconfigured app in other threads.
+        on_finalize(app, partial(register_tasks, app, self.outbox))
+        extend_flower()
+        self.connect(signals.worker_init, self._on_worker_init)
+        self.connect(signals.worker_process_init, self._on_process_init)
+        self.connect(signals.beat_init, self._watch_beat)
+        # It must run first, because a standby RedBeat waits for its lock in a receiver of this signal.
+        signals.beat_init.receivers.insert(0, signals.beat_init.receivers.pop())
+        self.connect(signals.beat_init, self._schedule_ticks)
+        self.connect(signals.beat_init, self._leave_entries)
+        self.connect(signals.worker_ready, self._on_ready)
+        self.connect(signals.worker_process_shutdown, self._flush)
+        self.connect(signals.worker_shutdown, self._flush)
+
+    @property
+    def settings(self) -> Settings:
+        """The outbox's settings."""
+        return self.outbox.settings
+
+    @property
+    def duty_queues(self) -> DutyQueues:
+        """The queues that always need a worker."""
+        default = self.app.conf.task_default_queue
+        return self.dedicated_queues or DutyQueues(default, default, default, default)
+
+    @property
+    def lacks_default_queue(self) -> bool:
+        """Whether `task_queues` leaves out the default queue, so that every worker must do the work of its workers."""
+        queues = self.app.conf.task_queues
+        names = [getattr(queue, "name", queue) for queue in queues or ()]
+        return bool(names) and self.app.conf.task_default_queue not in names
+
+    def read_entries(self) -> tuple[Entries, dict[str, str]]:
+        """Return the entries of `beat_schedule` that workers fire, and for the name of each other one the reason."""
+        from outbox_core.tasks.periodic.entries import read_entries
+
+        return read_entries(self.app, is_periodic=self.is_periodic and self.settings.uses_mongo)
+
+    @cached_property
+    def entries(self) -> Entries:
+        """The entries that this worker fires."""
+        from outbox_core.tasks.periodic.entries import NOT_DURABLE
+
+        entries, reasons = self.read_entries()
+        for name, reason in reasons.items():
+            level = logging.INFO if reason == NOT_DURABLE else logging.WARNING
+            _logger.log(level, "the entry %r of beat_schedule still depends on beat: %s", name, reason)
+        return entries
+
+    def _task_scope(self, name: str, run_id: str) -> AbstractContextManager[None]:
+        if not self.in_worker:
+            return nullcontext()
+        return task_scope(self.app, name, run_id)
+
+    def connect(self, signal: Any, handler: Callable[[Any], object]) -> None:
+        """Call `handler` with the signal's sender. A ConfigurationError stops the process with a one-line message."""
+
+        def receiver(sender: Any, **_kwargs: object) -> None:
+            try:
+                handler(sender)
+            except ConfigurationError as error:
+                # SystemExit passes through Celery's signals, which swallow and log any other exception.
+                raise SystemExit(report_error(error)) from None
+
+        signal.connect(receiver, weak=False)
+
+    def _attach(self, app: Any) -> None:
+        self.app = app
+        self.tasks.app = app
+        app.outbox = self.outbox
+        app.outbox_installation = self
+        extend_sending(app)
+        _extend_control(app)
+
+    def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
+        """Return the queues that no worker consumes, also checking the outbox's `own` if asked.
+
+        Returns None without remote control. Raises UnreachableError.
+        """
+        try:
+            consumed = consumed_queues(self.app)
+        except Exception as error:  # Each transport has its own errors.
+            raise UnreachableError(f"the broker cannot be reached: {type(error).__name__}: {error}") from error
+        if consumed is None:
+            return None
+        needed = {queue or self.duty_queues.effects for queue in queues}
+        if own:
+            needed.update(self.duty_queues)
+        if self.lacks_default_queue and consumed:
+            needed.discard(self.app.conf.task_default_queue)
+        return sorted(needed - consumed)
+
+    def missing_settings(self) -> list[str]:
+        """Return the settings that the app's workers lack to outlast a fault of Redis. An invalid URL has none."""
+        try:
+            return missing_settings(self.app)
+        except (ImportError, KeyError, ValueError):
+            return []
+
+    def load_handlers(self) -> None:
+        """Import and check the bots and observers, in a worker and in each of its pool processes."""
+        import_from_here()
+        load_bots(self.settings.bots)
+        registry.check(self.settings.limits)
+        observers.check(self.settings.limits)
+
+    def _start(self) -> None:
+        from outbox_core.worker.celery.pool_process import outboxes
+
+        _enable_loggers()
+        self.in_worker = True
+        self.outbox.stores_directly = True
+        hostname, hard_limit_s, soft_limit_s = json.loads(os.environ[_WORKER])
+        self.tasks.hostname = hostname
+        self.tasks.time_limits = (hard_limit_s, soft_limit_s)
+        self.load_handlers()
+        self.after_loading()
+        outboxes[self.tasks.hostname] = self.outbox
+
+    def _on_worker_init(self, worker: Any) -> None:
+        from outbox_core.worker.celery.forking import free_locks_after_fork
+        from outbox_core.worker.celery.health import HealthFile
+        from outbox_core.worker.celery.internals import hide_own_tasks
+
+        if worker.app is not self.app:
+            return
+        hide_own_tasks(worker)
+        free_locks_after_fork()
+        self.tasks.share_shutdown()
+        os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
+        self._start()
+        if self.settings.health_file:
+            self._health = HealthFile(self.app, self.settings)
+        for module in _WORKER_MODULES:
+            import_module(f"outbox_core.{module}")
+        self.app.steps["consumer"].add("outbox_core.worker.celery.step:DispatcherStep")
+        self._ensure_schema()
+        if self.dedicated_queues is None:
+            self._consume_ticks()
+        # Otherwise each pool process copies the pages of the imported modules when it collects garbage.
+        gc.collect()
+        gc.freeze()
+
+    def _consume_ticks(self) -> None:
+        self.app.amqp.queues.select_add(tick_queue(self.app))
+        # Compose sets both variables, because its services run either kind of app.
+        if "broker_url" in self.settings.model_fields_set and not os.environ.get("CELERY_BROKER_URL"):
+            _logger.warning(
+                "OUTBOX_BROKER_URL is for the ready-made app; unset it, because this app has its own broker"
+            )
+
+    def _ensure_schema(self) -> None:
+        try:
+            if steps := self.outbox.ensure_schema():
+                _logger.info("schema steps applied: %d", len(steps))
+            self.outbox.declare_subscriptions()
+            _ = self.outbox.lifecycle  # Pool processes inherit the answer, and so need no PostgreSQL for it.
+        except ConfigurationError:
+            raise
+        except UnreachableError as error:
+            _logger.warning("the schema could not be ensured (%s); run `outbox schema` once the database is up", error)
+        except OutboxError as error:
+            _logger.warning(
+                "the schema could not be ensured (%s); run `outbox schema` as a user with the required privileges",
+                error,
+            )
+        finally:
+            self.outbox.close()  # The dispatcher has a client of its own.
+
+    def _on_process_init(self, _sender: object) -> None:
+        # The solo pool sends this signal too.
+        if billiard.current_process().name == "MainProcess" or _WORKER not in os.environ:
+            return
+        running = default_app()
+        if running.main == self.app.main and not hasattr(running, "outbox"):
+            select_tasks(running, patterns_of(self.app))
+            self._attach(running)  # A spawned process runs an unpickled copy of the app.
+        if running is self.app:
+            self._start()
+
+    def _on_ready(self, consumer: object) -> None:
+        _enable_loggers()
+        _report_ready()
+        if self._health:
+            self._health.watch_worker(consumer)
+        if self.in_worker:
+            self._log_ready()
+            self._warn_of_mistakes()
+
+    def _log_ready(self) -> None:
+        database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
+        bots = ", ".join(sorted(bot.bot_id for bot in registry))
+        consumers = ", ".join(sorted(observers.ids()))
+        if bots or consumers or self.dedicated_queues:
+            bots = bots or ("none; set OUTBOX_BOTS" if self.dedicated_queues else "none")
+            _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers or "none")
+        else:
+            _logger.info("outbox ready: database %s", database)
+        _logger.info("durable tasks: %s", ", ".join(durable_names(self.app)) or "none")
+
+    def _warn_of_mistakes(self) -> None:
+        if not self.settings.uses_mongo and durable_names(self.app):
+            _logger.warning(
+                "this worker has only PostgreSQL, so it neither relays nor runs durable tasks; set OUTBOX_MONGO_URL"
+            )
+        if ordinary := with_own_strategy(self.app):
+            _logger.warning("these tasks stay ordinary, because they have their own Strategy: %s", ", ".join(ordinary))
+        for pattern in unused_patterns(self.app):
+            _logger.warning("durable=%r matches none of this worker's tasks", pattern)
+        for name, task in self.app.tasks.items():
+            if not isinstance(task, DurableTask) and not name.startswith(("celery.", "outbox.")):
+                warn_of_task_options(type(task), is_durable=False)
+        if missing := self.missing_settings():
+            _logger.warning("this worker can exit or hang when Redis fails; set %s", ", ".join(missing))
+
+    def _schedule_ticks(self, beat: Any) -> None:
+        """Add to the running scheduler, because the application may assign `beat_schedule` after `install`."""
+        _report_ready()
+        if beat.app is self.app and self.dedicated_queues is None:
+            entries = ticks(self.settings.limits).values()
+            beat.scheduler.update_from_dict({entry["task"]: {**entry, "options": {}} for entry in entries})
+
+    def _leave_entries(self, beat: Any) -> None:
+        if beat.app is self.app and self.is_periodic and self.settings.uses_mongo:
+            from outbox_core.worker.celery.periodic_beat import PeriodicBeat
+
+            PeriodicBeat(self.app, self.outbox, beat.scheduler).start()
+
+    def _watch_beat(self, beat: Any) -> None:
+        from outbox_core.worker.celery.health import HealthFile
+
+        if beat.app is self.app and self.settings.health_file and not self.in_worker:
+            HealthFile(self.app, self.settings).watch_beat(beat.scheduler)
+
+    def _flush(self, _sender: object) -> None:
+        """Leave the lifespan, and send what is buffered. A pool process exits without running atexit handlers."""
+        self.tasks.lifespan.leave()
+        self.outbox.flush_spans()
+        self.outbox.flush_meters()
+
+
+def _enable_loggers() -> None:
+    """Undo `disable_existing_loggers` for the outbox's own, which exist only because `install` was imported early."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and (name.startswith("outbox.") or logger is _logger):
+            logger.disabled = False
+
+
+def _report_ready() -> None:
+    """Tell `outbox dev`, which cannot rely on the application's logging."""
+    if path := os.environ.get(READY_FILE):
+        Path(path).touch()
+
+
+def _extend_control(app: Any) -> None:
+    """Set the class by name if possible. Celery then imports it, which scans all installed packages, on first use."""
+    if app.control_cls == "celery.app.control:Control" and "control" not in vars(app):
+        app.control_cls = "outbox_core.tasks.running.revoking:DurableControl"
+    else:
+        from outbox_core.tasks.running.revoking import extend_control
+
+        extend_control(app)

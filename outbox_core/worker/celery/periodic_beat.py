@@ -1,0 +1,129 @@
+"""What beat does under `install(app, periodic=True)`: it leaves the durable entries to the workers.
+
+While `periodic` is being switched on or off, the app's workers are running without it. Beat then fires the stored
+schedules in their place.
+"""
+
+from __future__ import annotations
+
+import logging
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
+from outbox_core.tasks.periodic.entries import entry_key, entry_name, read_entries
+from outbox_core.tasks.periodic.firing import Firing
+from outbox_core.tasks.periodic.occurrences import stored_call
+from outbox_core.tasks.periodic.stored import HIDDEN, beat_key, digest
+from outbox_core.tasks.periodic.syncing import EntrySync
+from outbox_core.worker.celery.internals import wrap_sending, wrap_tick
+from outbox_core.worker.loop import POLL_S, Loop
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.outbox import Outbox
+
+_MAX_LISTED = 1_000
+_LISTING_S = 60.0
+_BUILT_IN = ("outbox.", "celery.backend_cleanup")
+_logger = logging.getLogger("tasks.beat")
+
+
+class PeriodicBeat:
+    """Works with any scheduler that derives from Celery's, including those that store their own entries."""
+
+    def __init__(self, app: Any, outbox: Outbox, scheduler: Any) -> None:
+        self._app = app
+        self._outbox = outbox
+        self._scheduler = scheduler
+        self._entries, _reasons = read_entries(app, is_periodic=True)
+        known = {entry_key(app, name): entry.last_run_at for name, entry in scheduler.schedule.items()}
+        self._last_runs = {key: at for key, at in known.items() if at and at.tzinfo}
+        self._has_taken_over = False
+        self._of_workers: frozenset[str] = frozenset()
+        self._read_at = self._listed_at = -_LISTING_S
+        self._firing_since: float | None = None
+        self._firing = Firing(outbox.store, outbox.runtime, self._entries)
+        self._sent: frozenset[str] = frozenset()
+        self._recorded: frozenset[str] | None = None
+
+    def start(self) -> None:
+        """Take the entries out of the scheduler's sending, and start the thread."""
+        wrap_sending(self._scheduler, self._apply_entry, self._apply_async)
+        wrap_tick(self._scheduler, self._tick)
+        names = sorted(entry.definition.name for entry in self._entries.by_key.values())
+        _logger.info("workers fire these entries: %s", ", ".join(names) or "none")
+        Loop("checking who fires the periodic tasks", self._step).start()
+
+    def _is_left(self, entry: Any) -> bool:
+        """A worker may have imported a task that beat has not."""
+        key = entry_key(self._app, entry.name)
+        return key in self._entries.by_key or digest(key) in self._of_workers
+
+    def _apply_entry(self, original: Callable[..., Any], entry: Any, *args: Any, **options: Any) -> Any:
+        return None if self._is_left(entry) else original(entry, *args, **options)
+
+    def _apply_async(
+        self,
+        original: Callable[..., Any],
+        entry: Any,
+        producer: Any = None,
+        advance: bool = True,  # noqa: FBT001, FBT002 - Celery's signature
+        **options: Any,
+    ) -> Any:
+        if not self._is_left(entry):
+            self._note_sent([entry])  # RedBeat lists only the entries that are due soon.
+            return original(entry, producer=producer, advance=advance, **options)
+        if advance:
+            self._scheduler.reserve(entry)
+        return self._app.AsyncResult("skipped")
+
+    def _tick(self, original: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """List the other entries in beat's own thread, because a scheduler may read its database for that."""
+        wait_s = original(*args, **options)
+        now = self._outbox.runtime.clock.monotonic()
+        if now - self._listed_at >= _LISTING_S:
+            self._listed_at = now
+            self._note_sent([entry for entry in self._scheduler.schedule.values() if not self._is_left(entry)])
+        return wait_s
+
+    def _note_sent(self, entries: Sequence[Any]) -> None:
+        self._sent |= {entry_name(self._app, one.name) for one in entries if not str(one.task).startswith(_BUILT_IN)}
+
+    def _step(self) -> float:
+        now = self._outbox.runtime.clock.monotonic()
+        if now - self._read_at >= RECORD_INTERVAL.total_seconds():
+            self._outbox.require_schema()
+            self._read_workers(now)
+            self._read_at = now
+        if self._listed_at >= 0 and self._sent != self._recorded:
+            self._record(self._sent)
+        if self._firing_since is None:
+            return POLL_S
+        return min(POLL_S, self._firing.fire(GONE_AFTER + timedelta(seconds=now - self._firing_since)).wait_s)
+
+    def _read_workers(self, now: float) -> None:
+        """A worker of an earlier release does not say which app it runs."""
+        tasks = {stored_call(entry.definition).bot_id for entry in self._entries.by_key.values()}
+        live = [worker for worker in self._outbox.store.workers.all() if worker.alive]
+        own = [one for one in live if one.app == self._entries.app or (not one.app and tasks & set(one.tasks))]
+        self._of_workers = frozenset(token.partition("|")[0] for worker in own for token in worker.schedules)
+        workers_fire = any(worker.periodic for worker in own)
+        if not self._has_taken_over and not workers_fire:
+            EntrySync(self._outbox.store, self._outbox.runtime, self._entries).take_over(self._last_runs)
+        self._has_taken_over = True
+        if workers_fire or not own:
+            self._firing_since = None
+        elif self._firing_since is None:
+            self._firing_since = now
+            _logger.info("no worker has periodic=True, so beat fires the stored entries until one has")
+
+    def _record(self, names: frozenset[str]) -> None:
+        """Tell `doctor` which entries depend on beat."""
+        schedules = self._outbox.store.task_schedules
+        key = beat_key(self._entries.app)
+        values = {**HIDDEN, "sent_by_beat": sorted(names)[:_MAX_LISTED]}
+        if not schedules.update([({"_id": key}, values)]):
+            schedules.add(key, values)
+        self._recorded = names

@@ -1,0 +1,194 @@
+"""Turn the dispatcher's work into requests, as Celery's strategy does with a message."""
+
+from __future__ import annotations
+
+import logging
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+from celery import signals
+from celery.app.trace import LOG_RECEIVED
+from kombu.utils.uuid import uuid
+
+from outbox_core.common.ids import is_built_in
+from outbox_core.effects.chunks import is_large
+from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.job import Result
+from outbox_core.effects.model import PROJECTION
+from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
+from outbox_core.effects.running import acting_for, failure_from_exception
+from outbox_core.errors import BotOverstayedError
+from outbox_core.events.launching import EventJob, bot_of
+from outbox_core.tasks.running.attempt import Attempt, time_limits
+from outbox_core.tasks.running.claimed import ClaimedTask, handler_of
+from outbox_core.tasks.running.handler import unreadable
+from outbox_core.worker.celery.batch_request import BatchRequest, call_id
+from outbox_core.worker.celery.request import CallRequest, EffectRequest, request_class
+from outbox_core.worker.celery.scope import handler_task
+
+if TYPE_CHECKING:
+    from outbox_core.effects.job import Job
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.outbox import Outbox
+    from outbox_core.tasks.running.handler import AppTasks, Handler
+    from outbox_core.worker.celery.host import RequestHost
+    from outbox_core.worker.celery.pool_process import PoolCall
+
+_logger = logging.getLogger("celery.worker.strategy")
+
+
+class Receiver:
+    """Builds and announces requests in the worker's main process."""
+
+    def __init__(self, feeder: RequestHost, outbox: Outbox, tasks: AppTasks) -> None:
+        self._feeder = feeder
+        self._outbox = outbox
+        self._tasks = tasks
+
+    def receive_call(self, call: PoolCall) -> CallRequest:
+        """Return the request for a drain or a poll."""
+        name = f"outbox.{call.name}"
+        fields = {"id": uuid(), "task": name, "args": list(call.args), "kwargs": {}}
+        request: CallRequest = CallRequest.build(self._feeder, call, handler_task(self._tasks.app, name), fields)
+        request.hard_limit_s = call.time_limit_s
+        return request
+
+    def receive_job(self, job: Job) -> EffectRequest | None:
+        """Return the job's request, or finish the job if its call is unreadable, revoked or expired."""
+        try:
+            request = self._request(job)
+        except Exception as error:  # noqa: BLE001 - a custom request class is user code
+            request = unreadable(error)
+        if isinstance(request, EffectRequest):
+            self._announce(request)
+            return request
+        dispatcher = self._feeder.dispatcher
+        if dispatcher.held.start(job):
+            dispatcher.held.note_unused(job)
+            dispatcher.finish(job, Result(request))
+        return None
+
+    def _request(self, job: Job) -> EffectRequest | Outcome:
+        if job.others:
+            return self._for_batch(job)
+        return self._for_handler(job) if isinstance(job, EventJob) else self._for_task(job)
+
+    def _for_batch(self, job: Job) -> BatchRequest:
+        """Its calls are decoded in the pool. A hard time limit counts as a crash, so that smaller batches follow."""
+        runtime = self._outbox.runtime
+        effect = job.effect
+        handler = cast("Handler | None", handler_of(runtime, job) if effect.call else None)
+        task = handler.task if handler else handler_task(self._tasks.app, limited_bot(effect.queue))
+        fields = {
+            "id": job.claim_id,
+            "task": task.name,
+            "args": [],
+            "kwargs": {"calls": list(map(call_id, job.members))},
+            "kwargsrepr": f"{{'calls': {len(job.members)}}}",
+            "ignore_result": True,
+            "delivery_info": {"exchange": "", "routing_key": broker_queue(effect.queue)},
+        }
+        request: BatchRequest = BatchRequest.build(self._feeder, job, task, fields)
+        request.on_time_limit = lambda error: Crashed(f"{type(error).__name__}: {error}")
+        if isinstance(job, EventJob):
+            self._limit_bot(request, job)
+        else:
+            self._limit_task(request, job, task)
+        return request
+
+    def _for_task(self, job: Job) -> EffectRequest | Outcome:
+        handler = cast("Handler", handler_of(self._outbox.runtime, job))  # The job has passed `check_task`.
+        task = handler.task
+        feeder = self._feeder
+        run = ClaimedTask(self._outbox.tenant, self._outbox.runtime, job)
+        fields = handler.prepare(run, in_main=True)
+        if not isinstance(fields, dict):
+            if isinstance(fields, Dropped) and task.send_events:
+                expired = fields.reason is DropReason.EXPIRED
+                feeder.send_event("task-revoked", job.effect.event_id, terminated=False, signum=None, expired=expired)
+            return fields
+        request: EffectRequest = request_class(task.Request).build(feeder, job, task, fields)
+        request.on_time_limit = partial(self._fail_task, handler, run, fields)
+        self._limit_task(request, job, task)
+        return request
+
+    def _limit_task(self, request: EffectRequest, job: Job, task: Any) -> None:
+        feeder = self._feeder
+        hard, soft = time_limits(task, request.time_limits, self._tasks.time_limits)
+        # The running process cancels a coroutine, aborts a transaction, and knows when a batch's function has ended.
+        is_own = task.outbox_async or task.transactional or (task.outbox_flow.batch and feeder.has_processes)
+        job.pool_limits = feeder.has_limits and not is_own
+        if job.pool_limits:
+            request.hard_limit_s = hard.total_seconds() if hard else None
+            request.soft_limit_s = soft.total_seconds() if soft else None
+        elif hard is not None:
+            request.hard_limit_s = self._last_resort_s(hard, interruptible=feeder.has_processes or task.outbox_async)
+
+    def _fail_task(self, handler: Handler, run: ClaimedTask, fields: dict[str, Any], error: Exception) -> Outcome:
+        run.follow_ons.clear()
+        if is_large(run.call.message):
+            fields = handler.request(run)  # Its error links may be in a chunk.
+        with acting_for(run.effect.tenant_id):
+            return Attempt(handler.task, run, self._tasks).fail(fields, error)
+
+    def _for_handler(self, job: EventJob) -> EffectRequest:
+        effect = job.effect
+        runtime = self._outbox.runtime
+        bot = bot_of(runtime, job)
+        name = job.binding.kind if effect.kind == PROJECTION else job.subscription.bot_id
+        if bot is None and effect.kind != PROJECTION:  # It only enqueues a task or assigns a card.
+            name = f"outbox.launch:{name}"
+        fields = {
+            "id": effect.effect_id,
+            "task": name,
+            "args": [],
+            "kwargs": {
+                "tenant": effect.tenant_id,
+                "type": effect.attributes.type,
+                "subject": effect.attributes.subject,
+            },
+            "retries": effect.attempts,
+            "delivery_info": {"exchange": "", "routing_key": broker_queue(effect.queue)},
+        }
+        task = handler_task(self._tasks.app, name)
+        request: EffectRequest = EffectRequest.build(self._feeder, job, task, fields)
+        limit = self._limit_bot(request, job)
+        request.on_time_limit = lambda _: failure_from_exception(BotOverstayedError(limit))
+        return request
+
+    def _limit_bot(self, request: EffectRequest, job: EventJob) -> timedelta:
+        runtime = self._outbox.runtime
+        bot = bot_of(runtime, job)
+        limit = bot.limit(runtime.limits) if bot else runtime.limits.effect_time_limit
+        request.hard_limit_s = self._last_resort_s(limit, interruptible=self._feeder.has_processes)
+        return limit
+
+    def _last_resort_s(self, limit: timedelta, *, interruptible: bool) -> float:
+        """Return when the pool ends a run: KILL_GRACE after its limit if the run is first interrupted from within."""
+        grace = self._outbox.settings.limits.kill_grace if interruptible else timedelta(0)
+        return (limit + grace).total_seconds()
+
+    def _announce(self, request: EffectRequest) -> None:
+        if _logger.isEnabledFor(logging.DEBUG if is_built_in(request.name) else logging.INFO):
+            context = {
+                "id": request.id,
+                "name": request.name,
+                "args": request.argsrepr,
+                "kwargs": request.kwargsrepr,
+                "eta": request.eta,
+            }
+            _logger.info(LOG_RECEIVED, context, extra={"data": context})
+        signals.task_received.send(sender=self._feeder.consumer, request=request)
+        if self._feeder.sends_events:
+            request.send_event(
+                "task-received",
+                name=request.name,
+                args=request.argsrepr,
+                kwargs=request.kwargsrepr,
+                root_id=request.root_id,
+                parent_id=request.parent_id,
+                retries=request.request_dict.get("retries", 0),
+                eta=request.eta and request.eta.isoformat(),
+                expires=request.expires and request.expires.isoformat(),
+            )

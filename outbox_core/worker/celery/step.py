@@ -1,0 +1,110 @@
+"""The bootstep that runs the dispatcher in a Celery worker."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celery import bootsteps
+from celery.worker import state
+
+from outbox_core.handlers import registry
+from outbox_core.outbox import Outbox
+from outbox_core.worker.celery.beat import TICKS_SUFFIX
+from outbox_core.worker.celery.broker import trim_queue
+from outbox_core.worker.celery.control import extend_panel
+from outbox_core.worker.celery.feeder import PoolFeeder, is_requested
+from outbox_core.worker.celery.internals import (
+    survive_outages,
+)
+from outbox_core.worker.celery.outage import connect_while_serving
+from outbox_core.worker.loop import IDLE, Loop
+from outbox_core.worker.service import WorkerService
+
+if TYPE_CHECKING:
+    from outbox_core.worker.celery.install import Installation
+
+_TRIM_INTERVAL = timedelta(minutes=1)
+_MAX_FORMER_HINTS = 1_000
+
+
+class DispatcherStep(bootsteps.StartStopStep):
+    """Starts with the first connection to the broker, and stops only after the pool, so that it outlives both."""
+
+    name = "outbox.Dispatcher"
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def __init__(self, consumer: Any, **options: Any) -> None:
+        super().__init__(consumer, **options)
+        self._installation: Installation = consumer.app.outbox_installation
+        self._feeder = PoolFeeder(consumer, self._installation)
+        self._service: WorkerService | None = None
+        self._trimmer = Loop("trimming the hint queues of earlier releases", self._trim, on_demand=True)
+        consumer.outbox_service = None
+
+    def start(self, consumer: Any) -> None:
+        """Start the dispatcher, unless the worker has only reconnected."""
+        if self._service is not None:
+            return
+        feeder = self._feeder
+        has_keys = any(bot.flow.ordering_key for bot in registry)
+        service = WorkerService(self._create_outbox, feeder, drain_in_pool=has_keys, entries=self._installation.entries)
+        self._service = consumer.outbox_service = service
+        feeder.start(service.dispatcher)
+        survive_outages(consumer, feeder.flush_pool, self._reconnect)
+        extend_panel()
+        if self._installation.dedicated_queues is None:
+            service.ticker.add("trim", self._trimmer.wake, _TRIM_INTERVAL)
+        for starting in (service, self._trimmer):
+            starting.start()
+
+    def _create_outbox(self, service: WorkerService) -> Outbox:
+        """The dispatcher has its own client, so that tasks in a thread or gevent pool cannot exhaust it."""
+        installation = self._installation
+        outbox = Outbox(
+            installation.settings,
+            hints=service,
+            offers=service,
+            stopping=self._feeder.is_stopping,
+            tasks=installation.tasks,
+        )
+        outbox.dispatches = True
+        return outbox
+
+    def _reconnect(self, connect: Any, *args: Any, **options: Any) -> Any:
+        if self._feeder.consumer.connection is not None:  # Another step wants a connection of its own.
+            return connect(*args, **options)
+        return connect_while_serving(self._feeder, partial(connect, *args, **options))
+
+    def register_with_event_loop(self, _consumer: Any, hub: Any) -> None:
+        """Called for each connection to the broker."""
+        self._feeder.register(hub)
+
+    def stop(self, _consumer: Any) -> None:
+        """Do nothing, because this is also called when the connection is lost."""
+
+    def close(self, _consumer: Any) -> None:
+        """Stop claiming, and end the runs if the shutdown is cold."""
+        self._feeder.closing = True
+        if is_requested(state.should_terminate):
+            self._feeder.cancel_all()
+
+    def shutdown(self, _consumer: Any) -> None:
+        """Store what remains. The pool has stopped."""
+        service, self._service = self._service, None
+        self._feeder.closing = True
+        self._trimmer.stop()
+        self._feeder.close()
+        if service is not None:
+            service.stop()
+
+    def _trim(self) -> float:
+        """Senders of earlier releases still publish hints, which no worker of this one consumes."""
+        for name in self._feeder.queue_names():
+            if name.endswith(TICKS_SUFFIX):
+                continue
+            with suppress(Exception):  # The queue may not exist, and the worker reports a broker that is down.
+                trim_queue(self._installation.app, f"{name}.outbox", _MAX_FORMER_HINTS)
+        return IDLE

@@ -1,0 +1,133 @@
+"""Decide how many effects a worker claims.
+
+It claims for the processes that ordinary tasks leave free or, if no other worker can take its work, for at least half
+of its pool. While jobs are quick, it also claims those that should start within CLAIM_AHEAD, or within 0.4 of
+SLICE_TIME if it has a backlog and no limited work takes turns with that. It releases what has not started after
+SLICE_TIME. It claims nothing while it is behind with storing outcomes.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.worker import timings
+from outbox_core.worker.loop import POLL_S
+from outbox_core.worker.pacing import Rate
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.system import Clock
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.worker.pool import Pool
+
+_BACKLOG_SHARE = 0.4
+_WEIGHT = 0.2
+"""The weight of a new duration in a moving average."""
+
+
+class Capacity:
+    """`job_s` is the average duration of recent jobs. There is a `backlog` if the last claim left due effects.
+
+    While other workers are free, the worker claims nothing that would wait behind its ordinary tasks. `reserved` is
+    the room that drains have taken. Nothing is wanted while more than `refill_at` jobs are unfinished.
+    """
+
+    def __init__(self, clock: Clock, limits: Limits, held: HeldJobs, pool: Pool) -> None:
+        self._clock = clock
+        self._limits = limits
+        self._held = held
+        self._pool = pool
+        self._finished = Rate(clock, timings.RECENT_S, limits.claim_batch)
+        self._busy_since: float | None = None
+        self._full = False
+        self.job_s = POLL_S
+        self.backlog = False
+        self._others_are_free = False
+        self._permitted_at = -math.inf
+        self._finished_in_a_row = 0
+        self.reserved = 0
+        self.refill_at = 0
+
+    def note_finished(self, seconds: float) -> None:
+        """Note that a job has left its process after this long."""
+        if self._finished.recent():
+            self.job_s += _WEIGHT * (seconds - self.job_s)
+        else:
+            self.job_s = seconds
+        self._finished.note()
+        self._finished_in_a_row += 1
+
+    def note_caught_up(self, *, is_shared: bool) -> None:
+        """Note that nothing is due. If other workers could start the next jobs, those must first prove to be quick."""
+        if is_shared:
+            self._finished_in_a_row = -self._held.unfinished
+
+    def note_permitted(self) -> None:
+        """Note a claim with permits. The next one will wait for whatever is claimed ahead."""
+        self._permitted_at = self._clock.monotonic()
+
+    def note_skipped(self, skipped: int, claimed: int) -> None:
+        """Note that some of a claim's effects needed no process, and so took no time."""
+        self.job_s *= (claimed - skipped) / claimed
+        self._finished.note(skipped)
+        self._finished_in_a_row += skipped
+
+    def note_others(self, free_queues: Container[str], *, needed: bool) -> None:
+        """Note the queues that have another free worker, and whether due effects need this one nevertheless.
+
+        If none do, the jobs of those queues that wait behind ordinary tasks are released.
+        """
+        self._others_are_free = not needed
+        if needed or self._pool.spare():
+            return
+        held = self._held
+        jobs = [job for job in held.waiting() if broker_queue(job.effect.queue) in free_queues]
+        released = [job for job in jobs if held.give_up_if_waiting(job)]
+        if released:
+            self._pool.note_released()
+
+    def _processes(self) -> int:
+        return self._pool.spare() if self._others_are_free else self._pool.share()
+
+    def free(self) -> int:
+        """Return how many more jobs could start now."""
+        return self._processes() - self._held.unfinished - self.reserved
+
+    def wanted(self) -> int:
+        """Return how many effects to claim."""
+        processes = self._processes()
+        ahead = self._ahead(processes)
+        unfinished = self._held.unfinished + self.reserved
+        self.refill_at = processes + ahead // 2
+        if unfinished > self.refill_at or self._held.is_behind():
+            return 0
+        return min(processes + ahead - unfinished, self._limits.claim_batch)
+
+    def _ahead(self, processes: int) -> int:
+        """Return how many jobs will start within CLAIM_AHEAD or, under load, a part of SLICE_TIME.
+
+        It is none until jobs finish, so that an idle worker does not take slow ones that others could start.
+        """
+        limits = self._limits
+        within_s = limits.claim_ahead.total_seconds()
+        if self.backlog and self._clock.monotonic() - self._permitted_at > POLL_S:
+            within_s = max(within_s, _BACKLOG_SHARE * limits.slice_time.total_seconds())
+        expected = int(processes * within_s / max(self.job_s, 1e-6))
+        finished = min(self._finished.recent(), max(0, self._finished_in_a_row))
+        return min(expected, 2 * finished, limits.claim_batch)
+
+    def is_full(self, *, has_work: bool) -> bool:
+        """Return whether no process has been free for a while. That lasts until one has nothing to do."""
+        now = self._clock.monotonic()
+        if self._pool.spare() > self._held.unfinished:
+            self._busy_since = None
+            self._full = self._full and has_work
+        elif self._busy_since is None:
+            self._busy_since = now
+        elif now - self._busy_since >= timings.FULL_AFTER_S:
+            self._full = True
+        return self._full

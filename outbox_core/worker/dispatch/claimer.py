@@ -1,0 +1,263 @@
+"""The thread that claims: it reads its messages, asks the planner for the next claim, and makes it.
+
+An effect that was announced to this worker is claimed by id, in one command. If more is due than the worker can take,
+or it does not know the ids, it claims in order. A lone job is claimed at once, and a steady stream in groups.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict, deque
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import Claim, DueEffect, Reservation
+from outbox_core.effects.pauses import Scope, holds_tenant
+from outbox_core.errors import OutboxError
+from outbox_core.worker import timings
+from outbox_core.worker.dispatch.endpoints import Endpoints, endpoint_of
+from outbox_core.worker.dispatch.members import Members, queue_topic
+from outbox_core.worker.dispatch.messages import Claimed, Expected, Notice, RunEnded
+from outbox_core.worker.dispatch.planner import NextClaim, Planner
+from outbox_core.worker.dispatch.unrunnable import UnrunnableTasks
+from outbox_core.worker.jobs import accept_claim
+from outbox_core.worker.loop import POLL_S, Loop
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.effects.admission import Admission
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.turns import NextTurn, QueueLimit
+    from outbox_core.events.launching import ExecutionContext
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.worker.dispatch.due import Turn
+    from outbox_core.worker.dispatch.poller import Poller
+    from outbox_core.worker.dispatch.settler import Settler
+    from outbox_core.worker.pool import Pool
+
+
+class Claimer:
+    """Other threads call only `post` and `take_room`.
+
+    The worker is crowded for a moment after another one took effects that it had chosen from a backlog, and then
+    samples its candidates instead of taking the oldest.
+    """
+
+    def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
+        self,
+        store: Store,
+        finder: WorkFinder,
+        runtime: Runtime,
+        held: HeldJobs,
+        pool: Pool,
+        members: Members,
+        poller: Poller,
+        settler: Settler,
+    ) -> None:
+        self._store = store
+        self._finder = finder
+        self._runtime = runtime
+        self._held = held
+        self._pool = pool
+        self._members = members
+        self._poller = poller
+        self._settler = settler
+        self.planner = Planner(store, runtime, held, pool, members, poller)
+        self.endpoints = Endpoints(runtime, held, pool)
+        self._unrunnable = UnrunnableTasks(store, finder, runtime)
+        self._inbox: deque[Notice | Claimed] = deque()
+        self._offer: deque[int] = deque()
+        self._limited_tenants: dict[str, set[str]] = defaultdict(set)
+        self._crowded_until = 0.0
+        self.loop = Loop("claiming work", self.step)
+
+    def post(self, message: Notice | Claimed) -> None:
+        """Queue a message. The end of a run wakes the thread only if that can lead to a claim."""
+        self._inbox.append(message)
+        if not isinstance(message, RunEnded) or self._held.unfinished <= self.planner.capacity.refill_at:
+            self.loop.wake()
+
+    def take_room(self) -> int:
+        """Return how many new effects a drain may claim. It must then post `Claimed`. None may overtake due effects."""
+        return 0 if self._inbox else self._take_offer()
+
+    def _take_offer(self) -> int:
+        try:
+            return self._offer.pop()
+        except IndexError:
+            return 0
+
+    def read_messages(self) -> None:
+        """Apply the messages that have arrived."""
+        capacity = self.planner.capacity
+        capacity.reserved -= self._take_offer()
+        for _ in range(len(self._inbox)):
+            match self._inbox.popleft():
+                case Claimed(room, claim, contexts):
+                    capacity.reserved -= room
+                    # The drain has just seen that neither the tenants nor the subscriptions are paused.
+                    self._accept(claim, dict.fromkeys(contexts, frozenset()), contexts)
+                case notice:
+                    self.planner.receive(notice)
+
+    def step(self) -> float:
+        """Make at most one claim, and return the seconds until the next step."""
+        planner = self.planner
+        self.read_messages()
+        if self._pool.is_stopping():
+            return POLL_S
+        if planner.due:
+            planner.spacing.wait()
+        if not self._runtime.controls.is_read:  # The first poll has not ended.
+            self._runtime.controls.update(self._store.limiters.controls(), self._finder.now())
+        self._unrunnable.set_some_aside()
+        self._settler.await_crashes()
+        self.read_messages()
+        decision = planner.next_claim()
+        if isinstance(decision, NextClaim):
+            self._claim(*decision)
+            decision = 0.0
+        elif not planner.due:
+            room = planner.capacity.wanted()
+            planner.capacity.reserved += room
+            self._offer.append(room)
+        while planner.overflow.notices:
+            with suppress(OutboxError):  # The other workers' polls find the effects.
+                self._finder.announcing.announce_overflow(*planner.overflow.notices.popitem())
+        return decision
+
+    def _claim(self, turn: Turn, wanted: int, admission: Admission | None) -> None:
+        wanted = self._unrunnable.claim_size(turn.queue, wanted)
+        if endpoint_of(turn.queue):  # The end of one of its deliveries gives it another turn.
+            wanted = min(wanted, self.endpoints.room(turn.queue))
+        if wanted <= 0:
+            return
+        if admission is not None and admission.across_tenants:
+            pauses: Mapping[str, frozenset[Scope]] = {}
+        else:
+            pauses = self._poller.pauses(turn.tenant_ids)
+        active = [tenant_id for tenant_id in turn.tenant_ids if not holds_tenant(pauses.get(tenant_id, ()))]
+        if not active:
+            return
+        if admission is not None:
+            claim = self._claim_with_permits(admission, turn, active, wanted)
+        elif turn.effect_ids and len(turn.effect_ids) <= wanted:
+            claim = self._claim_by_id(turn.queue, active, turn.effect_ids)
+        else:
+            claim = self._claim_in_order(turn.queue, active, wanted)
+        if claim is not None:
+            self._accept(claim, pauses)
+
+    def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], effect_ids: Mapping[str, bool]) -> Claim:
+        runtime = self._runtime
+        planner = self.planner
+        rows = [{"_id": effect_id, "may_be_locked": is_unique} for effect_id, is_unique in effect_ids.items()]
+        claim = self._store.group(tenant_ids).effects.claim_due(
+            len(rows),
+            worker=runtime.worker,
+            lease=runtime.limits.effect_lease,
+            queue=queue,
+            reserved=Reservation(runtime.entropy.token(), rows, self._finder.now()),
+        )
+        planner.capacity.backlog = planner.capacity.backlog and bool(planner.due)
+        planner.spacing.note(len(claim.effects))
+        return claim
+
+    def _claim_in_order(self, queue: str, tenant_ids: Sequence[str], wanted: int) -> Claim:
+        runtime = self._runtime
+        planner = self.planner
+        claim = self._store.group(tenant_ids).effects.claim_due(
+            wanted,
+            worker=runtime.worker,
+            lease=runtime.limits.effect_lease,
+            crowded=runtime.clock.monotonic() < self._crowded_until,
+            queue=queue,
+            suspects=not self._held.has_suspect(),
+            skipped=self._unrunnable.skipped,
+        )
+        if claim.lost:
+            self._crowded_until = runtime.clock.monotonic() + POLL_S
+        planner.capacity.backlog = claim.more
+        if claim.more or claim.dead_lettered:
+            self._queue_again(queue, tenant_ids, claim)
+            return claim
+        planner.spacing.note(len(claim.effects))
+        if planner.found_by_poll and claim.effects:
+            self._poller.note_found()
+        planner.found_by_poll = False
+        return claim
+
+    def _queue_again(self, queue: str, tenant_ids: Sequence[str], claim: Claim | None) -> None:
+        served = {effect.tenant_id for effect in claim.effects} if claim else set()
+        self.planner.due.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id not in served], this_round=True)
+        self.planner.due.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id in served])
+
+    def _claim_with_permits(
+        self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int
+    ) -> Claim | None:
+        """Claim in order. Beside other listeners, take only as many effects as were announced to this one."""
+        others = len(self._members.others(queue_topic(broker_queue(turn.queue))))
+        own = len(turn.effect_ids) if others and turn.effect_ids and not turn.has_freed_permit else sys.maxsize
+        known = self._limited_tenants[turn.queue]
+        if admission.across_tenants:
+            known.update(tenant_ids)
+        claim = admission.claim(
+            tenant_ids,
+            min(wanted, own),
+            suspects=not self._held.has_suspect(),
+            paused=() if self._poller.knows_no_paused_tenant() else None,
+            if_refused=turn.effect_ids == {},
+            known=known,
+        )
+        claimed = len(claim.effects) if claim else 0
+        if claimed:
+            self.planner.capacity.note_permitted()
+        again = [limit.tenant_id for limit in admission.limits if limit.more and claimed < own]
+        self._queue_again(turn.queue, again, claim)
+        for limit in admission.limits:
+            if limit.wait_s and limit.tenant_id not in again:
+                self._try_later(limit, 0 if claimed else others)
+            if limit.next_turn is not None:
+                self._pass_turn(limit, limit.next_turn)
+        return claim
+
+    def _try_later(self, limit: QueueLimit, competitors: int) -> None:
+        gaps = min(competitors, 1) if limit.is_reserved else competitors
+        delay_s = limit.wait_s + gaps * timings.REFUSED_GAP_S
+        self.planner.receive(Expected(DueEffect(limit.tenant_id, limit.queue, delay_s), "permit"))
+
+    def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
+        """Claim for another queue of the limit or, if this worker does not consume it, tell those that do."""
+        if broker_queue(turn.queue) in self._pool.duties().queues:
+            self.planner.receive(
+                Expected(DueEffect(limit.tenant_id, turn.queue, turn.wait_s), "turn" if turn.wait_s else None)
+            )
+        elif not turn.is_timed:
+            self.planner.overflow.notices[turn.queue] = [limit.tenant_id] if limit.quota.per_tenant else ()
+
+    def _accept(
+        self,
+        claim: Claim,
+        pauses: Mapping[str, frozenset[Scope]],
+        contexts: Mapping[str, ExecutionContext] | None = None,
+    ) -> None:
+        """Hold a claim's effects and submit them to the pool. `pauses` and `contexts` are read unless given."""
+        if not claim.effects:
+            return
+        tenant_ids = list(dict.fromkeys(effect.tenant_id for effect in claim.effects))
+        with suppress(OutboxError):  # `accept_claim` then reads them, or releases the effects.
+            pauses = pauses or self._poller.pauses(tenant_ids)
+        jobs = accept_claim(
+            self._store.tenant, self._runtime, self._held, claim, pauses, self._store.group(tenant_ids), contexts
+        )
+        jobs = self.endpoints.admit(jobs)
+        self.planner.note_submitted(jobs)
+        self._pool.submit(jobs)
+        if skipped := len(claim.effects) - sum(len(job.members) for job in jobs):
+            self.planner.capacity.note_skipped(skipped, len(claim.effects))
+            self._settler.write_soon()
+            self._unrunnable.note(claim, pauses)

@@ -1,0 +1,82 @@
+"""Keep the backlogs that a hold or a slow rate has closed from costing a worker's polls any commands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.admission import is_closed
+from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.stores.mongo.polling import LimitReads
+from outbox_core.worker import timings
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.stores.mongo.polling import Polled, Waiting
+
+
+class ClosedQueues:
+    """The stored `queues` in which some tenant's due effects cannot start.
+
+    A poll searches them for their other tenants, unless they are closed to all.
+    """
+
+    def __init__(self, store: Store, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._store = store
+        self._controls_at = 0.0
+        self._search_at = 0.0
+        self.queues: set[str] = set()
+
+    def reads(self, consumed: Collection[str]) -> LimitReads:
+        """Return what the next poll is to read."""
+        at = self._runtime.clock.monotonic()
+        self.queues = {queue for queue in self.queues if broker_queue(queue) in consumed}
+        searched = []
+        if at >= self._search_at:
+            searched = [queue for queue in sorted(self.queues) if not is_closed(self._runtime, queue, "")]
+        batches = list(filter(self._is_batched, sorted(self.queues)))
+        return LimitReads(
+            closed=tuple(self.queues), searched=searched, batches=batches, controls=at >= self._controls_at
+        )
+
+    def note_polled(self, reads: LimitReads, polled: Polled, sent_at: float) -> bool:
+        """Take a poll's controls. Returns whether an operator may have opened a limit, so that a poll should follow."""
+        runtime = self._runtime
+        if reads.searched:
+            backlogs = filter(self._is_batched, {one.queue for one in polled.searched})
+            self.queues -= set(reads.searched).difference(backlogs)  # `open_ones` adds those that are still closed.
+            used_s = runtime.clock.monotonic() - sent_at
+            self._search_at = sent_at + min(timings.SEARCH_COST * used_s, runtime.limits.sweep_tick.total_seconds())
+        if polled.controls is None:
+            return False
+        self._controls_at = sent_at + timings.CONTROLS_GAP_S
+        controls = runtime.controls.stored
+        if polled.controls != controls.version:
+            controls = self._store.limiters.controls()
+        is_opened = runtime.controls.update(controls, self._store.maintenance.estimated_now())
+        if is_opened:
+            self._search_at = 0.0
+        return is_opened
+
+    def note_backlog(self, queue: str) -> None:
+        """Search a batch's backlog within the next polls. Separate commands would outnumber those of its claims."""
+        if self._is_batched(queue):
+            self.queues.add(queue)
+
+    def _is_batched(self, queue: str) -> bool:
+        return self._runtime.flow(limited_bot(queue)).batch is not None
+
+    def open_ones(self, waiting: Sequence[Waiting]) -> list[Waiting]:
+        """Return the effects that may start soon, and note the queues of the others."""
+        found = []
+        for one in waiting:
+            if is_closed(self._runtime, one.queue, one.tenant_id):
+                self.queues.add(one.queue)
+                if one.delay_s > 0 and self._is_batched(one.queue):  # It may fill its batch.
+                    found.append(one)
+            else:
+                found.append(one)
+        return found

@@ -1,0 +1,64 @@
+"""Decide when to tell the other listeners about effects that were announced to this worker, which has no room."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.worker import timings
+from outbox_core.worker.dispatch.members import queue_topic
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.common.system import Clock
+    from outbox_core.worker.dispatch.due import DueWork
+    from outbox_core.worker.dispatch.members import Members
+
+
+_MAX_IN_A_ROW = 6
+"""After this many announcements without catching up, the other workers' polls have found the backlog."""
+
+
+class Overflow:
+    """Each of the `notices`, a stored queue with some of its tenants, makes every listener poll. So they are few."""
+
+    def __init__(self, clock: Clock, members: Members, due: DueWork) -> None:
+        self._clock = clock
+        self.notices: dict[str, Sequence[str]] = {}
+        self._members = members
+        self._due = due
+        self._unserved_since: dict[str, float] = {}
+        self._announced_at = -math.inf
+        self._in_a_row = 0
+
+    def note(self, queue: str) -> None:
+        """Note that only this worker knows of a due effect in a stored queue."""
+        self._unserved_since.setdefault(queue, self._clock.monotonic())
+
+    def note_caught_up(self) -> None:
+        """Note that the worker has claimed everything that it knows of."""
+        self._in_a_row = 0
+        for queue in list(self._unserved_since):
+            if not self._due.newest(queue):
+                del self._unserved_since[queue]
+
+    def wait_s(self, job_s: float) -> float:
+        """Add notices for the queues that have waited long enough, and return the seconds until the next check."""
+        if not self._unserved_since or self._in_a_row >= _MAX_IN_A_ROW:
+            return math.inf
+        now = self._clock.monotonic()
+        patience_s = timings.QUICK_WAIT_S if job_s < timings.QUICK_JOB_S else timings.OVERFLOW_WAIT_S
+        waiting = dict(self._unserved_since)
+        wait_s = max(min(waiting.values()) + patience_s, self._announced_at + timings.OVERFLOW_GAP_S) - now
+        if wait_s > 0:
+            return wait_s
+        self._announced_at = now
+        self._in_a_row += 1
+        for queue in waiting:
+            del self._unserved_since[queue]
+            tenant_ids = self._due.newest(queue)
+            if tenant_ids and self._members.others(queue_topic(broker_queue(queue))):
+                self.notices[queue] = tenant_ids
+        return 0.0

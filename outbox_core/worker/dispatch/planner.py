@@ -1,0 +1,129 @@
+"""Decide a worker's next claim, without I/O. Only the thread that claims changes this state.
+
+Stored queues take turns, as do the tenants of each. A permit is taken only for a free process, so a queue that needs
+permits keeps its turn until there is one. Otherwise the jobs that other queues claim ahead would leave it none.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict
+from typing import TYPE_CHECKING, NamedTuple, assert_never
+
+from outbox_core.common.limits import MAX_SHARED_TENANTS
+from outbox_core.effects.admission import Admission, is_closed
+from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.model import DueEffect
+from outbox_core.worker import timings
+from outbox_core.worker.dispatch.capacity import Capacity
+from outbox_core.worker.dispatch.due import DueWork, Timers, Turn
+from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled, PermitFreed, RunEnded
+from outbox_core.worker.dispatch.overflow import Overflow
+from outbox_core.worker.pacing import Spacing
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.job import Job
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.poller import Poller
+    from outbox_core.worker.pool import Pool
+
+_REMEMBERED_CLAIMS = 1_000
+
+
+class NextClaim(NamedTuple):
+    """Claim up to `wanted` effects of a turn, with the permits of `admission` if they need any."""
+
+    turn: Turn
+    wanted: int
+    admission: Admission | None
+
+
+class Planner:
+    """Knows what is due and what room there is."""
+
+    def __init__(
+        self, store: Store, runtime: Runtime, held: HeldJobs, pool: Pool, members: Members, poller: Poller
+    ) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._pool = pool
+        self._members = members
+        self._poller = poller
+        self._timers = Timers(runtime.clock)
+        self._claimed: OrderedDict[str, None] = OrderedDict()
+        self.due = DueWork()
+        self.capacity = Capacity(runtime.clock, runtime.limits, held, pool)
+        self.spacing = Spacing(runtime)
+        self.overflow = Overflow(runtime.clock, members, self.due)
+        self.found_by_poll = False
+
+    def receive(self, message: Notice) -> None:
+        """Apply a message."""
+        match message:
+            case DueEffect():
+                self._announce(message)
+            case Expected(effect, cause):
+                if effect.delay_s <= timings.HORIZON_S:  # A poll reports a later one in time.
+                    self._timers.add(effect.queue, effect.tenant_id, effect.delay_s, cause)
+            case Found(queue, tenant_ids):
+                self.found_by_poll = True
+                self.due.add(queue, tenant_ids)
+            case OthersPolled(free_queues, needed):
+                self.capacity.note_others(free_queues, needed=needed)
+            case PermitFreed(queue, tenant_id):
+                self.due.add_effects(queue, tenant_id, {})
+            case RunEnded():
+                self._note_ended(message)
+            case _:
+                assert_never(message)
+
+    def _announce(self, effect: DueEffect) -> None:
+        queue = effect.queue
+        if effect.delay_s > 0:
+            self.receive(Expected(effect, None))
+        elif effect.effect_id and self._runtime.flow(limited_bot(queue)).batch:
+            self.receive(Expected(effect._replace(delay_s=timings.NEW_CALLS_GAP_S), "new calls"))
+        elif effect.effect_id not in self._claimed and not is_closed(self._runtime, queue, effect.tenant_id):
+            if effect.effect_id:
+                self.due.add_effects(queue, effect.tenant_id, {effect.effect_id: effect.is_unique})
+            else:
+                self.due.add(queue, [effect.tenant_id])
+            self.overflow.note(queue)
+
+    def _note_ended(self, run: RunEnded) -> None:
+        self._claimed.pop(run.returning_id, None)
+        self.capacity.note_finished(run.seconds)
+        if run.seconds >= timings.SLOW_JOB_S and not self.due and not self._members.is_alone:
+            self._poller.poll_within(0.0)  # Effects may be waiting for another worker's processes.
+
+    def note_submitted(self, jobs: Sequence[Job]) -> None:
+        """Remember claimed effects, whose announcements may still arrive."""
+        self._claimed.update(dict.fromkeys(job.effect.effect_id for job in jobs))
+        while len(self._claimed) > _REMEMBERED_CLAIMS:
+            self._claimed.popitem(last=False)
+
+    def next_claim(self) -> NextClaim | float:
+        """Return the claim to make now, or the seconds after which to ask again."""
+        for queue, tenant_id in self._timers.take():
+            self._runtime.controls.note_new_calls(queue, tenant_id)
+            self._announce(DueEffect(tenant_id, queue))
+        self._members.set_full(full=self.capacity.is_full(has_work=bool(self.due)))
+        first = self.due.first_queue(self._pool.duties()) if self.due else None
+        if first is None:
+            self.overflow.note_caught_up()
+            self.capacity.note_caught_up(is_shared=not self._members.is_alone and not self.spacing.is_frequent())
+            return min(timings.IDLE_CHECK_S, self._timers.wait_s())
+        admission = Admission.of(self._store, self._runtime, first)
+        count = self.capacity.wanted()
+        group_size = MAX_SHARED_TENANTS
+        if admission is not None:
+            count = min(count, self.capacity.free())
+            group_size = sys.maxsize if admission.across_tenants else admission.group_size
+        if count <= 0:
+            return min(timings.BUSY_CHECK_S, self.overflow.wait_s(self.capacity.job_s))
+        return NextClaim(self.due.take(first, group_size), count, admission)

@@ -1,0 +1,148 @@
+"""Poll for everything that a worker must know, in one command a second."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, holds_tenant
+from outbox_core.stores.codec.pauses import scopes_for_tenant
+from outbox_core.worker import timings
+from outbox_core.worker.dispatch.closed import ClosedQueues
+from outbox_core.worker.loop import POLL_S, Loop
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.stores.mongo.polling import Polled, Polling, Waiting
+    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.pool import Pool
+
+HORIZON = timedelta(seconds=timings.HORIZON_S)
+
+
+_WEIGHT = 0.3
+_BACKOFF = 3
+
+
+class Poller:
+    """Passes each result to `on_polled`, and its effects to `on_waiting`. It also finds the due entries of `app`.
+
+    Those also receive whether the poll is `thorough`: announcements may have been missed, so new work counts too.
+    Otherwise work is left to its listener for `patience_s`. That grows when commands are slow, so that workers do not
+    add to an overload by competing for every effect.
+    """
+
+    def __init__(self, store: Store, polling: Polling, runtime: Runtime, pool: Pool, members: Members) -> None:
+        self._store = store
+        self._polling = polling
+        self._runtime = runtime
+        self._pool = pool
+        self._members = members
+        self._closed = ClosedQueues(store, runtime)
+        self._poll_at = 0.0
+        self._polled_at = 0.0
+        self._gap_s = POLL_S
+        self._poll_s = 0.0
+        self._thorough = True
+        self._search_at = 0.0
+        self._pauses: Sequence[Scope] = ()
+        self._pauses_until = 0.0
+        self.app = ""
+        self.on_polled: list[Callable[[Polled], object]] = []
+        self.on_waiting: Callable[[Sequence[Waiting], bool], object] = lambda *_: None
+        self.loop = Loop("polling for work", self.step)
+
+    @property
+    def patience_s(self) -> float:
+        """How long new work is left to the worker to which it was announced."""
+        return min(POLL_S, timings.PATIENCE_S + timings.PATIENCE_POLLS * self._poll_s)
+
+    def poll_now(self) -> None:
+        """Make a thorough poll at once."""
+        self._thorough = True
+        self.poll_within(0.0)
+
+    def poll_within(self, seconds: float) -> None:
+        """Bring the next poll forward."""
+        at = self._runtime.clock.monotonic() + seconds
+        if at < self._poll_at:
+            self._poll_at = at
+            self.loop.wake()
+
+    def note_found(self) -> None:
+        """Note that a poll led to a claim. The next polls come sooner, because more work may be left over."""
+        self._gap_s = min(POLL_S, self.patience_s * _BACKOFF)
+        self.poll_within(self.patience_s)
+
+    def pauses(self, tenant_ids: Sequence[str]) -> Mapping[str, frozenset[Scope]]:
+        """Return the tenants' pauses. They are read unless a recent poll found none, so a resume applies at once."""
+        if self._has_pauses():
+            known = {tenant_id: scopes_for_tenant(self._pauses, tenant_id) for tenant_id in tenant_ids}
+            if not any(known.values()):
+                return known
+        return self._store.group(tenant_ids).pauses()
+
+    def knows_no_paused_tenant(self) -> bool:
+        """Return whether a recent poll found that no tenant is paused."""
+        return self._has_pauses() and not holds_tenant(self._pauses)
+
+    def _has_pauses(self) -> bool:
+        return self._runtime.clock.monotonic() < self._pauses_until
+
+    def step(self) -> float:
+        """Poll if it is time, and return the seconds until the next step."""
+        if self._pool.is_stopping():
+            return POLL_S
+        now = self._runtime.clock.monotonic()
+        wait_s = max(self._poll_at, self._polled_at + timings.MIN_POLL_GAP_S) - now
+        if wait_s > 0:
+            return wait_s
+        self._polled_at = now
+        self._poll_at = now + self._gap_s
+        self._gap_s = min(POLL_S, self._gap_s * _BACKOFF)
+        thorough, self._thorough = self._thorough, False
+        if thorough:
+            self._runtime.controls.note_new_calls()
+        self._poll(thorough=thorough)
+        return 0.0
+
+    def _poll(self, *, thorough: bool) -> None:
+        queues = self._pool.duties().queues
+        sent_at = self._runtime.clock.monotonic()
+        reads = self._closed.reads(queues)
+        polled = self._polling.poll(queues, HORIZON, timedelta(seconds=self.patience_s), self.app, reads)
+        if self._closed.note_polled(reads, polled, sent_at):
+            self.poll_within(0.0)
+        if not reads.searched:
+            self._poll_s += _WEIGHT * (min(POLL_S, self._runtime.clock.monotonic() - sent_at) - self._poll_s)
+        self._pauses = polled.pauses
+        # A pause waits for copies to expire only if it finds a live worker's report.
+        if any(member.worker_id == self._runtime.worker for member in polled.members):
+            self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
+        self._members.update(polled.members)
+        claimable = replace(
+            polled, waiting=self._claimable([*polled.waiting, *polled.searched, *polled.joining_batches])
+        )
+        self.on_waiting(claimable.waiting, thorough)
+        for callback in self.on_polled:
+            callback(claimable)
+        started = self._runtime.clock.monotonic()
+        if polled.cut_at is not None and started >= self._search_at:
+            rest = self._polling.poll_rest(polled, queues, HORIZON, self._closed.queues)
+            self.on_waiting(self._claimable(rest), thorough)
+            self._closed.note_backlog(polled.cut_at)
+            used_s = self._runtime.clock.monotonic() - started
+            # A search that waited for an election or a new connection says nothing about the next one.
+            self._search_at = started + min(
+                timings.SEARCH_COST * used_s, self._runtime.limits.sweep_tick.total_seconds()
+            )
+
+    def _claimable(self, waiting: Sequence[Waiting]) -> Sequence[Waiting]:
+        """Leave out the effects of paused tenants and closed limits, which stay due but cannot be claimed."""
+        paused = {scope.tenant_id for scope in self._pauses if scope.kind is PauseKind.TENANT}
+        return self._closed.open_ones([one for one in waiting if one.tenant_id not in paused])

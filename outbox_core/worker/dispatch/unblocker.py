@@ -1,0 +1,46 @@
+"""Pass free ordering keys to their next effects."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.hints import unblock
+from outbox_core.worker.dispatch.members import queue_topic
+from outbox_core.worker.loop import IDLE, POLL_S, Loop
+from outbox_core.worker.pacing import TenantQueue
+
+if TYPE_CHECKING:
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.stores.mongo.polling import Polled
+    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.pool import Pool
+
+
+class Unblocker:
+    """Serves the tenants of the blocked effects that are announced to this worker, or that no worker has handled."""
+
+    def __init__(self, store: Store, runtime: Runtime, pool: Pool, members: Members) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._pool = pool
+        self._members = members
+        self._tenants = TenantQueue(runtime)
+        self.loop = Loop("passing on ordering keys", self._step, on_demand=True)
+
+    def add(self, tenant_id: str) -> None:
+        """Note that a tenant has effects that may be able to take their ordering keys."""
+        self._tenants.add(tenant_id)
+        self.loop.wake()
+
+    def note_polled(self, polled: Polled) -> None:
+        """Take the result of a poll."""
+        for tenant_id, neglected in polled.blocked.items():
+            if neglected or not any(self._members.listeners(queue_topic(one)) for one in self._pool.duties().queues):
+                self.add(tenant_id)
+
+    def _step(self) -> float:
+        if self._pool.is_stopping() or not self._pool.duties().queues:
+            return POLL_S
+        self._tenants.serve(lambda tenant_ids: unblock(self._store.group(tenant_ids).effects, self._runtime.hints))
+        return 0.0 if self._tenants else IDLE

@@ -1,0 +1,84 @@
+"""The timings of the dispatcher that are not settings, each with its reason."""
+
+from outbox_core.worker.loop import POLL_S
+
+# Polls
+
+HORIZON_S = 1.25 * POLL_S
+"""A poll reports the effects that come due before the next one has ended."""
+
+MIN_POLL_GAP_S = 0.02
+"""Requests for a poll that arrive together share one."""
+
+PATIENCE_S = 0.1
+"""A poll leaves newer work to the worker to which it was announced."""
+
+PATIENCE_POLLS = 6
+"""An announcement and its claim take about as long as this many polls, which is added to PATIENCE_S."""
+
+SEARCH_COST = 10
+"""The time between searches of a backlog is at least this multiple of their duration, which grows with its tenants."""
+
+CONTROLS_GAP_S = 0.5
+"""Holds and overrides must apply within two seconds, so frequent polls need not all check them."""
+
+STREAM_CHECK_S = 0.1
+"""How soon a stream that was closed for a backlog is opened once that is gone."""
+
+REFUSED_STREAM_S = 30.0
+"""A stream that lacks a privilege is tried again, because an operator may grant it."""
+
+# Claims
+
+BUSY_CHECK_S = 0.05
+"""How often a full pool is checked, because nothing announces the end of an ordinary task."""
+
+IDLE_CHECK_S = 0.25
+"""The same while nothing is due, to report whether the worker is full."""
+
+SLOW_JOB_S = 0.5
+"""After a job of this length, a poll costs little in comparison."""
+
+NEW_CALLS_GAP_S = 0.1
+"""While calls arrive for a batch, a worker checks at most this often whether it is full."""
+
+REFUSED_GAP_S = 0.1
+"""A worker that a rate has refused waits this much longer for each other worker, so that they do not all try again."""
+
+SET_ASIDE_COST = 4
+"""Setting paused and unknown calls aside takes at most one part in this many of the time for claims."""
+
+GROUP_GAP_S = 0.08
+"""The gap between frequent claims, drains or reads of a stream. It trades their delay for fewer commands."""
+
+GROUP_WINDOW_S = 0.25
+"""Their frequency is measured over this time, so that a small burst is not delayed."""
+
+RECENT_S = 0.5
+"""Only jobs that have finished within this time show that the next ones will be quick."""
+
+CRASH_WAIT_S = 0.5
+"""Claims wait this long for a crash to be stored. A transaction of the crashed process can delay that for a minute."""
+
+LEASE_CHECK_S = 0.2
+"""How often renewals and releases are checked, which is well within SLICE_TIME."""
+
+# Other workers
+
+FULL_AFTER_S = 0.5
+"""A worker reports that it is full only after this long, because others then open new streams."""
+
+QUICK_JOB_S = 0.2
+"""A process that runs shorter jobs is free before another worker could take an effect."""
+
+QUICK_WAIT_S = 0.1
+"""While jobs are that quick, an effect first waits this long for one of the worker's own processes."""
+
+OVERFLOW_WAIT_S = 0.02
+"""Otherwise it waits only so that a burst shares one notice."""
+
+OVERFLOW_GAP_S = 0.2
+"""The least time between notices, each of which makes every listener poll."""
+
+YIELD_S = 0.5
+"""How long a tenant is left to the worker that moved its cursor first."""

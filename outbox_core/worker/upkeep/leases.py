@@ -1,0 +1,57 @@
+"""The threads that renew a worker's leases, release the jobs that do not start, and reclaim expired effects."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING
+
+from outbox_core.worker import timings
+from outbox_core.worker.loop import IDLE, Loop
+from outbox_core.worker.refunds import refund
+from outbox_core.worker.upkeep.cutoff import Cutoff
+from outbox_core.worker.upkeep.recovery import Recovery
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.worker.pool import Pool
+
+_log = logging.getLogger("outbox.dispatcher")
+
+
+class Leases:
+    """Each activity has its own thread, so that no other write can delay a renewal."""
+
+    def __init__(
+        self, store: Store, runtime: Runtime, held: HeldJobs, pool: Pool, on_reclaimed: Callable[[], None]
+    ) -> None:
+        self._held = held
+        self._pool = pool
+        held.on_unused = partial(refund, store, runtime)
+        self.recovery = Recovery(store, runtime, held, on_reclaimed)
+        self._releaser = Loop("releasing work", self._release, on_demand=True)
+        self.loops = [Loop("renewing leases", self._renew), self._releaser, self.recovery.loop]
+        if runtime.limits.end_unrenewed_runs and pool.has_limits:
+            self.loops += Cutoff(store.maintenance.leases, runtime, held, pool).loops
+        elif runtime.limits.end_unrenewed_runs:
+            _log.warning("OUTBOX_END_UNRENEWED_RUNS is ignored: this pool cannot end a run; use prefork or gevent")
+
+    def _renew(self) -> float:
+        is_stopping = self._pool.is_stopping()
+        if self._held.give_up_waiting(only_late=not is_stopping) and not is_stopping:
+            self._pool.note_released()
+        if is_stopping or self._held.has_unreleased:
+            self._releaser.wake()
+        for job in self._held.renew():
+            self._pool.cancel(job)
+        return timings.LEASE_CHECK_S
+
+    def _release(self) -> float:
+        if self._pool.is_stopping():
+            self._held.mark_shutdown()
+        self._held.release()
+        return IDLE

@@ -1,0 +1,135 @@
+"""What a worker does for operators who have only MongoDB: it reports on itself, and terminates tasks."""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.workers import RECORD_INTERVAL
+from outbox_core.errors import AccessDeniedError, OutboxError
+from outbox_core.events.declaring import declared_by
+from outbox_core.worker.loop import Loop
+
+if TYPE_CHECKING:
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.job import Job
+    from outbox_core.effects.workers import WorkerReport, WorkerStore
+    from outbox_core.runtime import Runtime
+    from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.pool import Pool
+
+_log = logging.getLogger("outbox.dispatcher")
+
+_STEP_S = 0.25
+_TERMINATE_CHECK_S = 1.0
+"""The time between checks, and the age from which a job is checked. Quicker tasks cost no command."""
+
+_STEADY_S = 2.0
+"""A change of the running count is recorded early once it has lasted this long."""
+
+_LAST_REPORT_S = 2.0
+
+
+class Oversight:
+    """It has its own loop, so that its commands never delay the renewal of a lease."""
+
+    def __init__(
+        self,
+        workers: WorkerStore,
+        finder: WorkFinder,
+        runtime: Runtime,
+        held: HeldJobs,
+        pool: Pool,
+        members: Members,
+    ) -> None:
+        self._workers = workers
+        self._finder = finder
+        self._runtime = runtime
+        self._held = held
+        self._pool = pool
+        self._members = members
+        self._terminated: set[Job] = set()
+        self._checked_at = -math.inf
+        self._recorded: WorkerReport | None = None
+        self._recorded_at = -math.inf
+        self._running = (0, 0)
+        self._running_since = 0.0
+        self._denied = False
+        self.loop = Loop("reporting to operators", self._step)
+        members.on_update.append(self.loop.wake)
+
+    def _step(self) -> float:
+        self._terminate_requested()
+        self._report()
+        return _STEP_S
+
+    def _terminate_requested(self) -> None:
+        now = self._runtime.clock.monotonic()
+        if now - self._checked_at < _TERMINATE_CHECK_S:
+            return
+        slow = self._held.unfinished_since(now - _TERMINATE_CHECK_S)
+        self._terminated.intersection_update(slow)
+        # Terminating one call of a batch must not end the others.
+        jobs = [job for job in slow if job.effect.call is not None and not job.others and job not in self._terminated]
+        if not jobs:
+            return
+        self._checked_at = now
+        claims = self._finder.terminated_claims([job.effect.effect_id for job in jobs])
+        for job in jobs:
+            if claims.get(job.effect.effect_id) != job.claim_id:
+                continue
+            self._terminated.add(job)
+            if self._held.give_up_if_waiting(job):  # The next claim drops it.
+                continue
+            self._pool.terminate(job)
+
+    def _report(self) -> None:
+        now = self._runtime.clock.monotonic()
+        own = self._members.own
+        topics = () if self._pool.is_stopping() else tuple(sorted(own.topics))
+        report = replace(self._pool.describe(self._runtime.worker), topics=topics, full=own.full)
+        recorded = self._recorded
+        if recorded and recorded.tasks == report.tasks:
+            report = replace(report, limits=recorded.limits, declared=recorded.declared)
+        else:
+            declared = tuple(one.version for one in declared_by(self._runtime.tasks).values())
+            report = replace(report, limits=self._runtime.declared_quotas(), declared=declared)
+        if (report.running, report.ordinary) != self._running:
+            self._running = (report.running, report.ordinary)
+            self._running_since = now
+        if recorded is not None and now - self._running_since < _STEADY_S:
+            recorded = replace(recorded, running=report.running, ordinary=report.ordinary)
+        if report != recorded or now - self._recorded_at >= RECORD_INTERVAL.total_seconds():
+            self._record(report)
+            self._recorded = report
+            self._recorded_at = now
+
+    def _record(self, report: WorkerReport) -> None:
+        try:
+            self._workers.record(report)
+        except AccessDeniedError as error:
+            if not self._denied:
+                _log.warning("this worker is not listed for operators; run `outbox schema --roles`: %s", error)
+            self._denied = True
+
+    def report_stopped(self) -> None:
+        """After the loop has stopped, record that the worker has. An outage delays the shutdown only briefly."""
+        if self._recorded is None:
+            return
+        report = replace(self._recorded, queues=(), topics=(), running=0, ordinary=0, stopped=True)
+
+        def write() -> float:
+            last.stop()
+            self.loop.join(_LAST_REPORT_S)
+            try:
+                self._workers.record(report)
+            except OutboxError as error:
+                _log.debug("the shutdown was not recorded: %s", error)
+            return 0.0
+
+        last = Loop("recording the shutdown", write)
+        last.start()
+        last.join(_LAST_REPORT_S)

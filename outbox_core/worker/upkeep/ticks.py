@@ -1,0 +1,154 @@
+"""The periodic drain, sweep and repair ticks."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from outbox_core.common.limits import TICK_SHARE
+from outbox_core.effects.admission import is_closed
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.hints import hint_queue, hint_unblock, unblock
+from outbox_core.effects.pausing import release_paused, resumable_subscriptions, sweep_lifted
+from outbox_core.errors import AccessDeniedError
+from outbox_core.events.scheduling import fire_schedules
+from outbox_core.telemetry.meters import Alarm
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+
+_PAGE = 1_000
+_REPAIR_PAGE = 10_000
+_QUEUE_CHECK_S = 60
+_CHUNK_PAGE = 200
+_CHUNKS_S = 10
+
+_log = logging.getLogger("outbox.repair")
+
+
+def dispatch_drains(store: Store, runtime: Runtime) -> int:
+    """Send a hint for each undrained tenant, even one with no subscriptions (E16), and return the count.
+
+    A duplicate tick from another beat costs one read.
+    """
+    if not store.maintenance.tick_due("drain", runtime.limits.drain_tick * TICK_SHARE):
+        return 0
+    return hint_undrained(store, runtime)
+
+
+def hint_undrained(store: Store, runtime: Runtime) -> int:
+    """Send a hint for each undrained tenant, and return how many were accepted."""
+    dispatched = 0
+    after = ""
+    while page := store.maintenance.undrained_tenants(after, _PAGE):
+        dispatched += sum(runtime.hints.drain(tenant_id, None) for tenant_id in page)
+        after = page[-1]
+    return dispatched
+
+
+def dispatch_slices(store: Store, runtime: Runtime) -> int:
+    """Send a hint for each tenant with due effects, even one with no subscriptions (E16), and return the count.
+
+    Also unblocks ordered effects, resumes effects whose pause was lifted (O09) and fires schedules. A duplicate tick
+    from another beat costs one read.
+    """
+    if not store.maintenance.tick_due("sweep", runtime.limits.sweep_tick * TICK_SHARE):
+        return 0
+    _unblock_tenants(store, runtime)
+    dispatched = _dispatch_due(store, runtime)
+    sweep_lifted(store, runtime)
+    fire_schedules(store, runtime)
+    return dispatched
+
+
+def _unblock_tenants(store: Store, runtime: Runtime) -> None:
+    deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+    for tenant_id in store.maintenance.tenants_to_unblock():
+        if runtime.clock.monotonic() < deadline:
+            unblock(store.tenant(tenant_id).effects, runtime.hints)
+        else:
+            hint_unblock(runtime.hints, tenant_id)
+
+
+def _dispatch_due(store: Store, runtime: Runtime) -> int:
+    due_tenants = store.maintenance.due_tenants()
+    queues = store.maintenance.due_queues() if due_tenants else {}
+    closed = {tenant_id for queue, due in queues.items() for tenant_id in due if is_closed(runtime, queue, tenant_id)}
+    # A tenant with a closed limit always has due effects. Polls find those in its default queue.
+    queues = {"": [tenant_id for tenant_id in due_tenants if tenant_id not in closed], **queues}
+    dispatched = sum(hint_queue(runtime.hints, tenant_id, queue) for queue, due in queues.items() for tenant_id in due)
+    if any(map(broker_queue, queues)):
+        _check_consumers(store, runtime)
+    return dispatched
+
+
+def _check_consumers(store: Store, runtime: Runtime) -> None:
+    """Raise an alarm for each named queue that has overdue effects and no worker. A process asks once a minute."""
+    unconsumed = getattr(runtime.hints, "unconsumed", None)
+    now = runtime.clock.monotonic()
+    overdue = sorted(set(map(broker_queue, store.maintenance.due_queues(_QUEUE_CHECK_S))) - {""})
+    if not (unconsumed and overdue and runtime.log_throttle.is_time(f"queue check {now // _QUEUE_CHECK_S}", now)):
+        return
+    unlisted = _without_listed_worker(store, overdue)
+    for queue in unconsumed(unlisted) if unlisted else ():
+        text = f"queue {queue} has due work, but no worker consumes it; start a worker with -Q {queue}"
+        runtime.meters.alarm(Alarm.UNCONSUMED_QUEUE, queue, text)
+        if runtime.log_throttle.is_time(text, now):
+            _log.error(text)
+
+
+def _without_listed_worker(store: Store, queues: Sequence[str]) -> Sequence[str]:
+    """Return the queues to ask the broker about. It also knows the workers of earlier releases, which do not report."""
+    try:
+        live = [worker for worker in store.workers.all() if worker.alive]
+    except AccessDeniedError:
+        return queues
+    return [queue for queue in queues if not any(worker.consumes(queue) for worker in live)]
+
+
+def repair_undrained(store: Store, runtime: Runtime) -> int:
+    """Restore the undrained flag of each tenant whose counter is ahead of its cursor, and return the count (E16).
+
+    A lost flag therefore only delays events. Also updates subscriptions to match the active pauses, and resumes effects
+    with no active pause (O09), and removes the chunks that no task needs.
+    """
+    if not store.maintenance.tick_due("repair", runtime.limits.repair_tick * TICK_SHARE):
+        return 0
+    repaired = _repair_flags(store)
+    _repair_pauses(store, runtime)
+    _remove_chunks(store, runtime)
+    return repaired
+
+
+def _remove_chunks(store: Store, runtime: Runtime) -> None:
+    deadline = runtime.clock.monotonic() + _CHUNKS_S
+    with suppress(AccessDeniedError):  # A role of an earlier release cannot have stored any.
+        while store.maintenance.check_chunks(_CHUNK_PAGE) == _CHUNK_PAGE:
+            if runtime.stopping() or runtime.clock.monotonic() > deadline:
+                return
+
+
+def _repair_flags(store: Store) -> int:
+    repaired = 0
+    after = ""
+    more = True
+    while more:
+        lagging, after = store.maintenance.lagging_tenants(after, _REPAIR_PAGE)
+        more = bool(after)
+        for tenant_id in lagging:
+            if store.tenant(tenant_id).log.flag_undrained():
+                repaired += 1
+                _log.warning("tenant %s: restored a missing undrained flag", tenant_id)
+    return repaired
+
+
+def _repair_pauses(store: Store, runtime: Runtime) -> None:
+    if completed := store.pauses.complete():
+        _log.warning("repaired %d mismatches between subscriptions and active pauses", completed)
+    released = release_paused(store, runtime, resumable_subscriptions(store, runtime), within=runtime.limits.slice_time)
+    if released.rows:
+        _log.info("resumed %d paused calls that no pause holds", released.rows)
