@@ -1,6 +1,6 @@
 """The tasks of the `distance` cases, and the sender that measures them and prints each figure as JSON.
 
-    python -m benchmarks.distance_app trips|busy [NAME ...]
+python -m benchmarks.distance_app trips|busy [NAME ...]
 """
 
 from __future__ import annotations
@@ -45,12 +45,20 @@ def work(seconds: float = 0.0) -> None:
         log.write(f"{began} {time.time()}\n")
 
 
-def _calling(self: Any, seconds: float, calls: int) -> None:
+def _calling(self: Any, seconds: float, calls: int) -> None:  # noqa: ANN401 - Celery has no types
     for _ in range(calls):
         self.step.call("child", plain.si(seconds))
 
 
-def _task(name: str, function: Callable[..., None] = work, **options: Any) -> Any:
+def _batched(_calls: object) -> None:
+    work(JOB_S)
+
+
+def _subscribed(event: dict[str, Any]) -> None:
+    work(**event["data"])
+
+
+def _task(name: str, function: Callable[..., None] = work, **options: Any) -> Any:  # noqa: ANN401 - Celery has no types
     return app.task(function, name=f"distance.{name}", **options)
 
 
@@ -60,9 +68,9 @@ rated = _task("rated", rate_limit="1000/s")
 per_tenant = _task("per_tenant", concurrency=2, per_tenant=True)
 ordered = _task("ordered", ordering_key=lambda *_: "account")
 unique = _task("unique", unique_key=lambda: next(_keys))
-batched = _task("batched", lambda _calls: work(JOB_S), batch=Batch(size=1))
+batched = _task("batched", _batched, batch=Batch(size=1))
 calling = _task("calling", _calling, bind=True)
-subscribed = _task("subscribed", lambda event: work(**event["data"]), on=Match(types=["for-task"]))
+subscribed = _task("subscribed", _subscribed, on=Match(types=["for-task"]))
 bot("distance")(lambda run: work(**run.event.data))
 
 
@@ -103,7 +111,7 @@ def _tenant(number: int) -> dict[str, str]:
     return {} if IS_PLAIN else {"tenant": f"tenant-{number % TENANTS}"}
 
 
-def _of_tenants(task: Any, *args: object) -> Callable[[int], object]:
+def _of_tenants(task: Any, *args: object) -> Callable[[int], object]:  # noqa: ANN401 - Celery has no types
     return lambda number: task.apply_async((JOB_S, *args), **_tenant(number))
 
 
@@ -133,7 +141,9 @@ MEASURES: dict[str, dict[str, Callable[[], float]]] = {
         "Chords of 96 tenants": lambda: _share(lambda n: chord(_jobs(3), plain.si(JOB_S)).apply_async(**_tenant(n)), 4),
         "Ordering keys of 96 tenants": lambda: _share(_of_tenants(ordered)),
         "step.call of 96 tenants": lambda: _share(_of_tenants(calling, 4), 4),
-        "Events of 96 new tenants": lambda: _share(lambda n: app.outbox.publish("for-task", {"seconds": JOB_S}, **_tenant(n))),
+        "Events of 96 new tenants": lambda: _share(
+            lambda n: app.outbox.publish("for-task", {"seconds": JOB_S}, **_tenant(n))
+        ),
         "Batches of 96 tenants": lambda: _share(_of_tenants(batched)),
         "A limit for each of 96 tenants": lambda: _share(_of_tenants(per_tenant)),
         "One rate for 96 tenants, not reached": lambda: _share(_of_tenants(rated)),

@@ -1,7 +1,7 @@
 """What a distant server costs. A proxy delays each response, of MongoDB for the outbox and of Valkey for Celery.
 
-- `distance-trips` delays responses by 100 ms, and divides each operation's median time by that. The result is the number
-  of round trips that it waits for.
+- `distance-trips` delays responses by 100 ms, and divides each operation's median time by that. The result is the
+  number of round trips that it waits for.
 - `distance-busy` gives 32 processes a backlog of 500 ms jobs, and measures the share of their time that is used.
   Responses take 10 ms, and 40 ms more after a majority write. That models a cluster across zones with jobs of 100 ms,
   slowed five times so that two cores do not limit it. Only the worker is distant.
@@ -115,7 +115,9 @@ def _run(kind: str, bench: Bench) -> Outcome:
     theirs = measure(bench, kind, prefixes, plain=True)
     text = "{:.0f}".format if kind == "trips" else "{:.2f}".format
     rows = [[name, text(value), text(theirs[name]) if name in theirs else ""] for name, value in ours.items()]
-    return Outcome({"outbox": ours, "celery": theirs}, [Table(_TITLES[kind], ("Work", "effect-outbox", "Celery"), rows)])
+    return Outcome(
+        {"outbox": ours, "celery": theirs}, [Table(_TITLES[kind], ("Work", "effect-outbox", "Celery"), rows)]
+    )
 
 
 CASES = tuple(Case(f"distance-{kind}", title, partial(_run, kind), "distance") for kind, title in _TITLES.items())

@@ -13,7 +13,7 @@ WRITTEN = "chaos_subscribed"
 SUBSCRIBERS = ("bill", "book")
 _ORDERS = "chaos_published"
 _TENANTS = [f"customer-{number}" for number in range(3)]
-_PACE_S = 0.3
+_PACE_S = 1.0
 
 
 class PublishedEvents:

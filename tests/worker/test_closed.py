@@ -4,11 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from outbox_core.stores.mongo.polling import Polling
+from outbox_core.stores.mongo.polling import LimitReads, Polling, _poll_stages
 from outbox_core.worker.dispatch.members import Members
 from outbox_core.worker.dispatch.poller import Poller
 from tests.effects.test_turns import Sharing
 from tests.stores.mongo.test_query_plans import profiled
+from tests.worker.test_announcements import SECOND
 
 pytestmark = [pytest.mark.promise("F07"), pytest.mark.usefixtures("own_limits")]
 
@@ -40,3 +41,19 @@ def test_a_poll_skips_a_held_backlog_and_finds_it_once_it_is_released(mongo_harn
     mongo_harness.store.limiters.release([key])
     poll()
     assert "acme" in poll()
+
+
+def test_a_poll_has_the_same_size_for_any_number_of_overrides_and_closed_queues(mongo_harness):
+    polling, sizes = Polling(mongo_harness.database), []
+    for count in (1, 60):
+        override = {"values": {"concurrency": 1}, "at": mongo_harness.now()}
+        mongo_harness.database.limiters.insert_many({"_id": f"{count} {n}", "override": override} for n in range(count))
+        queues = [f"#limit:{number}" for number in range(count)]
+        commands = []
+        with profiled(mongo_harness.database, commands):
+            polled = polling.poll([""], SECOND, SECOND, limits=LimitReads(controls=True))
+        assert polled.controls == mongo_harness.store.limiters.controls().version > 0
+        reads = LimitReads(closed=queues, searched=queues, batches=queues)
+        stages = _poll_stages([""], mongo_harness.now(), SECOND, SECOND, "", reads)
+        sizes.append((max(one.get("responseLength", 0) for one in commands), len(stages)))
+    assert sizes[0] == sizes[1]

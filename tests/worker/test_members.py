@@ -66,11 +66,11 @@ def test_workers_that_cannot_listen_get_no_part():
     assert members.share(TOPIC) == Share()
 
 
-def test_only_a_change_is_passed_on_and_a_lone_worker_is_never_full():
-    members, changes = view(0, 1), []
-    members.on_change.append(lambda: changes.append(members.own.full))
+def test_each_poll_and_change_is_passed_on_and_a_lone_worker_is_never_full():
+    members, updates = view(0, 1), []
+    members.on_update.append(lambda: updates.append(members.own.full))
     members.set_full(full=True)
     for _ in range(2):
         members.update([Member("w01", frozenset({TOPIC}), full=False)])
         members.set_full(full=True)
-    assert changes == [False, True]
+    assert updates == [False, True, True]

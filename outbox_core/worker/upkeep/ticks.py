@@ -6,7 +6,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from outbox_core.common.limits import TICK_SHARE
+from outbox_core.common.limits import MAX_SHARED_TENANTS, TICK_SHARE
 from outbox_core.effects.admission import is_closed
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue, hint_unblock, unblock
@@ -67,11 +67,12 @@ def dispatch_slices(store: Store, runtime: Runtime) -> int:
 
 def _unblock_tenants(store: Store, runtime: Runtime) -> None:
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
-    for tenant_id in store.maintenance.tenants_to_unblock():
-        if runtime.clock.monotonic() < deadline:
-            unblock(store.tenant(tenant_id).effects, runtime.hints)
-        else:
-            hint_unblock(runtime.hints, tenant_id)
+    remaining = list(store.maintenance.tenants_to_unblock())
+    while remaining and runtime.clock.monotonic() < deadline:
+        unblock(store.group(remaining[:MAX_SHARED_TENANTS]).effects, runtime.hints)
+        del remaining[:MAX_SHARED_TENANTS]
+    for tenant_id in remaining:
+        hint_unblock(runtime.hints, tenant_id)
 
 
 def _dispatch_due(store: Store, runtime: Runtime) -> int:

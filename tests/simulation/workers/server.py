@@ -49,6 +49,7 @@ class Server:
         self.versions = []
         self.commands = []
         self.writes_stalled_until = 0.0
+        self.distance_s = 0.0
         self.on_write = lambda _collection, _when: None
         self.streams = []
         self._committed = {name: {} for name in _WATCHED}
@@ -127,7 +128,7 @@ class Server:
 
     def _travel(self):
         longest_s = 0.5 if self.happens(self.chances.slow_command) else 0.003
-        self.scheduler.sleep(self.random.uniform(0, longest_s))
+        self.scheduler.sleep(self.distance_s or self.random.uniform(0, longest_s))
 
     def _abort_old_transactions(self):
         now = self.scheduler.monotonic()
@@ -188,7 +189,10 @@ class Stream:
         for announced in Pipeline({}, None).run([change], self._pipeline):
             for _ in range(2 if server.happens(chances.doubled_announcement) else 1):
                 delay_s = server.random.uniform(0, 5 if server.happens(chances.late_announcement) else 0.005)
-                heapq.heappush(self._arrivals, (server.scheduler.monotonic() + delay_s, next(self._order), announced))
+                heapq.heappush(
+                    self._arrivals,
+                    (server.scheduler.monotonic() + server.distance_s + delay_s, next(self._order), announced),
+                )
             self._offered.set()
 
     def _has_next(self):

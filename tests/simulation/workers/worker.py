@@ -114,7 +114,7 @@ class Worker:
     # The pool
 
     def duties(self):
-        return Duties(["", "celery"], drains=True)
+        return Duties(["", "celery", "mail"], drains=True)
 
     def describe(self, worker_id):
         return report(self.name, worker_id=worker_id, concurrency=self._concurrency, running=len(self.running))
