@@ -470,11 +470,15 @@ class StoredCall:
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """When tasks were created, and the ids of those that existed already. `merged` maps a call's id to its task's."""
+    """When tasks were created, and the ids of those that existed already. `merged` maps a call's id to its task's.
+
+    `claimed` are the new tasks that were stored under their holders' claims.
+    """
 
     at: datetime
     duplicates: frozenset[str] = frozenset()
     merged: Mapping[str, str] = field(default_factory=dict)
+    claimed: Sequence[Effect] = ()
 
 
 @dataclass(frozen=True, slots=True)

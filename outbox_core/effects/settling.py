@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Job, Stores
-    from outbox_core.effects.model import Claim, NewTask
+    from outbox_core.effects.model import Claim, Enqueued, NewTask
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
@@ -49,10 +49,19 @@ class Finished:
     is_retry: bool = False
 
 
+def commit_calls(effects: EffectWriter, calls: Sequence[NewTask], transaction: Transaction | None) -> Enqueued:
+    """Store calls as the last write of a transaction, if there is one."""
+    stored = effects.enqueue(calls, transaction)
+    if transaction is not None:
+        transaction.commit()
+    return stored
+
+
 class OutcomeWriter:
     """Writes outcomes under their fences, and counts those that were `settled` and `fenced_out`.
 
-    Only the fence decides whether an outcome is too late, so a write can be retried for any length of time.
+    Only the fence decides whether an outcome is too late, so a write can be retried for any length of time. A
+    worker replaces `commit_calls`, to start follow-on tasks in its free processes.
     """
 
     def __init__(
@@ -63,6 +72,7 @@ class OutcomeWriter:
         self._effects_of = effects_of
         self.settled = 0
         self.fenced_out = 0
+        self.commit_calls = commit_calls
         self.unblocked_queues: set[str] = set()
 
     def effects_of(self, jobs: Iterable[Job]) -> EffectWriter:
@@ -148,23 +158,25 @@ class OutcomeWriter:
 
     def _commit(self, finished: Sequence[Finished]) -> None:
         runtime = self._runtime
-        first = finished[0].job
         effects = self.effects_of(one.job for one in finished)
         ids = {(call.tenant_id, call.task_id) for one in finished for call in one.follow_ons}
         if len({task_id for _, task_id in ids}) < len(ids):
             raise InvalidInputError("the calls of two tenants have one id, so they cannot be stored together")
-        with self._stores(first.effect.tenant_id).transactions.begin() as transaction:
+        with self._stores(finished[0].job.effect.tenant_id).transactions.begin() as transaction:
             calls, checks = with_deferred_checks(settle_with(effects, runtime, transaction, finished))
             # Second, because a replacement takes over the id of the task that it replaces.
-            effects.enqueue(calls, transaction)
-            transaction.commit()
+            stored = self.commit_calls(effects, calls, transaction)
         for one in finished:
             one.follow_ons = ()
             self._note_settled(one)
-        hint_tasks(runtime.hints, calls, first.now())
+        self._announce(calls, stored)
         if checks:
             with suppress(OutboxError):  # The stored checks then run as tasks.
                 self._check_chords(effects, checks)
+
+    def _announce(self, calls: Sequence[NewTask], stored: Enqueued) -> None:
+        started = {effect.event_id for effect in stored.claimed}
+        hint_tasks(self._runtime.hints, [call for call in calls if call.task_id not in started], stored.at)
 
     def _check_chords(self, effects: EffectWriter, checks: Mapping[tuple[str, str], NewTask]) -> None:
         """Do what these stored checks would. A chord that has ended is left to its check."""
@@ -177,7 +189,7 @@ class OutcomeWriter:
             if one.state is not ChordState.WAITING
         ]
         if ends:
-            hint_tasks(self._runtime.hints, ends, effects.enqueue(ends).at)
+            self._announce(ends, self.commit_calls(effects, ends, None))
         effects.end_checks([task_key(checks[key].tenant_id, checks[key].task_id) for key in found])
 
     def _note_settled(self, one: Finished) -> None:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
         DueEffect,
         Effect,
         Enqueued,
+        Holder,
         NewEffect,
         NewTask,
         Reservation,
@@ -78,11 +79,17 @@ class EffectWriter(Protocol):
         write concern error: the cursor moves next, and must not pass effects that a failover could roll back (E12).
         """
 
-    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
+    def enqueue(
+        self,
+        tasks: Sequence[NewTask],
+        transaction: Transaction | None = None,
+        holders: Mapping[str, Holder] | None = None,
+    ) -> Enqueued:
         """Apply the tasks' writes to chords, then insert the tasks.
 
         Existing ones are unchanged, unless they are taken over, and abort no transaction. Unique calls need a
-        transaction, and raise ContentionError if another one uses their key or a worker claims their task.
+        transaction, and raise ContentionError if another one uses their key or a worker claims their task. A new task
+        whose id is in `holders` is stored as claimed.
         """
 
     def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:

@@ -58,7 +58,8 @@ class Dispatcher:
         self.claimer = Claimer(store, finder, runtime, self.held, pool, members, poller, self._settler)
         listener = QueueListener(finder.announcing, pool, members, poller, self.claimer, self.unblocker, watch=watch)
         self.inserting_runtime = replace(runtime, hints=InsertHints(runtime.hints, listener.note_stored))
-        self.direct = DirectClaims(self.claimer, self.held, runtime, pool)
+        self.direct = DirectClaims(self.claimer, poller, finder.now, self.held, runtime, pool)
+        self.held.writer.commit_calls = self.direct.commit_calls
         self.drainer = Drainer(
             store,
             finder.announcing,
@@ -101,7 +102,7 @@ class Dispatcher:
         self.claimer.loop.join(patience_s)
         self.drainer.loop.join(patience_s)
         self._settler.loop.join(patience_s)
-        with suppress(OutboxError):  # The effects of a drain's last claim are then released.
+        with suppress(OutboxError):  # The effects that were last stored as claimed are then released.
             self.claimer.read_messages()
         self.held.give_up_waiting()
         try:

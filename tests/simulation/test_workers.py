@@ -224,7 +224,7 @@ def test_a_drain_leaves_the_process_of_a_crashed_task_free():
 
         def drain():
             simulation.scheduler.sleep(0.1)
-            rooms.append(worker.dispatcher.claimer.take_room())
+            rooms.append(worker.dispatcher.claimer.take_room(1))
 
         simulation.server.writes_stalled_until = simulation.scheduler.monotonic() + 0.2
         worker.crash(*worker.dispatcher.held.running())

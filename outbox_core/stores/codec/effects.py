@@ -11,7 +11,7 @@ from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import stored_members
 from outbox_core.effects.flow import unlimited_queue
-from outbox_core.effects.model import LAUNCH, TASK, Effect, Origin, StoredCall, key_of
+from outbox_core.effects.model import LAUNCH, TASK, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
@@ -144,12 +144,17 @@ def effect_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
     }
     if effect.placement:
         document |= effect.placement.fields()
-    if holder := effect.holder:
-        document |= {"claim_id": holder.claim_id, "claimed_by": holder.worker, "claimed_at": now}
-        document |= {"claims": document["claims"] + 1, "not_before": holder.until}
+    if effect.holder:
+        document |= claimed_fields(document, effect.holder, now)
     if state is State.FAILED:
         document |= {"last_error": effect.error, "error_class": effect.error_class}
     return document
+
+
+def claimed_fields(document: Mapping[str, Any], holder: Holder, now: datetime) -> dict[str, Any]:
+    """Return the fields with which a new effect is stored as claimed."""
+    claim = {"claim_id": holder.claim_id, "claimed_by": holder.worker, "claimed_at": now, "not_before": holder.until}
+    return {**claim, "state": State.CLAIMED.value, "claims": document["claims"] + 1, "due_at": now}
 
 
 def restored_document(effect: NewEffect, now: datetime, request: OperatorRequest) -> dict[str, Any]:

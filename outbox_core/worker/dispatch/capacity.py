@@ -33,7 +33,7 @@ class Capacity:
     """`job_s` is the average duration of recent jobs. There is a `backlog` if the last claim left due effects.
 
     While other workers are free, the worker claims nothing that would wait behind its ordinary tasks. `reserved` is
-    the room that drains have taken. Nothing is wanted while more than `refill_at` jobs are unfinished.
+    the room that is offered to drains and the settler. Nothing is wanted while over `refill_at` jobs are unfinished.
     """
 
     def __init__(self, clock: Clock, limits: Limits, held: HeldJobs, pool: Pool) -> None:

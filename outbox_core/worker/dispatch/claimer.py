@@ -81,15 +81,16 @@ class Claimer:
         if not isinstance(message, RunEnded) or self._held.unfinished <= self.planner.capacity.refill_at:
             self.loop.wake()
 
-    def take_room(self) -> int:
-        """Return how many new effects a drain may claim. It must then post `Claimed`. None may overtake due effects."""
-        return 0 if self._inbox else self._take_offer()
+    def take_room(self, wanted: int) -> int:
+        """Return how many new effects the caller may claim, and must post as `Claimed`. None overtakes a due one."""
+        return 0 if self._inbox else self._take_offer(wanted)
 
-    def _take_offer(self) -> int:
-        try:
-            return self._offer.pop()
-        except IndexError:
-            return 0
+    def _take_offer(self, wanted: int = sys.maxsize) -> int:
+        taken = 0
+        with suppress(IndexError):
+            while taken < wanted:
+                taken += self._offer.pop()
+        return taken
 
     def read_messages(self) -> None:
         """Apply the messages that have arrived."""
@@ -99,7 +100,7 @@ class Claimer:
             match self._inbox.popleft():
                 case Claimed(room, claim, contexts):
                     capacity.reserved -= room
-                    # The drain has just seen that neither the tenants nor the subscriptions are paused.
+                    # A drain, which has contexts, has seen that neither the tenants nor the subscriptions are paused.
                     self._accept(claim, dict.fromkeys(contexts, frozenset()), contexts)
                 case notice:
                     self.planner.receive(notice)
@@ -124,7 +125,7 @@ class Claimer:
         elif not planner.due:
             room = planner.capacity.wanted()
             planner.capacity.reserved += room
-            self._offer.append(room)
+            self._offer.extend([1] * room)
         while planner.overflow.notices:
             with suppress(OutboxError):  # The other workers' polls find the effects.
                 self._finder.announcing.announce_overflow(*planner.overflow.notices.popitem())

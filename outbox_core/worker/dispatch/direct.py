@@ -1,12 +1,14 @@
-"""Let a drain insert effects that are already claimed, for the free processes of its own worker."""
+"""Insert the effects of a drain, and follow-on tasks, already claimed for the free processes of their own worker."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import limited_bot
-from outbox_core.effects.model import LAUNCH, Claim, Holder
+from outbox_core.effects.model import LAUNCH, Claim, Effect, Enqueued, Holder, NewTask
+from outbox_core.effects.settling import commit_calls
 from outbox_core.effects.states import MATERIALIZE
 from outbox_core.events.launching import ExecutionContext
 from outbox_core.events.model import Event
@@ -15,26 +17,49 @@ from outbox_core.worker.dispatch.messages import Claimed
 from outbox_core.worker.jobs import new_job
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.model import NewEffect
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
     from outbox_core.store import Undrained
     from outbox_core.worker.dispatch.claimer import Claimer
+    from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.pool import Pool
 
 
+@dataclass
+class _Direct:
+    """Up to `room` of an insert's `effects` have this holder. `new_ids` are known to be stored."""
+
+    holder: Holder
+    room: int
+    effects: Sequence[Effect] = ()
+    new_ids: frozenset[str] = frozenset()
+    contexts: Mapping[str, ExecutionContext] = field(default_factory=dict)
+
+
 class DirectClaims:
-    """Such an effect needs no announcement and no claim, and its event and subscription have just been read.
+    """Such an effect needs no announcement and no claim, and a drain has just read its event and subscription.
 
     If the worker dies after the insert, the effect is reclaimed as after any other claim.
     """
 
-    def __init__(self, claimer: Claimer, held: HeldJobs, runtime: Runtime, pool: Pool) -> None:
+    def __init__(
+        self,
+        claimer: Claimer,
+        poller: Poller,
+        now: Callable[[], datetime],
+        held: HeldJobs,
+        runtime: Runtime,
+        pool: Pool,
+    ) -> None:
         self._claimer = claimer
+        self._poller = poller
+        self._now = now
         self._held = held
         self._runtime = runtime
         self._pool = pool
@@ -48,29 +73,35 @@ class DirectClaims:
         reads: Mapping[str, Undrained],
     ) -> frozenset[str]:
         """Insert effects and start some. Returns the new ids. `now` was read after `started_at` on the local clock."""
-        runtime = self._runtime
         startable = self._startable(effects)
-        room = self._claimer.take_room() if startable else 0
-        if not room:
-            return writer.materialize(effects, now)
-        holder = Holder(runtime.entropy.token(), runtime.worker, now + runtime.limits.effect_lease)
-        own = {one.effect_id: replace(one, holder=holder) for one in startable[:room]}
-        lease_ends = started_at + runtime.limits.effect_lease.total_seconds()
-        claim = Claim(
-            claim_id=holder.claim_id,
-            worker=holder.worker,
-            effects=(),
-            claimed_at=now,
-            lease_ends=lease_ends,
-            more=False,
-        )
-        new_ids: frozenset[str] = frozenset()
-        try:
-            claim = replace(claim, effects=tuple(decode_effect(effect_document(one, now)) for one in own.values()))
-            new_ids = writer.materialize([own.get(one.effect_id, one) for one in effects], now)
-        finally:
-            self._hand_over(room, claim, new_ids, reads)
-        return new_ids
+        with self._claiming(len(startable), started_at, now) as direct:
+            own = {one.effect_id: replace(one, holder=direct.holder) for one in startable[: direct.room]}
+            direct.effects = [decode_effect(effect_document(one, now)) for one in own.values()]
+            direct.contexts = {one: _context(reads[one]) for one in {effect.tenant_id for effect in direct.effects}}
+            direct.new_ids = writer.materialize([own.get(one.effect_id, one) for one in effects], now)
+        return direct.new_ids
+
+    def commit_calls(
+        self, effects: EffectWriter, calls: Sequence[NewTask], transaction: Transaction | None
+    ) -> Enqueued:
+        """Like the function of this name, and start some of the calls."""
+        queues = self._pool.duties().queues if self._poller.knows_no_paused_tenant() else ()
+        startable = [call for call in calls if call.queue in queues and self._can_start(call)]
+        if not startable or len({(call.queue, call.rank) for call in startable}) > 1:  # Claims keep their order.
+            return commit_calls(effects, calls, transaction)
+        with self._claiming(len(startable), self._runtime.clock.monotonic(), self._now()) as direct:
+            stored = effects.enqueue(
+                calls, transaction, {call.task_id: direct.holder for call in startable[: direct.room]}
+            )
+            direct.effects = stored.claimed
+            if transaction is not None:
+                transaction.commit()
+            direct.new_ids = frozenset(effect.effect_id for effect in stored.claimed)
+        return stored
+
+    def _can_start(self, call: NewTask) -> bool:
+        waits = call.due or call.key or call.unique or call.chord_write or self._runtime.limits.tenant_slots
+        return not waits and self._runtime.tasks.get(call.bot_id) is not None
 
     def _startable(self, effects: Iterable[NewEffect]) -> list[NewEffect]:
         """Return the effects that are due in this worker's queues and need no permit, in the order of claims."""
@@ -86,14 +117,31 @@ class DirectClaims:
                 ranked.append((duties.queues.index(queue) if duties.in_order else 0, rank, len(ranked), effect))
         return [entry[-1] for entry in sorted(ranked)]
 
-    def _hand_over(self, room: int, claim: Claim, new_ids: Container[str], reads: Mapping[str, Undrained]) -> None:
-        """Release the effects that are not known to be new: a failed or repeated insert may have stored them."""
-        unclear = [new_job(self._runtime, claim, effect) for effect in claim.effects if effect.effect_id not in new_ids]
-        self._held.add(unclear)
-        self._held.give_up(unclear)
-        inserted = tuple(effect for effect in claim.effects if effect.effect_id in new_ids)
-        contexts = {tenant_id: _context(reads[tenant_id]) for tenant_id in {effect.tenant_id for effect in inserted}}
-        self._claimer.post(Claimed(room, replace(claim, effects=inserted), contexts))
+    @contextmanager
+    def _claiming(self, wanted: int, started_at: float, now: datetime) -> Iterator[_Direct]:
+        """Take room, and afterwards start the new effects. A failed or repeated insert may have stored the others."""
+        runtime = self._runtime
+        lease = runtime.limits.effect_lease
+        holder = Holder(runtime.entropy.token(), runtime.worker, now + lease)
+        direct = _Direct(holder, self._claimer.take_room(wanted))
+        try:
+            yield direct
+        finally:
+            claim = Claim(
+                claim_id=holder.claim_id,
+                worker=holder.worker,
+                effects=tuple(effect for effect in direct.effects if effect.effect_id in direct.new_ids),
+                claimed_at=now,
+                lease_ends=started_at + lease.total_seconds(),
+                more=False,
+            )
+            unclear = [
+                new_job(runtime, claim, effect) for effect in direct.effects if effect.effect_id not in direct.new_ids
+            ]
+            self._held.add(unclear)
+            self._held.give_up(unclear)
+            if direct.room:
+                self._claimer.post(Claimed(direct.room, claim, direct.contexts))
 
 
 def _context(read: Undrained) -> ExecutionContext:

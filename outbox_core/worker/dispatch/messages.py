@@ -48,7 +48,7 @@ class RunEnded(NamedTuple):
 
 
 class Claimed(NamedTuple):
-    """A drain returns the `room` that it took, with the effects that it has stored as claimed."""
+    """A drain or the settler returns the `room` that it took, with the effects that it has stored as claimed."""
 
     room: int
     claim: Claim

@@ -54,11 +54,18 @@ class Settler:
         others_wait = settlement.edge is not DONE or result.follow_ons or job.effect.ordering_key
         if frees_permit(self._runtime, job):
             self._write_after(0.0)
+        elif self._gap_s is None and self._holds_other_member(job):
+            self._written_at = self._runtime.clock.monotonic()  # The chord cannot end yet, so both may share a write.
+            self.write_soon()
         elif others_wait or self._held.unwritten >= self._pool.share():
             self.write_soon()
         else:
             self._write_after(_RELAXED_INTERVALS * self._interval_s)
         return settlement
+
+    def _holds_other_member(self, job: Job) -> bool:
+        chords = _chords(job)
+        return bool(chords) and any(chords & _chords(other) for other in (*self._held.running(), *self._held.waiting()))
 
     def write_soon(self) -> None:
         """Store the finished jobs' outcomes at most SETTLE_INTERVAL after the previous write."""
@@ -111,3 +118,7 @@ class Settler:
         """Wait until the crashes are stored, or the monotonic clock reaches the deadline."""
         for thread in self._separate_writes:
             thread.join(max(0.0, deadline - self._runtime.clock.monotonic()))
+
+
+def _chords(job: Job) -> set[str]:
+    return {member.chord_id for member in job.effect.call.members} if job.effect.call else set()

@@ -8,11 +8,11 @@ from outbox_core.common.ids import require_own, task_key
 from outbox_core.common.payload import json_bytes
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.effects.chords import without_needless_checks
-from outbox_core.effects.model import Enqueued
+from outbox_core.effects.model import Effect, Enqueued, Holder
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
-from outbox_core.stores.codec.effects import EFFECTS, effect_document, task_document
+from outbox_core.stores.codec.effects import EFFECTS, claimed_fields, decode_effect, effect_document, task_document
 from outbox_core.stores.codec.steps import WORKFLOW_FIELDS
 from outbox_core.stores.mongo.client import database_of, estimated_now, is_stand_in
 from outbox_core.stores.mongo.effects.changes import Changes
@@ -58,7 +58,12 @@ class MongoEffectStore(
 ):
     """An `EffectStore` for one tenant, or an `EffectWriter` for several."""
 
-    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
+    def enqueue(
+        self,
+        tasks: Sequence[NewTask],
+        transaction: Transaction | None = None,
+        holders: Mapping[str, Holder] | None = None,
+    ) -> Enqueued:
         for tenant_id in {task.tenant_id for task in tasks}.difference(self._others):
             require_own(self._tenant, tenant_id, "a task")
         if transaction is not None and is_in_memory(transaction) and not is_stand_in(self._database):
@@ -72,12 +77,15 @@ class MongoEffectStore(
             tasks = without_needless_checks(tasks)
         tasks, merged = self._merge(tasks, now, transaction)
         duplicates: set[str] = set()
+        claimed: list[Effect] = []
         size = self._limits.command_rows
         for start in range(0, len(tasks), size):
-            duplicates |= self._insert_tasks(database, tasks[start : start + size], now, transaction)
+            inserted = self._insert_tasks(database, tasks[start : start + size], now, transaction, holders or {})
+            duplicates |= inserted.duplicates
+            claimed += inserted.claimed
         if parts := self._parts_of_duplicates(tasks, duplicates):
             self.enqueue(parts, transaction)
-        return Enqueued(now, frozenset(duplicates), merged)
+        return Enqueued(now, frozenset(duplicates), merged, claimed)
 
     def _insert_tasks(
         self,
@@ -85,17 +93,21 @@ class MongoEffectStore(
         tasks: Sequence[NewTask],
         now: datetime,
         transaction: Transaction | None,
-    ) -> set[str]:
-        """Return the ids of the tasks that existed already."""
+        holders: Mapping[str, Holder],
+    ) -> Enqueued:
         session = session_of(transaction)
         effects = self._effects if session is None else database[EFFECTS]
         revocations = self._revocations(tasks)
         positions = task_positions(database, tasks, session)
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
+        held = [index for index, task in enumerate(tasks) if task.task_id in holders]
+        for index in held:
+            documents[index] |= claimed_fields(documents[index], holders[tasks[index].task_id], now)
         stored = _insert_new(effects, tasks, documents, session)
         successors = [(tasks[index], positions[index]) for index in stored if tasks[index].takes_over]
         taken_over = self._take_over(effects, successors, now, revocations, transaction) if successors else set()
-        return {tasks[index].task_id for index in stored} - taken_over
+        claimed = [decode_effect(documents[index]) for index in held if index not in stored]
+        return Enqueued(now, frozenset(tasks[index].task_id for index in stored) - taken_over, claimed=claimed)
 
     def _take_over(
         self,
