@@ -45,6 +45,9 @@ NEW_CALLS_GAP_S = 0.1
 REFUSED_GAP_S = 0.1
 """A worker that a rate has refused waits this much longer for each other worker, so that they do not all try again."""
 
+LONGEST_LEAD_S = 0.25
+"""A permit is taken at most this long before its process is expected to be free, because it then waits unused."""
+
 SET_ASIDE_COST = 4
 """Setting paused and unknown calls aside takes at most one part in this many of the time for claims."""
 

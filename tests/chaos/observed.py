@@ -63,7 +63,7 @@ def judge_lifecycle(database: Database[dict[str, Any]], calls: Sequence[Call], s
     for consumer_id in CONSUMERS:
         mine = [call for call in calls if call.what.startswith(f"{consumer_id}|")]
         one = Observed(consumer_id, stream, audit, letters, mine)
-        found = [*one.kept_up(cursors.get(consumer_id)), *one.told_all(seen), *one.in_order(struck), *one.tries()]
+        found = [*one.kept_up(cursors.get(consumer_id)), *one.told_all(seen), *one.in_order(struck), *one.tries(struck)]
         found += _exactly_once(seen, one) if consumer_id == COUNTING else one.repeats(struck)
         judged.violations += [f"{consumer_id}: {line}" for line in found]
         judged.figures.update(one.figures())
@@ -187,12 +187,13 @@ class Observed:
             begun.add(event_id)
             last = max(last, number)
 
-    def tries(self) -> Iterator[str]:
-        """Check no event counts more failed tries than it has failed: a death is none, and each starts at zero."""
+    def tries(self, struck: Sequence[Struck]) -> Iterator[str]:
+        """Check an event's tries are only its failures, and the leases that faults can have ended while it was next."""
         for event_id, calls in self.by_event.items():
+            since = max((one.start for _, one in self.calls if calls and one.start < calls[0].start), default=0.0)
             failed = 0
             for call in calls:
-                if call.attempt > failed + 1:
+                if call.attempt > 1 + failed + sum(one.overlaps(since, call.start) for one in struck):
                     yield f"{event_id} was told as try {call.attempt} after {failed} failed ones"
                 failed += call.failed
 

@@ -48,6 +48,7 @@ class Capacity:
         self.backlog = False
         self._others_are_free = False
         self._permitted_at = -math.inf
+        self._lead_s: dict[str, float] = {}
         self._finished_in_a_row = 0
         self.reserved = 0
         self.refill_at = 0
@@ -66,8 +67,10 @@ class Capacity:
         if is_shared:
             self._finished_in_a_row = -self._held.unfinished
 
-    def note_permitted(self) -> None:
-        """Note a claim with permits. The next one will wait for whatever is claimed ahead."""
+    def note_permitted(self, queue: str, seconds: float, *, more: bool) -> None:
+        """Note how long a claim with permits took, and whether its limits allow `more`."""
+        is_slow = seconds > self._limits.claim_ahead.total_seconds()
+        self._lead_s[queue] = min(seconds, timings.LONGEST_LEAD_S) if more and is_slow else 0.0
         self._permitted_at = self._clock.monotonic()
 
     def note_skipped(self, skipped: int, claimed: int) -> None:
@@ -93,9 +96,14 @@ class Capacity:
     def _processes(self) -> int:
         return self._pool.spare() if self._others_are_free else self._pool.share()
 
-    def free(self) -> int:
-        """Return how many more jobs could start now."""
-        return self._processes() - self._held.unfinished - self.reserved
+    def permits_wanted(self, queue: str) -> int:
+        """Return how many processes are free or, if a limit is not reached, should be by the end of a slow claim."""
+        self.refill_at = self._processes()
+        free = self._processes() - self._held.unfinished - self.reserved
+        if lead_s := self._lead_s.get(queue):
+            now = self._clock.monotonic()
+            free += sum(abs(job.started_at + self.job_s - now) < lead_s for job in self._held.running())
+        return 0 if self._held.is_behind() else min(free, self._limits.claim_batch)
 
     def wanted(self) -> int:
         """Return how many effects to claim."""

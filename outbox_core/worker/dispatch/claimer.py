@@ -164,7 +164,7 @@ class Claimer:
             queue=queue,
             reserved=Reservation(runtime.entropy.token(), rows, self._finder.now()),
         )
-        planner.capacity.backlog = planner.capacity.backlog and bool(planner.due)
+        planner.capacity.backlog = queue in planner.due or (planner.capacity.backlog and bool(planner.due))
         planner.spacing.note(len(claim.effects))
         return claim
 
@@ -182,7 +182,7 @@ class Claimer:
         )
         if claim.lost:
             self._crowded_until = runtime.clock.monotonic() + POLL_S
-        planner.capacity.backlog = claim.more
+        planner.capacity.backlog = claim.more or queue in planner.due
         if claim.more or claim.dead_lettered:
             self._queue_again(queue, tenant_ids, claim)
             return claim
@@ -206,6 +206,7 @@ class Claimer:
         known = self._limited_tenants[turn.queue]
         if admission.across_tenants:
             known.update(tenant_ids)
+        started_at = self._runtime.clock.monotonic()
         claim = admission.claim(
             tenant_ids,
             min(wanted, own),
@@ -215,8 +216,10 @@ class Claimer:
             known=known,
         )
         claimed = len(claim.effects) if claim else 0
-        if claimed:
-            self.planner.capacity.note_permitted()
+        if claim is not None:
+            self.planner.capacity.note_permitted(
+                turn.queue, self._runtime.clock.monotonic() - started_at, more=claim.more
+            )
         again = [limit.tenant_id for limit in admission.limits if limit.more and claimed < own]
         self._queue_again(turn.queue, again, claim)
         for limit in admission.limits:

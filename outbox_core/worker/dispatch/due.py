@@ -48,6 +48,9 @@ class DueWork:
     def __bool__(self) -> bool:
         return bool(self._queues)
 
+    def __contains__(self, queue: str) -> bool:
+        return queue in self._queues
+
     def add(self, queue: str, tenant_ids: Iterable[str], *, this_round: bool = False) -> None:
         """Add tenants to the end of a stored queue's next round or, if a claim passed them over, to this one."""
         for tenant_id in tenant_ids:

@@ -122,7 +122,7 @@ class Planner:
         count = self.capacity.wanted()
         group_size = MAX_SHARED_TENANTS
         if admission is not None:
-            count = min(count, self.capacity.free())
+            count = self.capacity.permits_wanted(first)
             group_size = sys.maxsize if admission.across_tenants else admission.group_size
         if count <= 0:
             return min(timings.BUSY_CHECK_S, self.overflow.wait_s(self.capacity.job_s))
