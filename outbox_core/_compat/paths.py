@@ -38,7 +38,7 @@ MOVED = {
     "embedded": "dev",
     "embedded.postgres": "dev.servers",
     "embedded.programs": "dev.programs",
-    "integrations.celery": "tasks.task worker.install",
+    "integrations.celery": "tasks.task worker.celery.install",
     "sources.github_lines": "sources.files",
     "sources.lines": "sources.files",
 }

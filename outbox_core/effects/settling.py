@@ -15,6 +15,7 @@ from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot
 from outbox_core.effects.hints import hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
 from outbox_core.effects.outcomes import DropReason, Failed, settlement
 from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
+from outbox_core.effects.unread import log_unread
 from outbox_core.errors import ClaimLostError, ContentionError, InvalidInputError, OutboxError, TransientError
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Count
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantStore
     from outbox_core.telemetry.task_runs import Timing
 
 _log = logging.getLogger("outbox.slice")
@@ -247,7 +247,7 @@ class OutcomeWriter:
             if may_have_signals and one.settlement.edge.target is State.DONE:
                 jobs.append(one.job)
         if jobs:
-            _log_unread(self.effects_of(jobs), [job.effect.effect_id for job in jobs])
+            log_unread(self.effects_of(jobs), [job.effect.effect_id for job in jobs])
 
 
 def _claims(finished: Sequence[Finished]) -> list[tuple[Claim, dict[str, Settlement]]]:
@@ -271,18 +271,6 @@ def settle_with(
             tasks = [[effect.event_id, effect.bot_id, ""]]
             calls.append(storing_revoked(runtime.entropy, effect.tenant_id, broker_queue(effect.queue), tasks))
     return calls
-
-
-def report_unread_signals(store: TenantStore, task_ids: Sequence[str]) -> None:
-    """Log the signals that these tasks have accepted, and ended without reading."""
-    _log_unread(store.effects, [task_key(store.tenant_id, task_id) for task_id in task_ids])
-
-
-def _log_unread(effects: EffectWriter, effect_ids: Sequence[str]) -> None:
-    with suppress(TransientError):
-        for task_id, names in effects.unread_signals(effect_ids).items():
-            listed = ", ".join(map(repr, dict.fromkeys(names)))
-            _log.warning("task %s has ended without reading %d of its signals: %.500s", task_id, len(names), listed)
 
 
 def frees_permit(runtime: Runtime, job: Job) -> bool:

@@ -59,8 +59,8 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import FAIL_CANVAS, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
-from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.steps import DELIVER, Signal
+from outbox_core.effects.unread import report_unread_signals
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import EXACT_ERROR
 from outbox_core.tasks.canvas.batches import STORE_CALLS, held_calls

@@ -182,7 +182,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "group",
     ]
     # Only the tenants that are named.
-    assert port_methods(TenantGroup) == ("read", "commit", "clear_undrained", "launches", "pauses")
+    assert port_methods(TenantGroup) == ("read", "commit", "add_cursors", "clear_undrained", "launches", "pauses")
     assert set(port_methods(MetricsStore)) == {
         "add",  # The counters belong to no tenant.
         "add_activity",  # As above.
@@ -236,13 +236,14 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     }
     assert set(port_methods(WorkFinder)) == {
         "terminated_claims",  # Only of the effects that the worker holds.
+        "set_aside",  # A task that is unknown, or paused for all tenants. Returns a count.
         "queues",  # Queue names only.
         "now",  # The server's clock belongs to no tenant.
         "scheduled",  # Waiting calls, for operators who run `celery inspect`.
     }
     assert set(port_methods(LeaseStore)) == {"overdue", "check_writes", "record_ends"}  # Ids and times only.
     # Tenant ids, queue names, delays, pauses, ticks and workers only.
-    assert set(port_methods(Polling)) == {"poll", "poll_rest"}
+    assert set(port_methods(Polling)) == {"poll", "poll_rest", "due_tenants"}
     assert set(port_methods(Announcing)) == {
         "watch_effects",  # Ids, queue names and delays only.
         "watch_tenants",  # Tenant ids only.

@@ -23,8 +23,8 @@ from outbox_core.effects.flow import broker_queue, large_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import CANCELLED
-from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.states import State
+from outbox_core.effects.unread import report_unread_signals
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain.steps import describe_steps, positions_from

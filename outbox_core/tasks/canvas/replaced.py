@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
 from outbox_core.effects.ending import continuing, is_continued, replacing_tasks, was_stopped
-from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.states import State
+from outbox_core.effects.unread import report_unread_signals
 from outbox_core.tasks.canvas.signatures import walk
 
 if TYPE_CHECKING:

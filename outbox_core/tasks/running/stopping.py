@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import ALL_TENANTS, task_key
 from outbox_core.effects.ending import storing_revoked
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.settling import report_unread_signals
+from outbox_core.effects.unread import report_unread_signals
 from outbox_core.tasks.sql.merged import merged_into
 
 if TYPE_CHECKING:

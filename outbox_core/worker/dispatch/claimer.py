@@ -7,18 +7,16 @@ or it does not know the ids, it claims in order. A lone job is claimed at once, 
 from __future__ import annotations
 
 import sys
-from collections import defaultdict, deque
+from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.model import Claim, DueEffect, Reservation
+from outbox_core.effects.model import Claim, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
 from outbox_core.errors import OutboxError
-from outbox_core.worker import timings
+from outbox_core.worker.dispatch.admitted import AdmittedClaims
 from outbox_core.worker.dispatch.endpoints import Endpoints, endpoint_of
-from outbox_core.worker.dispatch.members import Members, queue_topic
-from outbox_core.worker.dispatch.messages import Claimed, Expected, Notice, RunEnded
+from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
 from outbox_core.worker.dispatch.planner import NextClaim, Planner
 from outbox_core.worker.dispatch.unrunnable import UnrunnableTasks
 from outbox_core.worker.jobs import accept_claim
@@ -29,12 +27,12 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.admission import Admission
     from outbox_core.effects.held import HeldJobs
-    from outbox_core.effects.turns import NextTurn, QueueLimit
     from outbox_core.events.launching import ExecutionContext
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.dispatch.due import Turn
+    from outbox_core.worker.dispatch.members import Members
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.dispatch.settler import Settler
     from outbox_core.worker.pool import Pool
@@ -63,7 +61,6 @@ class Claimer:
         self._runtime = runtime
         self._held = held
         self._pool = pool
-        self._members = members
         self._poller = poller
         self._settler = settler
         self.planner = Planner(store, runtime, held, pool, members, poller)
@@ -71,7 +68,7 @@ class Claimer:
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
         self._inbox: deque[Notice | Claimed] = deque()
         self._offer: deque[int] = deque()
-        self._limited_tenants: dict[str, set[str]] = defaultdict(set)
+        self._admitted = AdmittedClaims(runtime, self.planner, held, pool, members, poller)
         self._crowded_until = 0.0
         self.loop = Loop("claiming work", self.step)
 
@@ -145,7 +142,7 @@ class Claimer:
         if not active:
             return
         if admission is not None:
-            claim = self._claim_with_permits(admission, turn, active, wanted)
+            claim = self._admitted.claim(admission, turn, active, wanted)
         elif turn.effect_ids and len(turn.effect_ids) <= wanted:
             claim = self._claim_by_id(turn.queue, active, turn.effect_ids)
         else:
@@ -184,64 +181,13 @@ class Claimer:
             self._crowded_until = runtime.clock.monotonic() + POLL_S
         planner.capacity.backlog = claim.more or queue in planner.due
         if claim.more or claim.dead_lettered:
-            self._queue_again(queue, tenant_ids, claim)
+            planner.due.add_again(queue, tenant_ids, claim)
             return claim
         planner.spacing.note(len(claim.effects))
         if planner.found_by_poll and claim.effects:
             self._poller.note_found()
         planner.found_by_poll = False
         return claim
-
-    def _queue_again(self, queue: str, tenant_ids: Sequence[str], claim: Claim | None) -> None:
-        served = {effect.tenant_id for effect in claim.effects} if claim else set()
-        self.planner.due.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id not in served], this_round=True)
-        self.planner.due.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id in served])
-
-    def _claim_with_permits(
-        self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int
-    ) -> Claim | None:
-        """Claim in order. Beside other listeners, take only as many effects as were announced to this one."""
-        others = len(self._members.others(queue_topic(broker_queue(turn.queue))))
-        own = len(turn.effect_ids) if others and turn.effect_ids and not turn.has_freed_permit else sys.maxsize
-        known = self._limited_tenants[turn.queue]
-        if admission.across_tenants:
-            known.update(tenant_ids)
-        started_at = self._runtime.clock.monotonic()
-        claim = admission.claim(
-            tenant_ids,
-            min(wanted, own),
-            suspects=not self._held.has_suspect(),
-            paused=() if self._poller.knows_no_paused_tenant() else None,
-            if_refused=turn.effect_ids == {},
-            known=known,
-        )
-        claimed = len(claim.effects) if claim else 0
-        if claim is not None:
-            self.planner.capacity.note_permitted(
-                turn.queue, self._runtime.clock.monotonic() - started_at, more=claim.more
-            )
-        again = [limit.tenant_id for limit in admission.limits if limit.more and claimed < own]
-        self._queue_again(turn.queue, again, claim)
-        for limit in admission.limits:
-            if limit.wait_s and limit.tenant_id not in again:
-                self._try_later(limit, 0 if claimed else others)
-            if limit.next_turn is not None:
-                self._pass_turn(limit, limit.next_turn)
-        return claim
-
-    def _try_later(self, limit: QueueLimit, competitors: int) -> None:
-        gaps = min(competitors, 1) if limit.is_reserved else competitors
-        delay_s = limit.wait_s + gaps * timings.REFUSED_GAP_S
-        self.planner.receive(Expected(DueEffect(limit.tenant_id, limit.queue, delay_s), "permit"))
-
-    def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
-        """Claim for another queue of the limit or, if this worker does not consume it, tell those that do."""
-        if broker_queue(turn.queue) in self._pool.duties().queues:
-            self.planner.receive(
-                Expected(DueEffect(limit.tenant_id, turn.queue, turn.wait_s), "turn" if turn.wait_s else None)
-            )
-        elif not turn.is_timed:
-            self.planner.overflow.notices[turn.queue] = [limit.tenant_id] if limit.quota.per_tenant else ()
 
     def _accept(
         self,

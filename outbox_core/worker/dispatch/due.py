@@ -12,9 +12,10 @@ from outbox_core.common.limits import MAX_CLAIM_BATCH, MAX_SHARED_TENANTS
 from outbox_core.effects.flow import broker_queue
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Mapping
+    from collections.abc import Hashable, Iterable, Mapping, Sequence
 
     from outbox_core.common.system import Clock
+    from outbox_core.effects.model import Claim
     from outbox_core.worker.pool import Duties
 
     Tenants = dict[str, dict[str, bool] | None]
@@ -60,6 +61,12 @@ class DueWork:
                 rounds.this_round[tenant_id] = None
             else:
                 rounds.next_round[tenant_id] = None
+
+    def add_again(self, queue: str, tenant_ids: Sequence[str], claim: Claim | None) -> None:
+        """Add tenants that may have more. Those that the claim has not served come first."""
+        served = {effect.tenant_id for effect in claim.effects} if claim else set()
+        self.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id not in served], this_round=True)
+        self.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id in served])
 
     def add_effects(self, queue: str, tenant_id: str, effect_ids: Mapping[str, bool]) -> None:
         """Add new effects. Their ids are of no use if the tenant has a backlog, which they must not overtake."""

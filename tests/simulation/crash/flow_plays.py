@@ -1,5 +1,6 @@
 """Crash scenarios for ordering keys, limits and schedules."""
 
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from celery import Celery
@@ -12,6 +13,7 @@ from outbox_core.tasks.running.handler import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.wiring import ProcessResources
 from tests.effects.world import first_letter, run_queues
+from tests.oracle.evidence import Rest
 from tests.simulation.crash.plays import THING, Play, logged, nothing, rules, says
 from tests.simulation.play import run_turn
 
@@ -112,7 +114,28 @@ def _recover_limit(scene, actor):
         run_queues(actor.faulty, actor.runtime, scene.tenant)
 
 
+@_app.task(name="bot", shared=False, ordering_key=lambda: "account")
+def _subscribed():
+    pass
+
+
+def _one_task_each_in_order(scene):
+    tasks = sorted((row for row in scene.raw("trigger_effects") if "origin" in row), key=lambda row: row["position"])
+    if (found := [(row["origin"]["event_id"], row["state"]) for row in tasks]) != [(one, "done") for one in _ORDER]:
+        yield f"the tasks are {found}"
+
+
 OF_FLOW = (
+    Play(
+        name="ordered launches of a task",
+        promises=("F03",),
+        prepare=logged(*_ORDER),
+        act=_run,
+        rules=rules(replace(THING, rests=frozenset({Rest("done", "enqueued")}))),
+        tasks=lambda _: AppTasks(_app),
+        check=_one_task_each_in_order,
+        recover=_recover,
+    ),
     Play(
         name="a shared limit",
         promises=("F06", "F07"),

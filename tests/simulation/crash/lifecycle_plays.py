@@ -609,6 +609,7 @@ TICKS = (
         promises=("L15", "L17"),
         prepare=watched("c1", "c2"),
         act=_offer_and_wake,
+        observers=observes(all_tenants=True),
         by_ticks=True,
     ),
     lifecycle_play(

@@ -52,6 +52,8 @@ READS = frozenset(
         "limiters.read",
         "limiters.permitted",
         "limiters.survey",
+        "effects.ordered_launches",
+        "maintenance.tenants_without",
         "limiters.due_tenants",
         "limiters.waiting",
         "schedules.find",

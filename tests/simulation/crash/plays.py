@@ -913,12 +913,22 @@ def _shared(play):
     return replace(play, name=f"{play.name.removesuffix(' in a turn')} with shared commands", prepare=prepare, act=act)
 
 
+def _first_shared_drain(scene, actor):
+    drain_group(actor.faulty, actor.runtime, [scene.tenant, f"{scene.tenant}-new"])
+
+
+def _without_cursor(scene):
+    DRAINS[0].prepare(scene)
+    scene.harness.remove_raw("trigger_cursors", scene.tenant)
+
+
 def _limited_slice(_scene, actor):
     run_slice(actor.store, actor.runtime, "", Admission.of(actor.faulty, actor.runtime, ""))
 
 
 TURNS += (
     *(_shared(play) for play in (*DRAINS, *TURNS) if play.bots is not _told_to_stop),
+    replace(DRAINS[0], name="first drain of two tenants", prepare=_without_cursor, act=_first_shared_drain),
     replace(
         SLICES[0],
         name="launch under a tenant's limit",

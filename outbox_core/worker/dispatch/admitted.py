@@ -1,0 +1,84 @@
+"""A worker's claims that need permits, and when it tries again after a refusal."""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import Claim, DueEffect
+from outbox_core.worker import timings
+from outbox_core.worker.dispatch.members import Members, queue_topic
+from outbox_core.worker.dispatch.messages import Expected
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.effects.admission import Admission
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.turns import NextTurn, QueueLimit
+    from outbox_core.runtime import Runtime
+    from outbox_core.worker.dispatch.due import Turn
+    from outbox_core.worker.dispatch.planner import Planner
+    from outbox_core.worker.dispatch.poller import Poller
+    from outbox_core.worker.pool import Pool
+
+
+class AdmittedClaims:
+    """The part of `Claimer` that serves the stored queues with a limit or a batch."""
+
+    def __init__(
+        self, runtime: Runtime, planner: Planner, held: HeldJobs, pool: Pool, members: Members, poller: Poller
+    ) -> None:
+        self._runtime = runtime
+        self._planner = planner
+        self._held = held
+        self._pool = pool
+        self._members = members
+        self._poller = poller
+        self._limited_tenants: dict[str, set[str]] = defaultdict(set)
+
+    def claim(self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int) -> Claim | None:
+        """Claim in order. Beside other listeners, take only as many effects as were announced to this one."""
+        others = len(self._members.others(queue_topic(broker_queue(turn.queue))))
+        own = len(turn.effect_ids) if others and turn.effect_ids and not turn.has_freed_permit else sys.maxsize
+        known = self._limited_tenants[turn.queue]
+        if admission.across_tenants:
+            known.update(tenant_ids)
+        started_at = self._runtime.clock.monotonic()
+        claim = admission.claim(
+            tenant_ids,
+            min(wanted, own),
+            suspects=not self._held.has_suspect(),
+            paused=() if self._poller.knows_no_paused_tenant() else None,
+            if_refused=turn.effect_ids == {},
+            known=known,
+        )
+        claimed = len(claim.effects) if claim else 0
+        if claim is not None:
+            self._planner.capacity.note_permitted(
+                turn.queue, self._runtime.clock.monotonic() - started_at, more=claim.more
+            )
+        again = [limit.tenant_id for limit in admission.limits if limit.more and claimed < own]
+        self._planner.due.add_again(turn.queue, again, claim)
+        for limit in admission.limits:
+            if limit.wait_s and limit.tenant_id not in again:
+                self._try_later(limit, 0 if claimed else others)
+            if limit.next_turn is not None:
+                self._pass_turn(limit, limit.next_turn)
+        return claim
+
+    def _try_later(self, limit: QueueLimit, competitors: int) -> None:
+        gaps = min(competitors, 1) if limit.is_reserved else competitors
+        delay_s = limit.wait_s + gaps * timings.REFUSED_GAP_S
+        self._planner.receive(Expected(DueEffect(limit.tenant_id, limit.queue, delay_s), "permit"))
+
+    def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
+        """Claim for another queue of the limit or, if this worker does not consume it, tell those that do."""
+        if broker_queue(turn.queue) in self._pool.duties().queues:
+            self._planner.receive(
+                Expected(DueEffect(limit.tenant_id, turn.queue, turn.wait_s), "turn" if turn.wait_s else None)
+            )
+        elif not turn.is_timed:
+            self._planner.overflow.notices[turn.queue] = [limit.tenant_id] if limit.quota.per_tenant else ()
