@@ -57,6 +57,9 @@ GROUP_GAP_S = 0.08
 GROUP_WINDOW_S = 0.25
 """Their frequency is measured over this time, so that a small burst is not delayed."""
 
+GROUP_QUEUE_RATE = 100
+"""Workers also group their claims while their queue has this many effects a second. At 30, that saves nothing."""
+
 RECENT_S = 0.5
 """Only jobs that have finished within this time show that the next ones will be quick."""
 

@@ -162,7 +162,7 @@ class Claimer:
             reserved=Reservation(runtime.entropy.token(), rows, self._finder.now()),
         )
         planner.capacity.backlog = queue in planner.due or (planner.capacity.backlog and bool(planner.due))
-        planner.spacing.note(len(claim.effects))
+        planner.note_emptied(queue, len(claim.effects))
         return claim
 
     def _claim_in_order(self, queue: str, tenant_ids: Sequence[str], wanted: int) -> Claim:
@@ -183,7 +183,7 @@ class Claimer:
         if claim.more or claim.dead_lettered:
             planner.due.add_again(queue, tenant_ids, claim)
             return claim
-        planner.spacing.note(len(claim.effects))
+        planner.note_emptied(queue, len(claim.effects))
         if planner.found_by_poll and claim.effects:
             self._poller.note_found()
         planner.found_by_poll = False

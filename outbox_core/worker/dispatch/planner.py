@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, NamedTuple, assert_never
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.admission import Admission, is_closed
-from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import DueEffect
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.capacity import Capacity
 from outbox_core.worker.dispatch.due import DueWork, Timers, Turn
+from outbox_core.worker.dispatch.members import MAX_LISTENERS, queue_topic
 from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled, PermitFreed, RunEnded
 from outbox_core.worker.dispatch.overflow import Overflow
 from outbox_core.worker.pacing import Spacing
@@ -106,6 +107,11 @@ class Planner:
         self._claimed.update(dict.fromkeys(job.effect.effect_id for job in jobs))
         while len(self._claimed) > _REMEMBERED_CLAIMS:
             self._claimed.popitem(last=False)
+
+    def note_emptied(self, queue: str, claimed: int) -> None:
+        """Note that a claim has taken all that its turn had."""
+        listeners = self._members.listeners(queue_topic(broker_queue(queue)))
+        self.spacing.note(claimed, min(len(listeners), MAX_LISTENERS))
 
     def next_claim(self) -> NextClaim | float:
         """Return the claim to make now, or the seconds after which to ask again."""
