@@ -55,7 +55,8 @@ def is_closed(runtime: Runtime, queue: str, tenant_id: str) -> bool:
 class Admission:
     """Claims from one stored queue within its limits. Under a limit across tenants, it serves all tenants in turn.
 
-    The commands of a claim do not grow with its tenants. Afterwards, `limits` says when to claim again.
+    The commands of a claim do not grow with its tenants. Afterwards, `limits` says when to claim again. If
+    the queue has a limit of its own and TENANT_SLOTS applies too, those limiters are `tenant_slots`.
 
     A claim for a `Batch` takes one batch of each tenant, under the permit of the effect that MongoDB claims last.
     Until then the batch still looks free, so other workers leave the tenant to their next poll.
@@ -64,7 +65,7 @@ class Admission:
     def __init__(self, store: Store, runtime: Runtime, queue: str) -> None:
         self.store = store
         self.limits: list[QueueLimit] = []
-        self._free_slots: list[QueueLimit] = []
+        self.tenant_slots: list[QueueLimit] = []
         self._runtime = runtime
         self._queue = queue
         self._quota = runtime.quota(limited_bot(queue))
@@ -128,7 +129,7 @@ class Admission:
         survey, limits = self._read(self._quota or self._slots, tenant_ids)
         self.limits = [one for one in limits if not if_refused or one.was_full or one.limiter.first_other(self._queue)]
         self._note_waits()
-        refused = {one: until for one in self.limits if not one.available(1) and (until := one.place_to_keep())}
+        refused = _places_to_keep(self.limits)
         ready = [one for one in self.limits if one.available(1) and not (self._batch and one.is_claiming)]
         for limit in ready[wanted:]:
             limit.more = True
@@ -207,10 +208,13 @@ class Admission:
             waiting = {one: rows for one, due in waiting.items() if (rows := self._full_batch(self._batch, one, due))}
         if not (waiting and self._has_two_limits):
             return waiting
-        self._free_slots = [one for one in self._read(self._slots, list(waiting))[1] if one.available(1)]
+        _, self.tenant_slots = self._read(self._slots, list(waiting))
+        allowed = {limit.key for limit in self.limits if limit.available(1)}
+        self._set_places(_places_to_keep(one for one in self.tenant_slots if self.key(one.tenant_id) in allowed))
         return {
             one.tenant_id: waiting[one.tenant_id][: None if self._batch else one.available(_MAX_STARTS)]
-            for one in self._free_slots
+            for one in self.tenant_slots
+            if one.available(1)
         }
 
     def _full_batch(self, batch: Batch, tenant_id: str, due: Sequence[Row]) -> Sequence[Row]:
@@ -245,10 +249,10 @@ class Admission:
         unused = Counter(self.key(row["tenant_id"]) for row in rows)
         if rows and self._has_two_limits:
             by_tenant = _by_tenant(rows)
-            for slots in self._free_slots:
+            for slots in self.tenant_slots:
                 slots.offers = by_tenant.get(slots.tenant_id, ())
                 slots.count = len(slots.offers)
-            rows = self._grant([slots for slots in self._free_slots if slots.count], claim_id, wanted)
+            rows = self._grant([slots for slots in self.tenant_slots if slots.count], claim_id, wanted)
         tenant_ids = list(_by_tenant(rows))
         if self._batch:
             rows = [row for tenant_id in tenant_ids for row in waiting[tenant_id]]
@@ -297,6 +301,10 @@ class Admission:
     def key(self, tenant_id: str) -> str:
         """Return the key of the limiter of the queue's bot or task, or else of the tenant's slots."""
         return (self._quota or self._slots).limiter_key(tenant_id)
+
+
+def _places_to_keep(limits: Iterable[QueueLimit]) -> dict[QueueLimit, datetime]:
+    return {one: until for one in limits if not one.available(1) and (until := one.place_to_keep())}
 
 
 def _share(limits: Sequence[QueueLimit], wanted: int) -> Sequence[QueueLimit]:

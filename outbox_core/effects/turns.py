@@ -47,7 +47,7 @@ class QueueLimit:
         self.queue = queue
         self.tenant_id = tenant_id
         self.key = quota.limiter_key(tenant_id)
-        self.has_turns = quota.key != TENANT_LIMIT
+        self._is_slots = quota.key == TENANT_LIMIT
         stored = survey.limiters[self.key]
         rows = survey.permitted
         self._ended = [permit for permit in stored.permits if permit.has_ended(rows.get(permit.effect_id), stored.now)]
@@ -60,7 +60,7 @@ class QueueLimit:
 
     def note(self, limiter: Limiter) -> None:
         """Take the latest state of the limiter."""
-        self.limiter = limiter = limiter.seen_from(self.queue) if self.has_turns else limiter
+        self.limiter = limiter = limiter.seen_from(self.queue)
         self.wait_s = limiter.wait_s
         self.is_reserved = not limiter.ahead and limiter.queue != self.queue
         self.next_turn = self._turn_of(limiter.ahead[0], limiter) if limiter.ahead else None
@@ -79,16 +79,17 @@ class QueueLimit:
     def place_to_keep(self) -> datetime | None:
         """After a refusal, return until when to have a permit reserved, if other queues use the limit too."""
         limiter = self.limiter
-        is_alone = limiter.queue in {"", self.queue} and not limiter.first_other(self.queue)
+        is_unused = not (limiter.queue or limiter.places)
+        is_alone = (is_unused or limiter.queue == self.queue) and not limiter.first_other(self.queue)
         until = limiter.now + timedelta(seconds=limiter.wait_s) + PLACE_KEPT
         own = limiter.place_of(self.queue)
         is_recent = own is not None and limiter.is_waiting(own) and own.until > until - PLACE_KEPT / 2
-        return until if self.has_turns and not is_alone and not is_recent else None
+        return until if not is_alone and not is_recent else None
 
     def pass_turn(self) -> bool:
         """Pass on a turn for which the queue has nothing to claim. Returns whether it has a place to give up."""
         limiter = self.limiter
-        other = limiter.first_other(self.queue) if self.has_turns else None
+        other = limiter.first_other(self.queue)
         if other is None:
             return False
         self.next_turn = self._turn_of(other, replace(limiter, places=(other,)))
@@ -99,7 +100,7 @@ class QueueLimit:
         """Return the request for `count` of the `offers`."""
         now = self.limiter.now
         interval = timedelta(seconds=1 / self.quota.rate if self.quota.rate else 0)
-        waits = self.has_turns and min(wanted, len(self.offers)) > self.count
+        waits = min(wanted, len(self.offers)) > self.count
         return PermitRequest(
             quota=self.quota,
             tenant_id=self.offers[self.count - 1]["tenant_id"],
@@ -108,5 +109,5 @@ class QueueLimit:
             offers=[Permit(row["_id"], claim_id, now + RESERVED_FOR) for row in self.offers],
             ended=self._ended,
             waits_until=now + interval + PLACE_KEPT if waits else EPOCH,
-            most_permits=len(self.limiter.permits) + self.count if self.has_turns and is_batch else 0,
+            most_permits=len(self.limiter.permits) + self.count if is_batch and not self._is_slots else 0,
         )

@@ -7,6 +7,7 @@ import pytest
 from celery import chain, chord
 
 from outbox_core import Batch
+from outbox_core.common.limits import Limits
 from outbox_core.effects.model import NewTask
 from tests.simulation.test_workers import send
 from tests.simulation.workers.simulation import simulated
@@ -101,6 +102,7 @@ def test_calls_that_were_set_aside_expire_are_revoked_and_run_once_they_can():
             paused.delay()
         simulation.start_workers(1)
         assert simulation.rows()[19]["queue"] == "#limit:gone"
+        assert simulation.outbox.store.metrics._due_by_queue(simulation.scheduler.now(), [])[""] > 15
         simulation.client(partial(simulation.outbox.revoke, "gone-19"))
         simulation.scheduler.run_for(20)
         assert Counter(row.get("outcome") for row in simulation.rows()) == {None: 39, "revoked": 1, "expired": 5}
@@ -180,3 +182,33 @@ def test_four_workers_group_their_claims_under_load():
             simulation.scheduler.run_for(1 / 160)
         simulation.run_to_rest()
         assert len({row["claim_id"] for row in simulation.rows()[200:]}) < 100
+
+
+@pytest.mark.parametrize(
+    ("backlog", "other", "queue"),
+    [("plain", "narrow", "celery"), ("plain", "keyed", "mail"), ("narrow", "plain", "celery")],
+)
+def test_the_queues_of_a_tenant_take_turns_for_its_slots(backlog, other, queue):
+    with simulated(limits=Limits(tenant_slots=1)) as simulation:
+        store_unknown(simulation, 30)
+        for task in [define(simulation, backlog, 0.5)] * 20:
+            task.apply_async(tenant="acme")
+        late = define(simulation, other)
+        simulation.start_workers(1)
+        simulation.client(partial(late.apply_async, tenant="acme", queue=queue))
+        simulation.scheduler.run_for(2)
+        assert other in {run.name for run in simulation.application.runs}
+        assert sum(row["claims"] for row in simulation.rows() if row["bot_id"] == "gone") < 10
+
+
+def test_calls_that_were_set_aside_get_their_priority_back():
+    with simulated() as simulation:
+        store_unknown(simulation, 40, '{"args": [], "kwargs": {}}')
+        simulation.start_workers(1)[0].shut_down()
+        simulation.scheduler.run_for(2)
+        define(simulation, "gone", max_retries=0)
+        define(simulation, "plain")
+        urgent = {"tenant_id": "acme", "bot_id": "plain", "message": '{"args": [], "kwargs": {}}', "rank": -1}
+        simulation.outbox.tenant("acme").effects.enqueue([NewTask(task_id=f"u{n}", **urgent) for n in range(40)])
+        simulation.start_workers(1)
+        assert [run.name for run in simulation.application.runs[:40]].count("gone") <= 8

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
-from outbox_core.effects.flow import limited_queue
+from outbox_core.effects.flow import limited_queue, unlimited_queue
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import PAUSE_DUE, State
@@ -51,17 +51,27 @@ class WorkFinder:
     def set_aside(self, calls: Unrunnable, limit: int) -> int:
         """Pause due calls or, if their task is unknown, move them to a stored queue of its own. Returns the count."""
         query = {"tenant_id": {"$gt": ""}, **unrunnable_filter(calls), "state": _PENDING, **DUE}
-        moving = [{"$set": {"queue": {"$literal": limited_queue(calls.queue, calls.bot_id)}}}]
+        moving = [{"$set": {"queue": {"$literal": limited_queue(calls.queue, calls.bot_id)}, "was_unknown": True}}]
         update = edge_update(PAUSE_DUE, TransitionValues()) if calls.pause else moving
+        return self._update_some(query, update, "tasks_by_name", limit)
+
+    def return_known(self, queue: str, limit: int) -> int:
+        """Move back the first calls of a stored queue, if they were set aside as unknown. Returns the count."""
+        query = {"tenant_id": {"$gt": ""}, "queue": queue, "state": _PENDING}
+        fields = {
+            "queue": {"$cond": ["$was_unknown", {"$literal": unlimited_queue(queue) or None}, "$queue"]},
+            "was_unknown": "$$REMOVE",
+        }
+        return self._update_some(query, [{"$set": fields}], "queued", limit)
+
+    def _update_some(self, query: dict[str, Any], update: Sequence[Mapping[str, Any]], index: str, limit: int) -> int:
         with translated():
-            found = list(self._effects.find(query, ["unique_key"], hint="tasks_by_name", limit=limit, batch_size=limit))
+            found = list(self._effects.find(query, ["unique_key"], hint=index, limit=limit, batch_size=limit))
             locked = list(locked_ids(self._effects, query["tenant_id"], found))
             ids = [one["_id"] for one in found if one["_id"] not in locked]
-            return (
-                self._effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID).matched_count
-                if ids
-                else 0
-            )
+            if not ids:
+                return 0
+            return self._effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID).modified_count
 
     def terminated_claims(self, effect_ids: Sequence[str]) -> Mapping[str, str]:
         """Return, for those of these tasks that an operator has terminated, the claim whose run must end."""

@@ -213,9 +213,14 @@ class MongoMetricsStore:
         found = self._of("trigger_effects").aggregate(pipeline, hint="queued")
         due: Counter[str] = Counter()
         for one in found:
-            if not limited_bot(queue := str(one["_id"] or "")):
+            if not limited_bot(queue := str(one["_id"] or "")) or self._was_unknown(queue, query):
                 due[broker_queue(queue)] += one["count"]
         return due
+
+    def _was_unknown(self, queue: str, due: dict[str, Any]) -> bool:
+        """Return whether a task has a stored queue of its own only because a worker lacked the task."""
+        first = self._of("trigger_effects").find_one({**due, "queue": queue}, ["was_unknown"], hint="queued")
+        return bool(first and first.get("was_unknown"))
 
     def _dead(self) -> Iterator[DeadCount]:
         failed: list[dict[str, Any]] = [

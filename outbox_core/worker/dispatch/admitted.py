@@ -62,7 +62,7 @@ class AdmittedClaims:
             )
         again = [limit.tenant_id for limit in admission.limits if limit.more and claimed < own]
         self._planner.due.add_again(turn.queue, again, claim)
-        for limit in admission.limits:
+        for limit in (*admission.limits, *admission.tenant_slots):
             if limit.wait_s and limit.tenant_id not in again:
                 self._try_later(limit, 0 if claimed else others)
             if limit.next_turn is not None:

@@ -168,6 +168,8 @@ class Claimer:
     def _claim_in_order(self, queue: str, tenant_ids: Sequence[str], wanted: int) -> Claim:
         runtime = self._runtime
         planner = self.planner
+        tenant_ids, postponed = self._unrunnable.split(tenant_ids)
+        planner.due.add(queue, postponed, this_round=True)
         claim = self._store.group(tenant_ids).effects.claim_due(
             wanted,
             worker=runtime.worker,
@@ -175,7 +177,7 @@ class Claimer:
             crowded=runtime.clock.monotonic() < self._crowded_until,
             queue=queue,
             suspects=not self._held.has_suspect(),
-            skipped=self._unrunnable.skipped,
+            skipped=[one for one in self._unrunnable.skipped if one.queue == queue],
         )
         if claim.lost:
             self._crowded_until = runtime.clock.monotonic() + POLL_S
@@ -211,3 +213,4 @@ class Claimer:
             self.planner.capacity.note_skipped(skipped, len(claim.effects))
             self._settler.write_soon()
             self._unrunnable.note(claim, pauses)
+        self._unrunnable.return_if_known(claim)

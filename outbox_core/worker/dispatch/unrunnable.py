@@ -1,27 +1,30 @@
 """Keep a backlog of paused or unknown tasks from being claimed call by call.
 
 Once a claim has met such a call, later claims skip its task, while its calls are set aside in bulk. Those of an unknown
-task move to a stored queue of its own, where the workers that have the task claim them as usual.
+task move to a stored queue of its own, where the workers that have the task claim them as usual. They
+move back once every worker of their queue has the task, because priorities apply only within a stored queue.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.flow import broker_queue, limited_bot, unlimited_queue
+from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import Scope, Unrunnable
 from outbox_core.tasks.running.claimed import drop_reason, is_paused
 from outbox_core.worker import timings
+from outbox_core.worker.loop import POLL_S
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.model import Claim
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
 
-_CALLS_PER_WRITE = 500
+_CALLS_PER_WRITE = 1_000
 _SAMPLE = 50
 
 
@@ -33,6 +36,8 @@ class UnrunnableTasks:
         self._finder = finder
         self._runtime = runtime
         self._write_at = 0.0
+        self._return_at = 0.0
+        self._tenants: set[str] = set()
         self._unknown_queues: set[str] = set()
         self.skipped: dict[Unrunnable, None] = {}
 
@@ -50,8 +55,32 @@ class UnrunnableTasks:
             if pause is None and limited_bot(effect.queue):
                 self._runtime.controls.note_unknown(effect.queue, claim.claimed_at)
                 self._unknown_queues.add(effect.queue)
-            elif claim.more or limited_bot(effect.queue):
+            elif claim.more or limited_bot(effect.queue) or self._runtime.limits.tenant_slots:
+                self._tenants.add(effect.tenant_id)
                 self.skipped[Unrunnable(effect.queue, effect.bot_id, pause)] = None
+
+    def split(self, tenant_ids: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
+        """Return the tenants to claim for now and next. Skipped calls must not hide those of another tenant."""
+        if not self.skipped:
+            self._tenants.clear()
+        with_skipped = [tenant_id for tenant_id in tenant_ids if tenant_id in self._tenants]
+        others = [tenant_id for tenant_id in tenant_ids if tenant_id not in self._tenants]
+        return (with_skipped, others) if with_skipped else (others, ())
+
+    def return_if_known(self, claim: Claim) -> None:
+        """After a claim from a backlog that was set aside, move some of it back unless a worker lacks the task."""
+        runtime = self._runtime
+        queue = claim.effects[0].queue
+        name = limited_bot(queue)
+        if not (name and claim.more) or runtime.clock.monotonic() < self._return_at:
+            return
+        if runtime.quota(name) or runtime.tasks.get(name) is None:
+            return
+        self._return_at = runtime.clock.monotonic() + POLL_S
+        workers = [one for one in self._store.workers.all() if one.alive and one.consumes(broker_queue(queue))]
+        if all(name in one.tasks for one in workers) and self._finder.return_known(queue, _CALLS_PER_WRITE):
+            self._return_at = 0.0
+            hint_queue(runtime.hints, claim.effects[0].tenant_id, unlimited_queue(queue))
 
     def claim_size(self, queue: str, wanted: int) -> int:
         """Return how many effects to claim. The occasional claim of an unknown task's calls needs no process."""

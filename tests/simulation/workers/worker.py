@@ -117,7 +117,13 @@ class Worker:
         return Duties(["", "celery", "mail"], drains=True)
 
     def describe(self, worker_id):
-        return report(self.name, worker_id=worker_id, concurrency=self._concurrency, running=len(self.running))
+        return report(
+            self.name,
+            worker_id=worker_id,
+            concurrency=self._concurrency,
+            running=len(self.running),
+            tasks=tuple(self._simulation.app.tasks),
+        )
 
     def is_stopping(self):
         return self.stopping

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import pytest
 
+from outbox_core.effects.model import NewTask
+from outbox_core.effects.pauses import Unrunnable
 from outbox_core.stores.mongo.finding import WorkFinder
 from tests.simulation.play import append
 from tests.stores.mongo.test_query_plans import profiled
@@ -141,3 +143,13 @@ def test_a_groups_events_are_read_by_id(mongo_harness):
         read = mongo_harness.store.group(tenants).launches({tenant: ["e7", "e99"] for tenant in tenants}, {})
     assert [len(read[tenant].events) for tenant in tenants] == [2, 2, 2]
     assert 0 < max(one.get("keysExamined", 0) for one in found) < 20
+
+
+def test_a_claim_skips_a_long_backlog_without_reading_all_of_it(mongo_harness):
+    effects, found = mongo_harness.acme.effects, []
+    insert(mongo_harness, "acme", "", "pending", -HOUR, count=8_000, kind="task", bot_id="gone", rank=0)
+    effects.enqueue([NewTask(tenant_id="acme", task_id="live", bot_id="live", message="{}")])
+    with profiled(mongo_harness.database, found):
+        claim = effects.claim_due(2, worker="worker", lease=HOUR, skipped=[Unrunnable("", "gone")])
+    assert [effect.event_id for effect in claim.effects] == ["live"]
+    assert sum(one.get("docsExamined", 0) for one in found) < 4_100

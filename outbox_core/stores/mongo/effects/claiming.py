@@ -41,6 +41,8 @@ _SINGLE_WINDOW = 16
 """A claim of one effect takes the first free one among this many, so that concurrent claims rarely fail."""
 
 _DUE_MS = {"$convert": {"input": "$not_before", "to": "long", "onError": None}}
+_CANDIDATE = {"runs_alone": 1, "now": NOW, "due_ms": _DUE_MS}
+_SEARCHED = 2_000
 _READ_BACK_DELAY = 0.25
 _LINEARIZABLE = ReadConcern("linearizable")
 
@@ -161,9 +163,21 @@ class Claiming(EffectCollections):
     ) -> list[dict[str, Any]]:
         """Return a queue's due pending effects in order, with the server time."""
         query = self._due_filter(queue, suspects=suspects)
-        if skipped:
-            query["$nor"] = [*query.get("$nor", ()), *map(unrunnable_filter, skipped)]
-        return claimable(self._effects, query, {"runs_alone": 1, "now": NOW, "due_ms": _DUE_MS}, limit)
+        if not skipped:
+            return claimable(self._effects, query, _CANDIDATE, limit)
+        # No index tells skipped tasks from the others, so only the two ends of a long queue are searched.
+        runnable = {"$match": {"$nor": list(map(unrunnable_filter, skipped))}}
+        in_order = {"$sort": dict(CLAIM_ORDER)}
+        first = [in_order, {"$limit": _SEARCHED}, runnable]
+        last = [{"$sort": dict.fromkeys(dict(CLAIM_ORDER), -1)}, {"$limit": _SEARCHED}, runnable, in_order]
+        return self._search(query, first, limit) or self._search(query, last, limit)
+
+    def _search(self, query: Mapping[str, Any], stages: Sequence[Any], limit: int) -> list[dict[str, Any]]:
+        pipeline = [{"$match": query}, *stages, {"$limit": limit}, {"$project": {**_CANDIDATE, "unique_key": 1}}]
+        with translated():
+            found = list(self._effects.aggregate(pipeline, hint="queued", batchSize=limit + 1))
+        locked = self._locked(found)
+        return [one for one in found if one["_id"] not in locked]
 
     def _claim_filter(self, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:
         found = edge_filter(states.CLAIM, self._tenants, chosen)
