@@ -48,6 +48,9 @@ REFUSED_GAP_S = 0.1
 LONGEST_LEAD_S = 0.25
 """A permit is taken at most this long before its process is expected to be free, because it then waits unused."""
 
+SET_ASIDE_DELAY_S = 0.1
+"""Time for the outcomes of the claim that has met a paused or unknown task to be stored."""
+
 SET_ASIDE_COST = 2
 """Setting paused and unknown calls aside takes at most one part in this many of the time for claims."""
 

@@ -9,6 +9,7 @@ from celery import chain, chord
 from outbox_core import Batch
 from outbox_core.common.limits import Limits
 from outbox_core.effects.model import NewTask
+from tests.harness.workers import report
 from tests.simulation.test_workers import send
 from tests.simulation.workers.simulation import simulated
 from tests.tiers import seeds
@@ -212,3 +213,13 @@ def test_calls_that_were_set_aside_get_their_priority_back():
         simulation.outbox.tenant("acme").effects.enqueue([NewTask(task_id=f"u{n}", **urgent) for n in range(40)])
         simulation.start_workers(1)
         assert [run.name for run in simulation.application.runs[:40]].count("gone") <= 8
+
+
+def test_a_worker_that_lacks_a_task_delays_a_call_once_if_another_has_the_task():
+    with simulated() as simulation:
+        store_unknown(simulation, 1)
+        simulation.add_worker()
+        for _ in range(5):
+            simulation.outbox.store.workers.record(report("busy", worker_id="busy", tasks=("gone",)))
+            simulation.scheduler.run_for(10)
+        assert [row["claims"] for row in simulation.rows()] == [1]

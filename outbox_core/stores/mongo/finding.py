@@ -49,8 +49,13 @@ class WorkFinder:
         return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
 
     def set_aside(self, calls: Unrunnable, limit: int) -> int:
-        """Pause due calls or, if their task is unknown, move them to a stored queue of its own. Returns the count."""
-        query = {"tenant_id": {"$gt": ""}, **unrunnable_filter(calls), "state": _PENDING, **DUE}
+        """Pause due calls or, if their task is unknown, move all to a stored queue of its own. Returns the count."""
+        query = {
+            "tenant_id": {"$gt": ""},
+            **unrunnable_filter(calls),
+            "state": _PENDING,
+            **(DUE if calls.pause else {}),
+        }
         moving = [{"$set": {"queue": {"$literal": limited_queue(calls.queue, calls.bot_id)}, "was_unknown": True}}]
         update = edge_update(PAUSE_DUE, TransitionValues()) if calls.pause else moving
         return self._update_some(query, update, "tasks_by_name", limit)

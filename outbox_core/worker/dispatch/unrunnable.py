@@ -7,19 +7,22 @@ move back once every worker of their queue has the task, because priorities appl
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import broker_queue, limited_bot, unlimited_queue
+from outbox_core.effects.flow import broker_queue, limited_bot, limited_queue, unlimited_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import Scope, Unrunnable
+from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.running.claimed import drop_reason, is_paused
 from outbox_core.worker import timings
 from outbox_core.worker.loop import POLL_S
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+    from datetime import datetime
 
-    from outbox_core.effects.model import Claim
+    from outbox_core.effects.model import Claim, Effect
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
@@ -52,12 +55,29 @@ class UnrunnableTasks:
             )
             if pause is None and (handler or drop_reason(effect, claim.claimed_at)):
                 continue
-            if pause is None and limited_bot(effect.queue):
-                self._runtime.controls.note_unknown(effect.queue, claim.claimed_at)
-                self._unknown_queues.add(effect.queue)
-            elif claim.more or limited_bot(effect.queue) or self._runtime.limits.tenant_slots:
-                self._tenants.add(effect.tenant_id)
-                self.skipped[Unrunnable(effect.queue, effect.bot_id, pause)] = None
+            if pause is None:
+                self._close(limited_queue(unlimited_queue(effect.queue), effect.bot_id), claim.claimed_at)
+            needs_permit = limited_bot(effect.queue) or self._runtime.limits.tenant_slots
+            if pause is None and not limited_bot(effect.queue):
+                self._skip(effect, None)
+            elif pause is not None and (claim.more or needs_permit):
+                self._skip(effect, pause)
+
+    def _skip(self, effect: Effect, pause: Scope | None) -> None:
+        if not self.skipped:  # The claimed calls are then pending again, and are set aside with the others.
+            self._write_at = self._runtime.clock.monotonic() + timings.SET_ASIDE_DELAY_S
+        self._tenants.add(effect.tenant_id)
+        self.skipped[Unrunnable(effect.queue, effect.bot_id, pause)] = None
+
+    def _close(self, queue: str, now: datetime) -> None:
+        self._runtime.controls.note_unknown(queue, now)
+        self._unknown_queues.add(queue)
+
+    def _workers_have_task(self, queue: str) -> list[bool]:
+        with suppress(AccessDeniedError):
+            workers = [one for one in self._store.workers.all() if one.alive and one.consumes(broker_queue(queue))]
+            return [limited_bot(queue) in one.tasks for one in workers]
+        return [False]
 
     def split(self, tenant_ids: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
         """Return the tenants to claim for now and next. Skipped calls must not hide those of another tenant."""
@@ -77,18 +97,19 @@ class UnrunnableTasks:
         if runtime.quota(name) or runtime.tasks.get(name) is None:
             return
         self._return_at = runtime.clock.monotonic() + POLL_S
-        workers = [one for one in self._store.workers.all() if one.alive and one.consumes(broker_queue(queue))]
-        if all(name in one.tasks for one in workers) and self._finder.return_known(queue, _CALLS_PER_WRITE):
+        if all(self._workers_have_task(queue)) and self._finder.return_known(queue, _CALLS_PER_WRITE):
             self._return_at = 0.0
             hint_queue(runtime.hints, claim.effects[0].tenant_id, unlimited_queue(queue))
 
     def claim_size(self, queue: str, wanted: int) -> int:
         """Return how many effects to claim. The occasional claim of an unknown task's calls needs no process."""
-        if queue not in self._unknown_queues:
+        if queue not in self._unknown_queues or self._runtime.tasks.get(limited_bot(queue)):
             return wanted
         if self._runtime.controls.is_unknown(queue):
             return 0
-        self._unknown_queues.remove(queue)
+        if any(self._workers_have_task(queue)):
+            self._close(queue, self._finder.now())
+            return 0
         return max(wanted, _SAMPLE)
 
     def set_some_aside(self) -> None:
