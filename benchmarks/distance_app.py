@@ -70,7 +70,7 @@ ordered = _task("ordered", ordering_key=lambda *_: "account")
 unique = _task("unique", unique_key=lambda: next(_keys))
 batched = _task("batched", _batched, batch=Batch(size=1))
 calling = _task("calling", _calling, bind=True)
-subscribed = _task("subscribed", _subscribed, on=Match(types=["for-task"]))
+subscribed = _task("subscribed", _subscribed, on=Match(types=("for-task",)))
 bot("distance")(lambda run: work(**run.event.data))
 
 

@@ -38,7 +38,7 @@ _TITLES = {"trips": "Round trips that it waits for", "busy": "Share of capacity 
 class _Connection(BaseRequestHandler):
     """Forwards requests at once, and responses after a delay."""
 
-    server: _Proxy
+    server: _Proxy  # type: ignore[mutable-override]
     _extra_s = 0.0
 
     def handle(self) -> None:
