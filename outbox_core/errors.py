@@ -167,6 +167,10 @@ class RunCancelledError(BaseException):
     """Ends a run that has stopped because it was terminated or lost its claim. No handler of the task sees it."""
 
 
+class RetryLaterExceededError(DefinitiveError):
+    """A task has been postponed for longer than RETRY_LATER_MAX."""
+
+
 class RetryLater(Exception):  # noqa: N818 - a request, not an error
     """Raise this in a bot to run again after `delay`, a timedelta or seconds, without using an attempt.
 

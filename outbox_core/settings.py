@@ -305,6 +305,7 @@ class Settings(BaseSettings):
     health_file: str = ""
     limits: InstanceOf[Limits] = Field(default_factory=_limits_from_environment)
     _postgres_is_derived: bool = PrivateAttr(default=False)
+    _has_django_login: bool = PrivateAttr(default=False)
 
     @property
     def has_mongo_url(self) -> bool:
@@ -316,10 +317,17 @@ class Settings(BaseSettings):
         """False if PostgreSQL is the only configured database. A URL that comes from Django's does not count."""
         return self.postgres_url is None or self.has_mongo_url or self._postgres_is_derived
 
-    def with_django(self, alias: str, url: str) -> Settings:
+    def postgres_login(self) -> Mapping[str, object]:
+        """Return what Django's database backend adds to the URL for a new connection, such as a token."""
+        if not self._has_django_login:
+            return {}
+        return dict(import_module("outbox_core.django.conf").login(self.django_database))
+
+    def with_django(self, alias: str, url: str, *, its_login: bool = False) -> Settings:
         """Return a copy that stores calls in one of Django's databases, and uses the same MongoDB."""
         copy = self.model_copy(update={"django_database": alias, "postgres_url": SecretStr(url)})
         copy._postgres_is_derived = self.uses_mongo  # noqa: SLF001 - the same class
+        copy._has_django_login = its_login  # noqa: SLF001 - as above
         return copy
 
 

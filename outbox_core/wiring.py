@@ -419,7 +419,12 @@ def open_postgres(settings: Settings) -> PostgresStore | None:
     table = settings.postgres_table
     columns = settings.postgres_id_column, settings.postgres_tenant_column, settings.postgres_deleted_at_column
     return PostgresStore(
-        url, settings.postgres_schema, (table, *columns), settings.limits, notify=settings.postgres_notify
+        url,
+        settings.postgres_schema,
+        (table, *columns),
+        settings.limits,
+        notify=settings.postgres_notify,
+        login=settings.postgres_login,
     )
 
 

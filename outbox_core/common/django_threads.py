@@ -1,54 +1,117 @@
-"""Close the Django connections of the threads that coroutines use. Celery closes only those of the task's thread."""
+"""Let a coroutine use the Django connections of its task's thread, which signal receivers and base classes prepare."""
+
+# ruff: noqa: ANN401 - Django has no type annotations
 
 from __future__ import annotations
 
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+import threading
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-    from concurrent.futures import Future
+    from collections.abc import Callable, Iterator
+    from concurrent.futures import Executor
 
 _T = TypeVar("_T")
-_P = ParamSpec("_P")
+
+SCHEMA_HEADER = "_schema_name"
 
 
-def _connections() -> Any:  # noqa: ANN401 - Django has no type annotations
+class _Shared(NamedTuple):
+    """A task's thread, and the transaction that each of its connections was in when the coroutine began."""
+
+    thread: threading.Thread
+    executor: Executor
+    transactions: dict[Any, SimpleNamespace]
+
+
+_shared: ContextVar[_Shared | None] = ContextVar("outbox_connections", default=None)
+_NO_TRANSACTION = SimpleNamespace(atomic_blocks=(), session=None)
+
+
+def _connections() -> Any:
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
-    return (
-        getattr(sys.modules.get("django.db"), "connections", None) if getattr(settings, "configured", False) else None
-    )
+    is_configured = getattr(settings, "configured", False)
+    return getattr(sys.modules.get("django.db"), "connections", None) if is_configured else None
 
 
-@asynccontextmanager
-async def own_connections() -> AsyncIterator[None]:
-    """Give the block its own thread for the async ORM and `sync_to_async`, as Django does for a request."""
-    connections = _connections()
-    if connections is None:
+@contextmanager
+def sharing_connections(executor: Executor) -> Iterator[None]:
+    """Give the async ORM and `sync_to_async` of the block's coroutines to an executor that runs in this thread."""
+    if (connections := _connections()) is None:
         yield
         return
     sync = import_module("asgiref.sync")
-    async with sync.ThreadSensitiveContext():
-        try:
-            yield
-        finally:
-            await sync.sync_to_async(connections.close_all)()
+    context = sync.ThreadSensitiveContext()
+    sync.SyncToAsync.context_to_thread_executor[context] = executor
+    shared = _Shared(threading.current_thread(), executor, {})
+    with ExitStack() as stack:
+        for variable, value in ((sync.SyncToAsync.thread_sensitive_context, context), (_shared, shared)):
+            stack.callback(variable.reset, variable.set(value))
+        # An enclosing `async_to_sync` must not get the calls, and a later one must not use the tasks' event loop.
+        for local, name in ((sync.AsyncToSync.executors, "current"), (sync.SyncToAsync.threadlocal, "main_event_loop")):
+            stack.callback(setattr, local, name, getattr(local, name, None))
+            setattr(local, name, None)
+        for connection in connections.all(initialized_only=True):
+            connection.inc_thread_sharing()
+            stack.callback(connection.dec_thread_sharing)
+            state = SimpleNamespace(
+                atomic_blocks=list(connection.atomic_blocks), session=getattr(connection, "session", None)
+            )
+            shared.transactions[connection] = state
+            stack.callback(shared.transactions.update, {connection: _NO_TRANSACTION})
+        yield
 
 
-class ClosingExecutor(ThreadPoolExecutor):
-    """Closes the connections that a function has opened."""
+@contextmanager
+def task_connections() -> Iterator[None]:
+    """Make the task's connections those of this coroutine or thread, so that its calls get the task's schema."""
+    shared = _shared.get()
+    with ExitStack() as stack:
+        for connection in shared.transactions if shared else ():
+            connections = _connections()
+            stack.callback(connections.__setitem__, connection.alias, connections[connection.alias])
+            connections[connection.alias] = connection
+        yield
 
-    def submit(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
-        """Run a function in one of the threads."""
 
-        def run() -> _T:
-            try:
-                return function(*args, **kwargs)
-            finally:
-                if (connections := _connections()) is not None:
-                    connections.close_all()
+def orm_executor() -> Executor | None:
+    """Return the executor for a coroutine's synchronous code that may use the ORM, or None without Django."""
+    shared = _shared.get()
+    return shared.executor if shared else None
 
-        return super().submit(run)
+
+def transaction_state(connection: Any) -> Any:
+    """Return the `atomic_blocks` and `session` that enclose the caller. Those of a concurrent branch do not."""
+    shared = _shared.get()
+    if shared is None or shared.thread is threading.current_thread():
+        return connection
+    return shared.transactions.get(connection, connection)
+
+
+def mongo_sessions() -> list[Any]:
+    """Return the sessions of the `atomic()` blocks of django-mongodb-backend that enclose the caller."""
+    if "django_mongodb_backend" not in sys.modules or (connections := _connections()) is None:
+        return []
+    states = [transaction_state(one) for one in connections.all(initialized_only=True) if one.vendor == "mongodb"]
+    return [state.session for state in states if getattr(state, "session", None)]
+
+
+def schema_headers() -> dict[str, str]:
+    """Return the header that tenant-schemas-celery would add, for a call that a worker makes later."""
+    connections = _connections() if "tenant_schemas_celery" in sys.modules else None
+    schema = connections and getattr(connections["default"], "schema_name", None)
+    return {SCHEMA_HEADER: schema} if schema else {}
+
+
+def closing_connections(function: Callable[[], _T]) -> _T:
+    """Call a function in a thread whose connections Celery does not close."""
+    try:
+        return function()
+    finally:
+        if (connections := _connections()) is not None:
+            connections.close_all()

@@ -14,7 +14,7 @@ from urllib.parse import quote, urlencode
 from django import conf as django_conf
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from outbox_core.errors import ConfigurationError
+from outbox_core.errors import ConfigurationError, UnreachableError
 from outbox_core.settings import PREFIX, Settings, parse_settings
 
 _APP_NAMES = frozenset({"outbox_core.django", "outbox_core.django.apps.OutboxConfig"})
@@ -42,8 +42,19 @@ def project_settings() -> Settings | None:
     alias = database_alias()
     url = _url(_database(alias))
     if settings.postgres_url is not None and not is_testing():
-        url = settings.postgres_url.get_secret_value()
-    return settings.with_django(alias, url)
+        return settings.with_django(alias, settings.postgres_url.get_secret_value())
+    return settings.with_django(alias, url, its_login=True)
+
+
+def login(alias: str) -> dict[str, object]:
+    """Ask the database backend how to connect now. Raises UnreachableError."""
+    try:
+        parameters = connections.create_connection(alias).get_connection_params()
+    except Exception as error:  # A token service may be down.
+        raise UnreachableError(
+            f"PostgreSQL: Django's database backend gave no login ({type(error).__name__})"
+        ) from error
+    return {name: value for name, value in parameters.items() if name not in {*_NOT_FOR_LIBPQ, "dbname", "options"}}
 
 
 def database_alias() -> str:
@@ -77,7 +88,7 @@ def _database(alias: str) -> Mapping[str, Any]:
     if connections[alias].vendor != "postgresql":
         raise ConfigurationError(
             f"outbox_core.django needs PostgreSQL, but DATABASES[{alias!r}] uses {database['ENGINE']}; "
-            f"change it, or name another database in {_ALIAS}"
+            f"change it, or name another database in {_ALIAS}. django-mongodb-backend does not need this app"
         )
     return database
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
+from outbox_core.common.django_threads import transaction_state
 from outbox_core.django.conf import database_alias, is_testing
 from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.running import assigned
@@ -61,7 +62,7 @@ class Django(Framework):
         return len(connections[self.alias].run_on_commit)
 
     def has_open_block(self) -> bool:  # noqa: D102 - see Framework
-        return any(map(self._in_own_block, connections.all(initialized_only=True)))
+        return super().has_open_block() or any(map(self._in_own_block, connections.all(initialized_only=True)))
 
     def transaction_check(self, session: object, is_missing: Callable[[], bool]) -> Callable[[], bool]:  # noqa: D102 - see Framework
         connection = connections[self.alias]
@@ -78,7 +79,7 @@ class Django(Framework):
         """The blocks that enclose a test never commit, so they do not count."""
         return any(
             not getattr(block, "_from_testcase", False) and block not in self._enclosing
-            for block in connection.atomic_blocks
+            for block in transaction_state(connection).atomic_blocks
         )
 
     @contextmanager

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.limits import as_duration
 from outbox_core.common.payload import stored_count
 from outbox_core.effects.quotas import require_between
+from outbox_core.effects.states import CRASHED
 from outbox_core.errors import ConfigurationError, InvalidInputError
 
 if TYPE_CHECKING:
@@ -25,12 +26,14 @@ _MIB = 2**20
 class Batch:
     """A run takes up to `size` calls of one tenant, whose stored arguments take up to `max_bytes`.
 
-    It starts when it is full, or when its oldest call has been due for `wait`. Raises ConfigurationError.
+    It starts when it is full, or when its oldest call has been due for `wait`. Calls run together only if they
+    agree in the named `headers`; by default, in all but those for tracing and ids. Raises ConfigurationError.
     """
 
     size: int = 100
     wait: Duration = 1
     max_bytes: int = 8 * _MIB
+    headers: Sequence[str] | None = None
     wait_for: timedelta = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -40,11 +43,18 @@ class Batch:
             object.__setattr__(self, "wait_for", as_duration(self.wait, "wait"))
         except InvalidInputError as error:
             raise ConfigurationError(f"Batch: {error}") from None
+        if self.headers is not None:
+            if not isinstance(self.headers, list | tuple) or not all(isinstance(name, str) for name in self.headers):
+                raise ConfigurationError(
+                    f'Batch: headers: must be a list of names, such as ["schema"], not {self.headers!r:.80}'
+                )
+            object.__setattr__(self, "headers", tuple(self.headers))
 
     def choose(self, due: Sequence[Mapping[str, Any]], now: datetime) -> Chosen:
         """Choose from a tenant's due effects, which are in claim order.
 
-        After a crash, a call has a `batch_limit`. It then starts at once, and only with calls that have the same one.
+        After an error, a call has a `batch_limit`, and starts only with calls that have the same one. After a crash,
+        it also starts at once.
         """
         limit = stored_count(due[0], "batch_limit")
         size = 1 if due[0].get("runs_alone") else min(limit or self.size, self.size)
@@ -56,7 +66,8 @@ class Batch:
             if used > self.max_bytes:
                 break
             chosen.append(one)
-        if limit or len(chosen) == size or len(chosen) < len(due):
+        has_crashed = limit and due[0].get("error_class") in (None, "", CRASHED)
+        if has_crashed or len(chosen) == size or len(chosen) < len(due):
             return Chosen(chosen, 0.0)
         starts_at = min(one["not_before"] for one in chosen) + self.wait_for
         return Chosen(chosen, max(0.0, (starts_at - now).total_seconds()))
@@ -135,3 +146,8 @@ def mark_rest(calls: Sequence[BatchCall], mark: Mark, *, is_rolled_back: bool = 
     for call in calls:
         if call.mark is None or (is_rolled_back and isinstance(call.mark, Succeeds)):
             call.mark = mark
+
+
+def size_after_error(size: int, *, is_last: bool) -> int:
+    """Return the `batch_limit` for the retry of a call whose batch has raised. Its last one runs alone."""
+    return 1 if is_last else max(1, size // 2)

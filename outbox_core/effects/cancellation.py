@@ -17,12 +17,13 @@ if TYPE_CHECKING:
 class Cancellation:
     """Set when a run is terminated, or loses its claim. A pool process gets one of its own.
 
-    It takes no lock, because signal handlers set it.
+    It takes no lock, because signal handlers set it. `end_process` exits if the run has a process to itself.
     """
 
     def __init__(self) -> None:
         self.is_set = False
         self.interrupts: list[Callable[[], object]] = []
+        self.end_process: Callable[[], None] = lambda: None
 
     def __reduce__(self) -> tuple[type[Cancellation], tuple[()]]:
         return Cancellation, ()

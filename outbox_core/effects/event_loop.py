@@ -1,88 +1,74 @@
-"""Run `async def` bots and tasks on one event loop per process, so that they can share clients and connections."""
+"""The one event loop of a process, on which `async def` bots and tasks share clients and connections."""
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from outbox_core.common.django_threads import ClosingExecutor, own_connections
+from outbox_core.common.django_threads import closing_connections
 from outbox_core.common.process import PerProcess
-from outbox_core.effects.cancellation import Cancellation, current_cancellation
-from outbox_core.errors import BotOverstayedError, InvalidInputError, RunCancelledError
+from outbox_core.effects.branches import current_branches
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
-    from datetime import timedelta
+    from collections.abc import Callable
 
-    from outbox_core.common.system import SoftLimit
+_T = TypeVar("_T")
+_P = ParamSpec("_P")
 
-time_limits: ContextVar[tuple[timedelta | None, SoftLimit | None]] = ContextVar("outbox_limits", default=(None, None))
-"""The hard and soft limits that `run_coroutine` enforces."""
-
-current_body: ContextVar[object] = ContextVar("outbox_body", default=None)
-"""The thread or the asyncio task that runs the function of the current task or bot."""
-
-_THREAD = "outbox-asyncio"
+LOOP_THREAD = "outbox-asyncio"
 
 
-def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
-    """Run a coroutine in a copy of the current context, and return its result.
+class _Threads(ThreadPoolExecutor):
+    """The threads of `asyncio.to_thread`."""
 
-    At a time limit, it is cancelled, and the limit's error is raised once it has ended. If the run is cancelled, so is
-    the coroutine, and RunCancelledError is raised unless it still returns.
-    """
-    if threading.current_thread().name == _THREAD:
-        coroutine.close()
-        raise InvalidInputError("an async bot or task cannot run another eagerly; await its function instead")
-    hard, soft = time_limits.get()
-    ended: Future[object] = Future()
-    cancellation = current_cancellation.get() or Cancellation()
-    handle = asyncio.run_coroutine_threadsafe(_capture(coroutine, ended, cancellation), task_loop())
-
-    try:
-        if soft is not None and not wait([ended], soft[0].total_seconds()).done:
-            raise soft[1]
-        if hard is not None and not wait([ended], hard.total_seconds()).done:
-            raise BotOverstayedError(hard)
-        if ended.exception() is not None and cancellation.is_set:
-            raise RunCancelledError from ended.exception()
-        return ended.result()
-    finally:
-        handle.cancel()
-        ended.cancel()  # Succeeds only if the coroutine has not started.
-        while not ended.done():
-            # A retry must not overlap a coroutine that ignores cancellation. The worker kills it after KILL_GRACE.
-            with suppress(BotOverstayedError, *([soft[1]] if soft else [])):
-                wait([ended])
+    def submit(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
+        """Call a function, and tell the current run about it."""
+        future = super().submit(closing_connections, partial(function, *args, **kwargs))
+        if (branches := current_branches.get()) is not None:
+            branches.threads[future] = asyncio.current_task()
+            future.add_done_callback(lambda _: branches.threads.pop(future, None))
+        return future
 
 
-async def _capture(coroutine: Coroutine[Any, Any, object], ended: Future[object], cancellation: Cancellation) -> None:
-    if not ended.set_running_or_notify_cancel():
-        coroutine.close()
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401 - as asyncio
+    task = asyncio.Task(coroutine, loop=loop, **options)
+    if (branches := current_branches.get()) is not None:
+        branches.add(task)
+    return task
+
+
+def _hide_from_other_greenlets() -> None:
+    """Under gevent, this thread is a greenlet, but asyncio records its running loop for the real thread."""
+    greenlet = sys.modules.get("greenlet")
+    if greenlet is None or (own := greenlet.getcurrent()).parent is None:
         return
-    body = cast("asyncio.Task[None]", asyncio.current_task())
-    current_body.set(body)
-    interrupt = partial(body.get_loop().call_soon_threadsafe, body.cancel)
-    cancellation.interrupts.append(interrupt)
-    if cancellation.is_set:
-        body.cancel()
-    try:
-        async with own_connections():
-            result = await coroutine
-        ended.set_result(result)
-    except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
-        ended.set_exception(error)
-    finally:
-        cancellation.interrupts.remove(interrupt)
+    saved: Any = (None, (None, None))
+
+    def swap() -> None:
+        nonlocal saved
+        loop, hooks = saved
+        saved = (asyncio._get_running_loop(), sys.get_asyncgen_hooks())  # noqa: SLF001 - exported for event loops
+        asyncio._set_running_loop(loop)  # noqa: SLF001 - as above
+        sys.set_asyncgen_hooks(*hooks)
+
+    def on_switch(event: str, greenlets: tuple[object, object]) -> None:
+        if greenlets.count(own) == 1:
+            swap()
+        if earlier is not None:
+            earlier(event, greenlets)
+
+    swap()
+    earlier = greenlet.settrace(on_switch)
 
 
 def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
     """Asyncio stops its loop when any of its tasks raises one of these. That must not stop the other runs."""
+    _hide_from_other_greenlets()
     while True:
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
@@ -91,16 +77,19 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 def _start_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
-    loop.set_default_executor(ClosingExecutor(thread_name_prefix="asyncio"))
+    loop.set_default_executor(loop_threads.get())
+    loop.set_task_factory(_create_task)
     try:
-        threading.Thread(target=_run_loop, args=(loop,), name=_THREAD, daemon=True).start()
+        threading.Thread(target=_run_loop, args=(loop,), name=LOOP_THREAD, daemon=True).start()
     except RuntimeError:
         loop.close()
+        loop_threads.swap(None)
         raise
     return loop
 
 
 _loop = PerProcess(_start_loop)
+loop_threads = PerProcess(lambda: _Threads(thread_name_prefix="asyncio"))
 
 
 def task_loop() -> asyncio.AbstractEventLoop:

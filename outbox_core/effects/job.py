@@ -48,6 +48,10 @@ class Result:
     ran_from: float = 0.0
     failed_steps: FailedSteps | None = None
     has_steps: bool = False
+    batch_limit: int = 0
+    """The size of the largest batch in which a retry may run, or 0 for any."""
+    shown: str | None = None
+    """The value of a call in a batch, for monitors."""
     others: Sequence[Result] = ()
 
 
@@ -58,7 +62,8 @@ class Job:
     With `pool_limits`, the worker's pool enforces a task's time limits, so the running process does not.
     `retries` is None for the default policy. `transaction_limit` is the time limit of a run in a transaction.
 
-    The first job of a batch has the `others`. They wait, run and end with it.
+    The first job of a batch has the `others`. They wait, run and end with it. If it `has_rate`, its permit is for one
+    call of the function.
     """
 
     effect: Effect
@@ -70,6 +75,7 @@ class Job:
     clock: Clock
     started_at: float = 0.0
     pool_limits: bool = False
+    has_rate: bool = False
     retries: RetryPolicy | None = None
     transaction_limit: timedelta | None = None
     result: Result = field(default_factory=Result)

@@ -237,7 +237,10 @@ class Survey:
 
 
 class LimiterStore(Protocol):
-    """Effects have only ROW_FIELDS and, if they wait, `batch_limit` and `bytes`. Calls may raise TransientError."""
+    """Effects have only ROW_FIELDS and, if they wait, `batch_limit`, `error_class` and `bytes`.
+
+    Calls may raise TransientError.
+    """
 
     def read(self, key: str) -> Limiter:
         """Return a limiter with the server time. One that is not stored is empty."""

@@ -28,7 +28,6 @@ ENQUEUED = "enqueued"
 DISCARDED = "discarded"
 CANCELLED = "cancelled"
 REMATCHED = "rematched"
-CRASHED = "WorkerLostError"
 RAISED = "raised"
 """The outcome of a task that raised an exception which it lists in `throws`."""
 
@@ -105,10 +104,14 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Postponed:
-    """The bot asked for a retry after `delay`, or its transaction conflicted. Uses no attempt."""
+    """The bot asked for a retry after `delay`, or its transaction conflicted. Uses no attempt.
+
+    A task's run sets the `deadline` of its postponements, and reports the failure itself once that has passed.
+    """
 
     delay: timedelta
     error: str
+    deadline: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,6 +208,7 @@ class TransitionValues:
     wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
+    batch_limit: int = 0
 
 
 class RunPeriod(NamedTuple):
@@ -234,6 +238,7 @@ class Settlement:
     wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
+    batch_limit: int = 0
 
     def transition_values(self) -> TransitionValues:
         """Return the values to write to the effect."""
@@ -251,6 +256,7 @@ class Settlement:
             wait=self.wait,
             retry=self.retry,
             placement=self.placement,
+            batch_limit=self.batch_limit,
         )
 
 
@@ -271,7 +277,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
             return Settlement(edge=states.DONE, outcome=name, run=run, result=result)
         case Crashed(error):
             earlier = min(effect.due_at - now, timedelta(0))
-            return Settlement(edge=states.RETRY, error=bounded(error), error_class=CRASHED, delay=earlier)
+            return Settlement(edge=states.RETRY, error=bounded(error), error_class=states.CRASHED, delay=earlier)
         case Dropped(reason, result, replaced_by):
             return Settlement(edge=states.DROP, outcome=reason.value, result=result, replaced_by=replaced_by)
         case Refused(error):
@@ -288,8 +294,8 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
         case PassedOver(error):
             delay = _pass_over_delay(effect, now)
             return Settlement(edge=states.PASS_OVER, error=bounded(error), error_class="Unknown", delay=delay)
-        case Postponed(delay, error):
-            return _postpone(effect, delay, error, now, limits)
+        case Postponed():
+            return _postpone(effect, outcome, now, limits)
         case Retried(task, cause):
             failure = settlement(effect, replace(cause, expected=False), now, limits, jitter)
             return replace(failure, edge=states.RETRY_TASK, delay=task.delay(now), retry=task)
@@ -314,13 +320,19 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
             assert_never(outcome)
 
 
-def _postpone(effect: Effect, delay: timedelta, error: str, now: datetime, limits: Limits) -> Settlement:
-    deadline = (effect.waiting_since or now) + limits.retry_later_max
-    if now >= deadline:
-        text = f"asked to be retried later for more than {limits.retry_later_max}: {error}"
-        return Settlement(edge=states.FAIL, error=bounded(text), error_class="RetryLater")
-    delay = min(delay, deadline - now)
-    return Settlement(edge=states.RETRY_LATER, error=bounded(error), error_class="RetryLater", delay=delay)
+def _postpone(effect: Effect, outcome: Postponed, now: datetime, limits: Limits) -> Settlement:
+    deadline = outcome.deadline or (effect.waiting_since or now) + limits.retry_later_max
+    if now >= deadline and outcome.deadline is None:
+        return Settlement(
+            edge=states.FAIL, error=bounded(overdue_text(limits, outcome.error)), error_class="RetryLater"
+        )
+    delay = max(timedelta(0), min(outcome.delay, deadline - now))
+    return Settlement(edge=states.RETRY_LATER, error=bounded(outcome.error), error_class="RetryLater", delay=delay)
+
+
+def overdue_text(limits: Limits, reason: str) -> str:
+    """Return the error of an effect that has been postponed for too long."""
+    return f"asked to be retried later for more than {limits.retry_later_max}: {reason}"
 
 
 def _pass_over_delay(effect: Effect, now: datetime) -> timedelta:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.tracebacks import stored_traceback
 from outbox_core.common.user_code import log_failure, reraise_shutdown
-from outbox_core.effects.event_loop import time_limits
+from outbox_core.effects.coroutines import time_limits
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.outcomes import Failed, PassedOver, Postponed, RunRecord, bounded
 from outbox_core.errors import BotOverstayedError, DefinitiveError, RetryLater

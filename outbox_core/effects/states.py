@@ -9,6 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+CRASHED = "WorkerLostError"
+"""The error class of a retry after the end of the run's process."""
+
 
 class State(StrEnum):
     """The state of an effect.

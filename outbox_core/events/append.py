@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.django_threads import schema_headers
 from outbox_core.common.ids import Id, as_id
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json, to_json
@@ -225,7 +226,10 @@ def check_event(event: NewEvent, limits: Limits) -> None:
 
 def traced(events: Sequence[NewEvent], carrier: Mapping[str, str]) -> Sequence[NewEvent]:
     """Add the trace context `carrier` to events that have none."""
-    return [event if event.trace else replace(event, trace=carrier) for event in events] if carrier else events
+    schema = schema_headers()
+    if not (carrier or schema):
+        return events
+    return [replace(event, trace={**schema, **(event.trace or carrier)}) for event in events]
 
 
 def as_appended(seqs: Mapping[str, int], *, duplicate: bool = False) -> dict[str, Appended]:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import as_duration
 from outbox_core.common.payload import result_as_json
 from outbox_core.common.user_code import reraise_shutdown
-from outbox_core.effects.batches import BatchCall, Fails, Retries, Succeeds, mark_rest
-from outbox_core.effects.event_loop import run_coroutine
-from outbox_core.effects.flow import Placement
+from outbox_core.effects.batches import BatchCall, Fails, Retries, Succeeds, mark_rest, size_after_error
+from outbox_core.effects.coroutines import run_coroutine
+from outbox_core.effects.flow import DEFAULT_RETRIES, Placement
 from outbox_core.effects.outcomes import Crashed, Delivered, Rerouted
 from outbox_core.effects.running import acting_for, attempt, contended, outcome_from_exception, running
 from outbox_core.errors import (
@@ -89,6 +89,9 @@ class _BotBatch:
                 raise
             if isinstance(error, BotOverstayedError) and len(self._launches) > 1:  # One call may be the slow one.
                 return dict.fromkeys(self._launches, Crashed(str(error)))
+            for job in self._launches:
+                is_last = job.effect.attempts + 2 >= (job.retries or DEFAULT_RETRIES).attempts(self._runtime.limits)
+                job.result.batch_limit = size_after_error(len(self._launches), is_last=is_last)
             mark_rest(list(self._calls.values()), Fails(error, error.__traceback__), is_rolled_back=is_transactional)
             return self._outcomes()
         return outcomes

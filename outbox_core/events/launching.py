@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from uuid import NAMESPACE_URL, uuid5
 
 from outbox_core.boards.model import without_labels
+from outbox_core.common.django_threads import SCHEMA_HEADER
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
-from outbox_core.effects.event_loop import run_coroutine
+from outbox_core.effects.coroutines import run_coroutine
 from outbox_core.effects.flow import DEFAULT_RETRIES, Placement, RetryPolicy, limited_bot
 from outbox_core.effects.holds import HoldTime, hold_limit
 from outbox_core.effects.job import Job
@@ -467,15 +468,16 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
     task_id = str(uuid5(NAMESPACE_URL, effect.effect_id))
     now = job.now()
     args = [event_argument(job.event)] if subscription.declared else []
+    headers = {name: value for name, value in job.event.trace.items() if name == SCHEMA_HEADER}
     try:
         with acting_for(effect.tenant_id):
-            task = handler.call(effect.tenant_id, task_id, args, launch_arguments(subscription, job.event))
+            task = handler.call(effect.tenant_id, task_id, args, launch_arguments(subscription, job.event), headers)
     except Exception as error:  # noqa: BLE001 - routers and key functions are user code
-        return replace(failure_from_exception(error), definitive=True)
+        return replace(failure_from_exception(error), definitive=not isinstance(error, TransientError))
     dependent = not (subscription.declared or task.unique)  # Other calls may be merged into a unique task.
     origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent, provisional=provisional)
     job.result.follow_ons.append(replace(task, trace=effect.trace, origin=origin))
     run = RunRecord(
-        bot_id=task.bot_id, args=subscription.vars, started_at=now, finished_at=now, result={"task_id": task_id}
+        bot_id=task.bot_id, args=subscription.vars, started_at=now, finished_at=now, result={"task_id": task.task_id}
     )
     return Delivered(run, ENQUEUED)

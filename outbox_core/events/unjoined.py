@@ -11,7 +11,7 @@ from outbox_core.tasks.api import transaction_of
 
 def warn_if_in_transaction(what: str, fix: str) -> None:
     """Warn once for each line of the application that makes such a write."""
-    if transaction_of(None) is None:
+    if transaction_of(None, None) is None:
         return
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith("outbox_core."):

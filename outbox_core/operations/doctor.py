@@ -12,6 +12,7 @@ from outbox_core.events.declaring import IN_USE, declared_by, earlier_workers, h
 from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.stores.mongo.admin import bots_in_use, data_members, missing_privileges
+from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 from outbox_core.tasks.periodic.stored import beat_key
 
 if TYPE_CHECKING:
@@ -186,14 +187,19 @@ class Doctor:
 
     def _schedules(self, entries: Entries, reasons: Mapping[str, str]) -> CheckResult:
         """Beat records the entries that only its scheduler stores."""
-        recorded = (self._outbox.store.task_schedules.get(beat_key(entries.app)) or {}).get("sent_by_beat")
+        document = self._outbox.store.task_schedules.get(beat_key(entries.app)) or {}
+        recorded = document.get("sent_by_beat")
+        reasons = {**dict.fromkeys(map(str, document.get("fired_by_beat") or ()), "no worker has it"), **reasons}
         fired = {entry.definition.name for entry in entries.by_key.values()}
         others = [str(name) for name in recorded if str(name) not in fired] if isinstance(recorded, list) else []
         reasons = {**dict.fromkeys(others, "beat's scheduler has it, and beat_schedule does not"), **reasons}
         listed = "; ".join(f"{name!r} ({reason})" for name, reason in sorted(reasons.items()))
+        findings = {"; ".join(entries.warnings): LEAVE_TO_BEAT} if entries.warnings else {}
         if listed:
             fix = "run exactly one beat, or make them durable entries of beat_schedule, or use schedule_task"
-            return CheckResult("warning", f"these entries still depend on beat: {listed}", fix)
+            findings[f"these entries still depend on beat: {listed}"] = fix
+        if findings:
+            return CheckResult("warning", "; ".join(findings), "; ".join(findings.values()))
         return CheckResult("ok", f"workers fire all {len(fired)} entries of beat_schedule")
 
     def _subscriptions(self) -> CheckResult:

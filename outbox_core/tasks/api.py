@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -14,16 +15,17 @@ from contextlib import (
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
-from weakref import ref
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary, ref
 
 from outbox_core.base import OutboxBase
+from outbox_core.common.django_threads import mongo_sessions
 from outbox_core.common.ids import Id, as_id, is_event_id
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.chords import ChordStarted
 from outbox_core.effects.hints import hint_tasks, hint_when
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.model import DEFAULT_TENANT, NewTask
 from outbox_core.effects.running import assigned, current_transaction
 from outbox_core.errors import InvalidInputError, OutboxError, TransientError
 from outbox_core.events.model import TenantEvent
@@ -64,7 +66,7 @@ class TaskMethods(OutboxBase):
         """
         if session is None:
             raise InvalidInputError("session: expected a pymongo session or a SQL connection, not None")
-        return TaskBlock(self._store_work, self._in_thread, self._deferring, session, buffered=False)
+        return TaskBlock(self, self._store_work, self._in_thread, self._deferring, session, buffered=False)
 
     def batch(self, session: object = None) -> TaskBlock:
         """Return a context manager that buffers task calls and stores them in bulk. It also supports `async with`.
@@ -73,7 +75,7 @@ class TaskMethods(OutboxBase):
         that of `session`, or the one that was current when the block began. A synchronous SQL session is
         written at once instead, so that its savepoints apply.
         """
-        return TaskBlock(self._store_work, self._in_thread, self._deferring, session, buffered=True)
+        return TaskBlock(self, self._store_work, self._in_thread, self._deferring, session, buffered=True)
 
     def _deferring(self, session: object, *, awaits: bool) -> AbstractAsyncContextManager[None]:
         return self._sql_calls.deferring(session, awaits=awaits)
@@ -87,7 +89,7 @@ class TaskMethods(OutboxBase):
         return self._submit(tasks, session)
 
     def _submit(self, work: Sequence[Work], session: object) -> frozenset[str] | None:
-        within = transaction_of(session)
+        within = transaction_of(session, self)
         batch = current_batch.get()
         if batch is not None and batch.add(self._store_work, work, within):
             return None
@@ -246,14 +248,39 @@ def _enqueue_with_retries(
     return stored.duplicates
 
 
-def transaction_of(session: object) -> object:
-    """Return the session if there is one, and otherwise the outbox's current transaction, Django's or None."""
+def transaction_of(session: object, outbox: OutboxBase | None) -> object:
+    """Return the session if there is one, and otherwise the current transaction, one of Django's or None."""
     current = current_transaction.get()
     if session is not None:
         return current if isinstance(current, OutboxTransaction) and current.session is session else session
     if isinstance(current, list):  # The holder of a `using` block, which is empty once the block has ended.
         current = next(iter(current), None)
-    return framework.current().transaction() if current is None else current
+    return django_transaction(outbox) if current is None else current
+
+
+def django_transaction(outbox: OutboxBase | None) -> object:
+    """Return the connection or session of the enclosing `atomic()` block that an outbox can join, or None."""
+    if (connection := framework.current().transaction()) is not None or framework.detached.get():
+        return connection
+    return next((session for session in mongo_sessions() if outbox is None or _can_join(outbox, session)), None)
+
+
+_joinable: WeakKeyDictionary[Store, dict[object, bool]] = WeakKeyDictionary()
+
+
+def _can_join(outbox: OutboxBase, session: Any) -> bool:
+    known = _joinable.setdefault(outbox.store, {})
+    key = session.client.options  # Unlike the client, it is hashed by identity.
+    if key not in known:
+        try:
+            with outbox.store.tenant(DEFAULT_TENANT).transactions.adopt(session):
+                known[key] = True
+        except InvalidInputError as error:
+            known[key] = False
+            logging.getLogger("outbox.run").warning(
+                "a rollback of this atomic() block undoes no calls or events; %s", error
+            )
+    return known[key]
 
 
 class TaskBlock:
@@ -263,7 +290,10 @@ class TaskBlock:
     in a SQL transaction are left to `SqlCalls`, because a savepoint or a commit may come before the end.
     """
 
-    def __init__(self, write: Write, in_thread: InThread, defer: Defer, session: object, *, buffered: bool) -> None:
+    def __init__(
+        self, outbox: OutboxBase, write: Write, in_thread: InThread, defer: Defer, session: object, *, buffered: bool
+    ) -> None:
+        self._outbox = outbox
         self._write = write
         self._in_thread = in_thread
         self._defer = defer
@@ -310,7 +340,7 @@ class TaskBlock:
                 raise
 
     def __enter__(self) -> None:
-        self._within = transaction_of(self._session)
+        self._within = transaction_of(self._session, self._outbox)
         if self._session is not None:
             # Emptied at the end, because an asyncio task created in the block keeps a copy of the context.
             holder = [self._session]
@@ -326,7 +356,7 @@ class TaskBlock:
 
     async def __aenter__(self) -> None:
         self._awaited = True
-        if is_async_sql_session(within := transaction_of(self._session)):
+        if is_async_sql_session(within := transaction_of(self._session, self._outbox)):
             await self._deferred.enter_async_context(self._defer(within, awaits=self._awaits))
         self.__enter__()
 

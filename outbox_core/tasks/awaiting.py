@@ -10,6 +10,7 @@ from celery import states
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import EagerResult, ResultSet, assert_will_not_block
 
+from outbox_core.common.django_threads import task_connections
 from outbox_core.common.ids import as_id
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.tasks.api import current_batch, transaction_of
@@ -94,9 +95,11 @@ async def apply_in_thread(target: Any, args: Sequence[Any], options: Mapping[str
 
     def send(usable: object) -> Any:
         given = {} if usable is None else {"session": usable}
-        return target.apply_async(*args, **options, **given)
+        with task_connections():
+            return target.apply_async(*args, **options, **given)
 
-    return await _in_thread(unproxied(target.app), send, transaction_of(session))
+    app = unproxied(target.app)
+    return await _in_thread(app, send, transaction_of(session, getattr(app, "outbox", None)))
 
 
 def replies_by_message(backend: object) -> bool:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import inspect
 import sys
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import Retry
 
@@ -25,11 +26,28 @@ instead_of_function: ContextVar[tuple[Any, Callable[[Callable[..., Any]], object
 """The task that is about to be called, and what is then to be done with its function."""
 
 
-class RunningBatch(NamedTuple):
-    """The task whose function is running for a batch, and the retries that it has asked for."""
+class RunningBatch:
+    """One call of a task's function for a batch, and the retries that it has asked for."""
 
-    task: Any
-    retries: list[Retries]
+    def __init__(self, task: Any) -> None:
+        self.task = task
+        self.retries: list[Retries] = []
+        self.failure: Fails | None = None
+
+    @property
+    def mark(self) -> Mark:
+        """The mark for the calls that the function has not marked."""
+        return self.retries[-1] if self.retries else self.failure or Succeeds()
+
+    def call(self, function: Callable[..., Any], calls: Sequence[BatchCall]) -> None:
+        """Call the function. Its exceptions propagate."""
+        self.failure = None
+        try:
+            with assigned(running_batch, self):
+                _require_run(function(list(calls)))
+        except Exception as error:
+            self.failure = Fails(error, error.__traceback__)
+            raise
 
     def retry(self, options: dict[str, Any]) -> Retry:
         """Retry each unmarked call. As in Celery, that holds even if the function catches the exception."""
@@ -43,18 +61,6 @@ class RunningBatch(NamedTuple):
 running_batch: ContextVar[RunningBatch | None] = ContextVar("outbox_running_batch", default=None)
 
 
-def unless_batched(task: Any, before_start: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a task's `before_start`. A batch calls it before the function, so the tracer must not call it again."""
-
-    @wraps(before_start)
-    def handler(*args: Any, **kwargs: Any) -> None:
-        instead = instead_of_function.get()
-        if instead is None or instead[0] is not task:
-            before_start(*args, **kwargs)
-
-    return handler
-
-
 def for_batches(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a task's function. Called directly, it takes a list of calls. An eager call is a batch of one."""
 
@@ -62,8 +68,8 @@ def for_batches(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
     def run(*args: Any, **kwargs: Any) -> Any:
         instead = instead_of_function.get()
         if instead is not None and instead[0] is task:
-            instead_of_function.set(None)
-            return instead[1](function)
+            with assigned(instead_of_function, None):  # The class's `__call__` may call it again.
+                return instead[1](function)
         request = task.request
         if request.called_directly:
             return function(*args, **kwargs)
@@ -76,18 +82,16 @@ def for_batches(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
 
 def call_function(task: Any, function: Callable[..., Any], calls: Sequence[BatchCall]) -> Mark:
     """Call the function, and return the mark for the calls that it has not marked."""
-    batch = RunningBatch(task, [])
-    try:
-        with assigned(running_batch, batch):
-            returned = function(list(calls))
-    except Exception as error:  # noqa: BLE001 - each call raises it again
-        return batch.retries[-1] if batch.retries else Fails(error, error.__traceback__)
-    if batch.retries:
-        return batch.retries[-1]
+    batch = RunningBatch(task)
+    with suppress(Exception):  # Each call raises it again.
+        batch.call(function, calls)
+    return batch.mark
+
+
+def _require_run(returned: object) -> None:
     if inspect.isgenerator(returned) or inspect.iscoroutine(returned):
         returned.close()
-        return Fails(InvalidInputError("the task returned a generator or a coroutine, so its code has not run"), None)
-    return Succeeds()
+        raise InvalidInputError("the task returned a generator or a coroutine, so its code has not run")
 
 
 def conclude(task: Any, mark: Mark) -> object:

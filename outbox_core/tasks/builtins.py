@@ -20,7 +20,6 @@ Operators see them in listings under these names:
 
 from __future__ import annotations
 
-import inspect
 import logging
 from contextlib import suppress
 from datetime import timedelta
@@ -54,7 +53,6 @@ from outbox_core.effects.ending import (
     STORE_REVOKED,
     storing_revoked,
 )
-from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import FAIL_CANVAS, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
@@ -65,9 +63,11 @@ from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import EXACT_ERROR
 from outbox_core.tasks.canvas.batches import STORE_CALLS, held_calls
 from outbox_core.tasks.canvas.collecting import PUBLISH
+from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, walk
 from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.internals import publisher
 from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.results import OutboxBackend
@@ -81,9 +81,11 @@ from outbox_core.tasks.steps.calls import RESUME, end_call
 from outbox_core.tasks.steps.errors import decode_error
 from outbox_core.tasks.steps.signalling import deliver_signal
 from outbox_core.tasks.steps.values import decode_value
-from outbox_core.tasks.task import DurableTask, outbox_of
+from outbox_core.tasks.task import DurableTask, mapped_task, outbox_of
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from outbox_core.effects.chords import Chord, Part, Shape
     from outbox_core.store import TenantStore
     from outbox_core.tasks.current import CurrentAttempt
@@ -176,7 +178,8 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
         raise RetryLater(timedelta(seconds=1), "a member's result is not on a majority of the replica set yet")
     if not succeeded and failed is None:
         return  # A replay has repaired it meanwhile.
-    body = signature(_decoded(self.app, chord.body), app=self.app)
+    stored = decode_message(chord.body, self.app, self.app.conf.task_serializer)
+    body = signature(stored["args"][0], app=self.app)
     keep = RUN_TTL
     if body.task == RESUME:
         outcome = _results(self.app, chord, chord.shape) if failed is None else _cause(self.app, failed)
@@ -185,14 +188,16 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
         with self.attempt.following():
             self.app.backend.fail_members(body, _dependency_error(self.app, failed))
     elif failed is not None:
-        _fail_body(self, body, _dependency_error(self.app, failed))
+        with as_last_member(self.attempt, chord, stored) as headers:
+            _fail_body(self, body, _dependency_error(self.app, failed), headers)
     else:
         large = any(is_large(part.value) for part in chord.parts.values())
         size = sum(len(part.value) for part in chord.parts.values())
         by_reference = large or size > run.limits.max_event_bytes // 2
         keep = RUN_TTL if by_reference else DONE_TTL
         results = ChordResults(chord_id, large) if by_reference else _results(self.app, chord, chord.shape)
-        _call_body(self, body, results, parts[-1] if parts else None)
+        with as_last_member(self.attempt, chord, stored) as headers:
+            _call_body(self, body, results, headers)
         run.follow_ons[:] = continuing_body(run.store, run.follow_ons)
     if failed is not None:
         close_abandoned(run.store, head)
@@ -200,19 +205,17 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
 
 
-def _call_body(task: _OwnTask, body: Any, results: object, last: Part | None) -> None:
-    inherited = {"parent_id": last.task_id, "root_id": last.root_id} if last else {}
-    options = {name: value for name, value in inherited.items() if not body.options.get(name)}
+def _call_body(task: _OwnTask, body: Any, results: object, headers: Mapping[str, Any]) -> None:
     try:
-        with task.attempt.following():
-            body.apply_async((results,), **options)
+        with task.attempt.following(headers):
+            body.apply_async((results,))
     except TransientError:
         raise
     except Exception as error:  # noqa: BLE001 - routers and base classes are user code
-        _fail_body(task, body, ChordError(f"Callback error: {error!r}"))
+        _fail_body(task, body, ChordError(f"Callback error: {error!r}"), headers)
 
 
-def _fail_body(task: _OwnTask, body: Any, error: ChordError) -> None:
+def _fail_body(task: _OwnTask, body: Any, error: ChordError, headers: Mapping[str, Any]) -> None:
     backend = task.app.backend
     outer = body.options.get("chord")
     if chord_mark(outer):  # Celery copies that chord's error links to this one. They are called when that one fails.
@@ -220,7 +223,10 @@ def _fail_body(task: _OwnTask, body: Any, error: ChordError) -> None:
     try:
         raise error
     except ChordError:
-        with task.attempt.following():
+        with (
+            task.attempt.following(headers),
+            inline_error_links(task.app, _error_links(body), task.attempt.run.claim_id, headers),
+        ):
             backend.fail_members(body, error)
             backend.chord_error_from_stack(body, error)
 
@@ -252,7 +258,8 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
     # Celery cannot store only the later steps' results, and the stored task's own must stay as it is.
     result_id = self.request.id if is_taken or meta.get("status") in states.READY_STATES else task_id
     store = not request.ignore_result or task.store_errors_even_if_ignored
-    with self.attempt.following():
+    headers = context_headers({**call, "id": task_id})
+    with self.attempt.following(headers), inline_error_links(self.app, request.errbacks, self.request.id, headers):
         task.backend.mark_as_failure(result_id, error, meta.get("traceback"), request=request, store_result=store)
 
 
@@ -406,11 +413,8 @@ def _starmap(self: _OwnTask, task: Any, it: Any) -> list[Any]:
     if reason := _reason_to_wait(self.attempt.run, inner):
         error = TransientError(f"task {inner.name} is {reason}")
         raise self.retry(exc=error, countdown=_LONGEST_CHECK_S, max_retries=self.request.retries + 1)
-    results = []
-    for item in it:
-        result = inner(*item)
-        results.append(run_coroutine(result) if inspect.iscoroutine(result) else result)
-    return results
+    with assigned(mapped_task, inner):
+        return [inner(*item) for item in it]
 
 
 def _reason_to_wait(run: ClaimedTask, task: Any) -> str:

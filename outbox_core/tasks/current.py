@@ -8,10 +8,13 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
+from outbox_core.tasks.headers import common_headers
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
+    from outbox_core.effects.chords import Member
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.model import NewTask
     from outbox_core.tasks.running.claimed import ClaimedTask
@@ -29,6 +32,19 @@ class Message:
 
 
 @dataclass
+class NewChord:
+    """A chord whose members are being called. `store` completes its call, once they have all been.
+
+    `headers` are those that its members have in common. `outer` are the chords that its body is a member of.
+    """
+
+    serializer: str
+    outer: Sequence[Member]
+    store: Callable[[], None]
+    headers: Mapping[str, Any] | None = None
+
+
+@dataclass
 class Canvas:
     """The calls that are being collected. The outbox's own tasks for them run in the stored `queue`."""
 
@@ -40,6 +56,27 @@ class Canvas:
     """Whether the result backend is asked to notify this process of the results."""
     size: int = 0
     """The length of the calls' messages."""
+    own_id: str | None = None
+    """The id that a subscription has given to its call. Nothing waits for it, so the call may be merged."""
+    chords: dict[str, NewChord] = field(default_factory=dict)
+    headers: Mapping[str, Any] = field(default_factory=dict)
+    """The headers that a chord's body takes from its members, whose context has ended."""
+
+    def with_headers(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a call's headers with those of the canvas."""
+        headers = {**given, **self.headers}
+        if isinstance(headers.get("headers"), dict):
+            headers["headers"] = {**headers["headers"], **self.headers}
+        return headers
+
+    def note_call(self, members: Sequence[Member], serializer: str, fields: Mapping[str, Any]) -> None:
+        """Tell new chords about a call that they wait for. As in Celery, its serializer carries their bodies."""
+        for member in members:
+            if chord := self.chords.get(member.chord_id):
+                chord.headers = dict(fields) if chord.headers is None else common_headers(chord.headers, fields)
+                if chord.serializer == "json":
+                    chord.serializer = serializer
+                self.note_call(chord.outer, serializer, fields)
 
     @property
     def queue_name(self) -> str:
@@ -69,7 +106,9 @@ class CurrentAttempt(Protocol):
     @property
     def ended_as(self) -> str: ...
 
-    def following(self) -> AbstractContextManager[None]: ...
+    def following(self, headers: Mapping[str, Any] | None = None) -> AbstractContextManager[None]: ...
+
+    def postponing(self) -> AbstractContextManager[None]: ...
 
     def capture(self, call: NewTask) -> bool: ...
 

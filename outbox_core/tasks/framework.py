@@ -6,6 +6,8 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
+from outbox_core.common.django_threads import mongo_sessions
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
@@ -42,7 +44,7 @@ class Framework:
 
     def has_open_block(self) -> bool:
         """Return whether this thread is in a transaction on any of the framework's databases."""
-        return False
+        return bool(mongo_sessions())
 
     def transaction_check(self, session: object, is_missing: Callable[[], bool]) -> Callable[[], bool]:  # noqa: ARG002 - for subclasses
         """Return a check that a call in the session's present transaction is uncommitted. `is_missing` looks for it."""

@@ -135,6 +135,16 @@ def has_kombus_json() -> bool:
     return codec is not None and codec.encoder is json.dumps
 
 
+def serializer_name(content_type: str) -> str:
+    """Return the name under which kombu has the serializer of a content type."""
+    return str(serialization.registry.type_to_name[content_type])
+
+
+def receivers_of(signal: Any, sender: object) -> list[Any]:
+    """Return the functions that a signal would call for a sender."""
+    return list(signal._live_receivers(sender))
+
+
 def wrap_canvas(wrap: Callable[[Any], Any], wrap_chain: Callable[[Any], Any]) -> None:
     """Wrap the methods that send chains, groups and chords. Celery has no hook around a whole canvas."""
     _chain.run = wrap(wrap_chain(_chain.run))

@@ -44,7 +44,9 @@ class TaskHandler(Protocol):
     def route(self) -> Route:
         """Where the task's launches wait."""
 
-    def call(self, tenant_id: str, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> NewTask:
+    def call(
+        self, tenant_id: str, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: dict[str, str]
+    ) -> NewTask:
         """Build the call for a subscription. The errors of its routers and key functions propagate."""
 
 

@@ -17,7 +17,8 @@ from outbox_core.common.ids import is_built_in, task_bot_id
 from outbox_core.common.user_code import is_async, positional_parameters
 from outbox_core.effects.batches import Batch
 from outbox_core.effects.cancellation import current_check
-from outbox_core.effects.event_loop import in_event_loop, run_coroutine
+from outbox_core.effects.coroutines import run_coroutine
+from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.holds import HoldTime, hold_limit, no_limit
 from outbox_core.effects.quotas import Limit, is_no_rate
@@ -26,7 +27,7 @@ from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.tasks import framework
 from outbox_core.tasks.awaiting import apply_in_thread, replies_by_message
-from outbox_core.tasks.batched import for_batches, running_batch, unless_batched
+from outbox_core.tasks.batched import for_batches, instead_of_function, running_batch
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.internals import body_name, pydantic_cell, thread_request
 from outbox_core.tasks.sending.deferring import watch_for_deferral
@@ -47,6 +48,9 @@ _T = TypeVar("_T")
 
 around_body: ContextVar[tuple[Task, Callable[[Callable[[], Any]], Any]] | None] = ContextVar("around", default=None)
 """The claimed task that is about to start, and the function that runs its body."""
+
+mapped_task: ContextVar[Task | None] = ContextVar("mapped", default=None)
+"""The task that `map`, `starmap` or `chunks` calls for each item."""
 
 _async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", default=None)
 """The running coroutine's task and request. Celery keeps them per thread, and coroutines share one."""
@@ -204,6 +208,8 @@ class DurableTask(Task):
 
     def retry(self, *args: Any, **options: Any) -> Any:
         """Retry the running task. Only the retries since its last finished step count toward `max_retries`."""
+        if isinstance(options.get("exc"), RetryLater) and (current_attempt.get() or running_batch.get()):
+            raise options["exc"]  # From `autoretry_for`.
         batch = running_batch.get()
         if batch is not None and batch.task is self:
             if args or options.keys() & {"args", "kwargs"}:
@@ -240,6 +246,12 @@ class DurableTask(Task):
     async def ahold_limit(self, until: HoldTime) -> None:
         """Like `hold_limit`, without blocking the event loop."""
         await asyncio.to_thread(self.hold_limit, until)
+
+    def start_strategy(self, app: Any, consumer: Any, **options: Any) -> Any:
+        """Return the worker's handler of this task's broker messages, which must not bypass its limits."""
+        handle = super().start_strategy(app, consumer, **options)
+        intake = getattr(consumer, "outbox_intake", None)
+        return partial(intake.receive, self, handle) if intake and is_durable(self) else handle
 
     def _own_attempt(self) -> CurrentAttempt | None:
         attempt = current_attempt.get()
@@ -329,14 +341,38 @@ def prepare_task(task: Any) -> None:
             raise ConfigurationError(f"task {task.name}: a batch task cannot have pydantic=True; validate each call")
         task.typing = False  # Celery would compare the arguments of a call with those of the function.
         setattr(task, name, for_batches(task, getattr(task, name)))
-        task.before_start = unless_batched(task, task.before_start)
+    if overrides(task, "before_start") or _option_of(task, "batch", Batch) is not None:
+        task.before_start = _before_start(task, task.before_start)
     for method in ("delay_on_commit", "apply_async_on_commit"):
         if getattr(getattr(task, method), "__module__", "") == "celery.contrib.django.task":  # An earlier base class.
             setattr(type(task), method, getattr(DurableTask, method))
     _wrap_call(type(task))
     for method in ("delay", "apply_async"):
-        if any(method in vars(base) for base in type(task).__mro__ if base not in DurableTask.__mro__):
+        if overrides(task, method):
             watch_for_deferral(type(task), method)
+
+
+def overrides(task: Any, method: str) -> bool:
+    """Return whether the application has overridden one of a task's methods."""
+    own = [
+        vars(base)[method] for base in type(task).__mro__ if method in vars(base) and base not in DurableTask.__mro__
+    ]
+    return any(getattr(function, "is_override", True) for function in own)
+
+
+def _before_start(task: Any, before_start: Callable[..., None]) -> Callable[..., None]:
+    """Let the handler raise RetryLater. A batch calls it before the function, so the tracer must not call it again."""
+
+    @wraps(before_start)
+    def handler(*args: Any, **kwargs: Any) -> None:
+        instead = instead_of_function.get()
+        if instead is not None and instead[0] is task:
+            return
+        attempt = current_attempt.get()
+        with attempt.postponing() if attempt and attempt.task is task else nullcontext():
+            before_start(*args, **kwargs)
+
+    return handler
 
 
 def _await_inside_pydantic(task: DurableTask, function: Callable[..., Any]) -> None:
@@ -359,12 +395,12 @@ def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., 
     @wraps(function)
     def run(*args: Any, **kwargs: Any) -> Any:
         as_errback = bool(args) and isinstance(args[0], Context)
-        if thread_request(task).called_directly and not as_errback:
+        if thread_request(task).called_directly and not as_errback and mapped_task.get() is not task:
             return function(*args, **kwargs)
         if hasattr(task.app, "outbox") and not in_event_loop():  # A stored call has entered it already.
             with suppress(RetryLater) if as_errback else nullcontext():  # An inline error link cannot wait.
                 task.app.outbox_installation.tasks.lifespan.enter()
-        with assigned(_async_request, (task, task.request)):
+        with assigned(_async_request, (task, task.request)), assigned(mapped_task, None):
             result = function(*args, **kwargs)
             try:
                 return run_coroutine(result) if inspect.iscoroutine(result) else result
@@ -391,4 +427,5 @@ def _wrap_call(cls: Any) -> None:
             return run_in_transaction(outbox.tenant(current_tenant.get()), outbox.runtime, lambda _: body())
         return body()
 
+    vars(call)["is_override"] = own is not None and getattr(own, "is_override", True)
     cls.__call__ = call

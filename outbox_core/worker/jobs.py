@@ -89,6 +89,9 @@ def accept_claim(
     batches = defaultdict(list)
     for job in runnable:
         batches[job.effect.tenant_id].append(job)
+    if quota := runtime.quota(limited_bot(runnable[0].effect.queue)):
+        for tenant_id, batch in batches.items():
+            batch[0].has_rate = bool(runtime.controls.stored.applied(quota, tenant_id).rate)
     return [first for batch in batches.values() for first in held.join(batch)]
 
 

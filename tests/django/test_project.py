@@ -2,85 +2,20 @@
 
 import json
 import os
-import subprocess
-import sys
-from contextlib import closing
-from pathlib import Path
-from secrets import token_hex
 
 import httpx
-import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
-from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedRedis, Supervisor
 from outbox_core.dev.servers import port_is_open
 from outbox_core.stores.postgres.schema import MIGRATIONS
-from tests.acceptance.stack import READY_WITHIN, ROOT
-from tests.stores.postgres.deployment import postgres_server
+from tests.acceptance.stack import READY_WITHIN
+from tests.django.conftest import EXAMPLE, PROJECT, PYTHON
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
-EXAMPLE = ROOT / "examples/django_shop"
-PROJECT = Path(__file__).with_name("project")
 WITHOUT_PSYCOPG = "import sys; sys.modules['psycopg'] = None"
-PYTHON = os.environ.get("OUTBOX_TEST_DJANGO_PYTHON", sys.executable)
-
-
-@pytest.fixture(scope="module")
-def server():
-    with postgres_server() as started:
-        yield started
-
-
-class Shop:
-    """Its default MongoDB address is the test's server."""
-
-    def __init__(self, server, mongo_url):
-        self.name = f"shop_{token_hex(4)}"
-        address = conninfo_to_dict(server.url)
-        with psycopg.connect(server.url, autocommit=True) as admin:
-            admin.execute(f"CREATE DATABASE {self.name}")
-        self.address = {**address, "dbname": self.name}
-        self.environment = {
-            **{name: value for name, value in os.environ.items() if not name.startswith("OUTBOX_")},
-            **{f"PG{name.upper()}": address[name] for name in ("host", "port", "user")},
-            "PGDATABASE": self.name,
-            "OUTBOX_MONGO_DB": self.name,
-            "DEFAULT_MONGO_URL": mongo_url,
-            "CELERY_BROKER_URL": "memory://",
-            "DJANGO_SETTINGS_MODULE": "settings_for_tests",
-            "PYTHONPATH": os.pathsep.join(map(str, (PROJECT, EXAMPLE, ROOT))),
-        }
-
-    def python(self, *words, settings="", code=0, **variables):
-        environment = {**self.environment, "EXTRA_SETTINGS": settings, **variables}
-        done = subprocess.run(
-            [PYTHON, *words], cwd=EXAMPLE, env=environment, capture_output=True, text=True, check=False, timeout=100
-        )
-        assert done.returncode == code, (done.stdout + done.stderr)[-6000:]
-        return done.stdout + done.stderr
-
-    def manage(self, *words, **options):
-        return self.python("manage.py", *words, **options)
-
-    def shell(self, statements, **options):
-        return self.manage("shell", "-v0", "-c", statements, **options)
-
-    def sql(self, statement):
-        with psycopg.connect(**self.address) as connection:
-            cursor = connection.execute(statement)
-            return [row[0] for row in cursor] if cursor.description else []
-
-
-@pytest.fixture
-def shop(server, mongo_server):
-    shop = Shop(server, mongo_server.url)
-    with closing(MongoClient(mongo_server.url)) as client:
-        shop.mongo = client[shop.name]
-        yield shop
-        client.drop_database(shop.name)
 
 
 def test_djangos_test_runner_needs_no_mongodb(shop, mongo_server):
@@ -294,7 +229,7 @@ CONNECTIONS = """
 import asyncio
 from asgiref.sync import sync_to_async
 from django.db import connection
-from outbox_core.effects.event_loop import run_coroutine
+from outbox_core.effects.coroutines import run_coroutine
 
 def backend():
     with connection.cursor() as cursor:
@@ -304,14 +239,14 @@ def backend():
 async def run():
     return [await sync_to_async(backend)(), await asyncio.to_thread(backend)]
 
-for pid in run_coroutine(run()):
-    connection.cursor().execute("SELECT pg_terminate_backend(%s, 5000)", [pid])
-print("recovered", len(run_coroutine(run())))
+own, other = run_coroutine(run())
+connection.cursor().execute("SELECT pg_terminate_backend(%s, 5000)", [other])
+print("shared", [own == backend(), other == backend()], "recovered", len(run_coroutine(run())))
 """
 
 
-def test_a_coroutine_gets_new_connections_in_each_run(shop):
-    assert "recovered 2" in shop.shell(CONNECTIONS)
+def test_a_coroutine_uses_its_tasks_connection_and_its_threads_get_new_ones(shop):
+    assert "shared [True, False] recovered 2" in shop.shell(CONNECTIONS)
 
 
 UNRELAYED = """

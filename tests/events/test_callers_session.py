@@ -98,7 +98,7 @@ def test_an_event_in_a_session_of_the_callers_is_there_exactly_if_its_transactio
 
     with pytest.raises(LookupError):
         caller.run(fails)
-    assert caller.log() == ["placed"]
+    assert caller.log() == ["placed", "-"]
     assert [order["_id"] for order in caller.orders.find()] == ["shared", "17"]
 
 
@@ -154,7 +154,7 @@ def test_a_transaction_that_would_overwrite_what_another_wrote_meanwhile_is_undo
 
     with pytest.raises(OperationFailure, match="WriteConflict"):
         caller.run(appends_and_writes)
-    assert caller.log() == ["theirs"]
+    assert caller.log() == ["-", "theirs"]
 
 
 @pytest.mark.promise("E02", "E03")
@@ -178,7 +178,7 @@ def test_an_abort_that_nobody_told_of_costs_one_grace_and_loses_nothing(caller: 
     session.start_transaction()
     caller.append(session, "lost")
     append(caller.store, caller.runtime, "kept")
-    session.end_session()
+    caller.client.admin.command("killSessions", [session.session_id])
     assert drain(caller.store, caller.runtime).step is Step.WAITING
     assert cursor_of(caller.harness, ACME) == 0
     caller.harness.advance(GRACE)
@@ -187,6 +187,7 @@ def test_an_abort_that_nobody_told_of_costs_one_grace_and_loses_nothing(caller: 
     assert cursor_of(caller.harness, ACME) == 2
     with caller.client.start_session() as again, again.start_transaction():
         assert caller.append(again, "lost")[0].seq == 3
+    session.end_session()
 
 
 @pytest.mark.promise("E46")

@@ -5,9 +5,9 @@ from datetime import timedelta
 
 import pytest
 from celery import chord, group
-from celery.exceptions import MaxRetriesExceededError, Retry
+from celery.exceptions import MaxRetriesExceededError, Retry, SoftTimeLimitExceeded
 
-from outbox_core import Batch, BatchCall, ConfigurationError, InvalidInputError, Limit
+from outbox_core import Batch, BatchCall, ConfigurationError, DurableTask, InvalidInputError, Limit
 from outbox_core.effects.flow import Flow
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
@@ -25,12 +25,12 @@ def define(app, batches):
     """Define a task that notes each batch's first arguments, and then calls `body` with itself and the calls."""
     app.backend_cls = "outbox"
 
-    def task(body=lambda *_: None, *, size=3, wait=0, max_bytes=2**20, **options):
+    def task(body=lambda *_: None, *, size=3, wait=0, max_bytes=2**20, headers=None, **options):
         def run(self, calls):
             batches.append([call.args[0] for call in calls])
             body(self, calls)
 
-        batch = Batch(size=size, wait=wait, max_bytes=max_bytes)
+        batch = Batch(size=size, wait=wait, max_bytes=max_bytes, headers=headers)
         return app.task(name="index", bind=True, batch=batch, default_retry_delay=5, **options)(run)
 
     return task
@@ -94,7 +94,7 @@ def test_when_the_function_raises_the_unmarked_calls_fail_or_retry(define, timed
     timed.run_to_the_end()
     rest = "FAILURE" if how == "neither" else "SUCCESS"
     assert [one.state for one in results] == ["SUCCESS", rest, rest]
-    assert batches[1:] == ([] if how == "neither" else [["b", "c"]])
+    assert batches[1:] == ([] if how == "neither" else [["b", "c"]] if how == "retry" else [["b"], ["c"]])
 
 
 @pytest.mark.parametrize("how", ["caught", "throw=False", "wrapped"])
@@ -263,7 +263,9 @@ def test_what_a_batch_cannot_do_gets_one_error(define, timed, body, says):
     assert says in str(result.result)
 
 
-@pytest.mark.parametrize("options", [{"size": 0}, {"size": 1_001}, {"size": "5"}, {"wait": "soon"}, {"max_bytes": 0}])
+@pytest.mark.parametrize(
+    "options", [{"size": 0}, {"size": 1_001}, {"size": "5"}, {"wait": "soon"}, {"max_bytes": 0}, {"headers": "schema"}]
+)
 def test_an_invalid_batch_is_refused(options):
     with pytest.raises(ConfigurationError, match=f"^Batch: {next(iter(options))}: "):
         Batch(**options)
@@ -301,3 +303,70 @@ def test_a_bot_takes_a_batch_of_events(transactional):
     ran = kit.run_to_the_end()
     assert seen == [["a", "b", "c"], ["d", "b"]]
     assert [(one.result, one.attempts) for one in ran] == [("books", 0), ("books", 1), ("books", 0), ("books", 0)]
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+@pytest.mark.parametrize(
+    ("error", "options", "sizes"),
+    [
+        (OSError, {"autoretry_for": (OSError,)}, [16, 8, 4, 1]),
+        (OSError, {"autoretry_for": (OSError,), "retry_kwargs": {"max_retries": 1}}, [16, 1]),
+        (SoftTimeLimitExceeded, {}, [16, 8, 4, 2, 1]),
+    ],
+)
+def test_one_bad_call_fails_alone(define, timed, batches, error, options, sizes, transactional):
+    def body(_task, _calls):
+        if 5 in batches[-1]:
+            raise error
+
+    results = send(define(body, size=16, transactional=transactional, **options), range(16))
+    timed.run_to_the_end()
+    assert [one.id for one in results if not one.successful()] == ["5"]
+    assert [len(batch) for batch in batches if 5 in batch] == sizes
+
+
+@pytest.mark.parametrize("failing", ["function", "commit"])
+def test_an_error_through_a_base_class_voids_the_marks_of_success(define, timed, batches, failing):
+    committed = []
+
+    class InTransaction(DurableTask):
+        def __call__(self, *args):
+            self.written = []
+            result = super().__call__(*args)
+            if failing == "commit" and len(self.written) == 3:
+                raise OSError
+            committed.extend(self.written)
+            return result
+
+    def body(task, calls):
+        task.written += batches[-1]
+        calls[0].succeed()
+        if failing == "function" and len(calls) == 3:
+            raise OSError
+
+    results = send(define(body, base=InTransaction, autoretry_for=(OSError,)), "abc")
+    timed.run_to_the_end()
+    assert (sorted(committed), {one.state for one in results}) == (list("abc"), {"SUCCESS"})
+
+
+@pytest.mark.promise("T24")
+@pytest.mark.parametrize("options", [{}, {"transactional": True}, {"rate_limit": "1/m"}, {"headers": ["schema"]}])
+def test_calls_run_together_only_if_their_headers_agree(define, timed, batches, options):
+    seen = []
+    index = define(lambda task, _: seen.append((task.request.headers, timed.now)), size=10, **options)
+    own = ["user"] if "headers" in options else ["traceparent", "sentry-trace", "X-Request-ID", "job_id"]
+    for value, schema in zip("abcdef", "xyzxyz", strict=True):
+        send(index, value, headers={"schema": schema, **dict.fromkeys(own, 2 * value)})
+    timed.run_to_the_end()
+    assert batches == [list("ad"), list("be"), list("cf")]
+    assert [headers for headers, _ in seen] == [{"schema": one} for one in "xyz"]
+    assert (seen[2][1] > seen[0][1]) == ("rate_limit" in options)
+
+
+def test_a_header_that_keeps_all_calls_apart_is_reported(define, timed, batches, caplog):
+    index = define(size=10)
+    for number in range(10):
+        send(index, [number], headers={"ticket": number})
+    timed.run_to_the_end()
+    assert len(batches) == 10
+    assert "differ in the headers ['ticket']" in caplog.text

@@ -247,4 +247,4 @@ def test_a_worker_is_told_when_a_signal_makes_a_task_due(app, mongo_harness):
     while not seen and time.monotonic() < deadline:
         seen += next(stream)
     stream.close()
-    assert seen == [Inserted("acme", "mail")]
+    assert seen == [Inserted("acme", "mail", effect_id=f"acme|#task|{result.id}")]

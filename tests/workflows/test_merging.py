@@ -128,4 +128,4 @@ def test_a_call_does_not_read_its_keys_other_tasks(app, mongo_harness, until):
     found = []
     with profiled(mongo_harness.database, found):
         sync.apply_async(("down",), unique_until=until)
-    assert max(operation.get("docsExamined", 0) for operation in found) == 1
+    assert max(operation.get("docsExamined", 0) for operation in found) == 2  # The key and its newest task.

@@ -54,7 +54,9 @@ def step_update(position: int, step: StoredStep, retries: int, lease_ends: datet
     fields = {f"steps.{position}": _step_document(step), "attempts": 0}
     if retries and step.is_progress:
         fields["retries_base"] = retries
-    return {"$set": fields if lease_ends is None else {**fields, "not_before": lease_ends}}
+    if lease_ends is not None:
+        fields["not_before"] = lease_ends
+    return {"$set": fields, "$unset": {"waiting_since": ""}} if step.is_progress else {"$set": fields}
 
 
 def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:

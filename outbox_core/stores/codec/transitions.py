@@ -9,8 +9,9 @@ from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 from outbox_core.effects.chunks import chunk_ids
 from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import RESTORED
-from outbox_core.effects.outcomes import CRASHED, DropReason
+from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import (
+    CRASHED,
     RECLAIM,
     RENEW,
     REPLAY,
@@ -137,8 +138,8 @@ def edge_update(
         fields |= _reclaim(values)
     elif edge is RETRY and values.error_class == CRASHED:
         fields |= {"attempts": {"$cond": [_WAS_SHARED, "$attempts", _plus_one("attempts")]}, "batch_limit": _HALVED}
-    elif edge.runs_alone is Flag.CLEAR:
-        fields["batch_limit"] = "$$REMOVE"
+    elif edge.runs_alone is Flag.CLEAR and edge.waiting is not Flag.SET:
+        fields["batch_limit"] = values.batch_limit or "$$REMOVE"
     fields |= _given(values)
     fields |= _restart(edge, values)
     if ran:

@@ -27,8 +27,9 @@ from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
+from outbox_core.stores.mongo.features import require_fit
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
-from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_indexes, require_fit
+from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_indexes
 from outbox_core.telemetry.metrics import sequence_or_zero
 
 if TYPE_CHECKING:

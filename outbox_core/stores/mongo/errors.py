@@ -1,6 +1,6 @@
 """Translation of driver exceptions into transient and definitive outbox errors.
 
-Errors are classified by class, label and code, never by message. Unknown errors are transient.
+Errors are classified by class, label and code, and by message only for Atlas's code. Unknown errors are transient.
 """
 
 from __future__ import annotations
@@ -116,7 +116,8 @@ def _unreachable(error: ServerSelectionTimeoutError) -> UnreachableError:
 
 def server_error(code: int | None, message: str, kind: str) -> OutboxError:
     """Return the error for a code that the server reported, for a command or for one of its documents."""
-    if code == _AUTHENTICATION_FAILED:
+    of_atlas = message.lower() if code == ATLAS_ERROR else ""
+    if code == _AUTHENTICATION_FAILED or "bad auth" in of_atlas or "authentication failed" in of_atlas:
         return AccessDeniedError(
             "MongoDB authentication failed; check the user name, password and authSource in OUTBOX_MONGO_URL"
         )
@@ -127,6 +128,11 @@ def server_error(code: int | None, message: str, kind: str) -> OutboxError:
         return AccessDeniedError(
             f"MongoDB did not authorize {action}; OUTBOX_MONGO_URL needs a user whose role allows that, such as "
             "readWrite on the database in OUTBOX_MONGO_DB; `outbox doctor` lists missing privileges"
+        )
+    if re.search("not allowed|not authorized|unauthorized|auth required|requires authentication", of_atlas):
+        refused = message.partition(", full error")[0].partition("{")[0].strip()
+        return AccessDeniedError(
+            f"Atlas refused a command ({refused}); check the roles of the user in OUTBOX_MONGO_URL"
         )
     if is_permanent_rejection(code):
         return UnstorableRowError(f"MongoDB refused this: {message}")

@@ -36,7 +36,7 @@ _FEW_DUE = 16
 _MESSAGE = {"$cond": [{"$eq": [{"$type": "$message"}, "string"]}, "$message", ""]}
 _CHUNKS = {"$cond": [{"$isArray": "$chunks"}, {"$size": "$chunks"}, 0]}
 _WAITING_FIELDS = {
-    **dict.fromkeys((*ROW_FIELDS, "batch_limit"), 1),
+    **dict.fromkeys((*ROW_FIELDS, "batch_limit", "error_class"), 1),
     "bytes": {"$add": [{"$strLenBytes": _MESSAGE}, {"$multiply": [_CHUNKS, CHUNK_CHARS]}]},
 }
 

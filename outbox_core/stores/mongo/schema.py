@@ -22,10 +22,9 @@ from outbox_core.effects.limits import LIMITER_TTL
 from outbox_core.effects.model import BOARD, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.effects.workers import WORKER_TTL
-from outbox_core.errors import ConfigurationError
 from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET
 from outbox_core.stores.mongo.errors import REFUSALS, translated
+from outbox_core.stores.mongo.features import require_fit, required_features
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
 
 if TYPE_CHECKING:
@@ -36,7 +35,6 @@ if TYPE_CHECKING:
 INDEX_BUILD_S = 6 * 3_600
 """Building an index on a large collection takes far longer than OP_TIMEOUT."""
 
-_OLDEST_SERVER = (6, 0)
 _NO_SUCH_INDEX = 27
 _NAMESPACE_EXISTS = 48
 _log = logging.getLogger("outbox.schema")
@@ -601,7 +599,7 @@ def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
     for step in STEPS:
         if step.name not in names:
             continue
-        with translated():
+        with required_features():
             for collection in step.collections:
                 _ensure(database, collection)
             # A duplicate key means that another process applied the step concurrently.
@@ -692,14 +690,3 @@ def _ensure(database: Database[dict[str, Any]], collection: Collection) -> None:
         except OperationFailure as error:
             if error.code != _NO_SUCH_INDEX:
                 raise
-
-
-def require_fit(database: Database[dict[str, Any]]) -> None:
-    """Raise ConfigurationError if the server is too old or has no transactions."""
-    with translated():
-        hello = database.command("hello")
-        version = tuple(database.client.server_info()["versionArray"][:2])
-    if "setName" not in hello and hello.get("msg") != "isdbgrid":
-        raise ConfigurationError(NOT_A_REPLICA_SET)
-    if version < _OLDEST_SERVER:
-        raise ConfigurationError(f"MongoDB {version[0]}.{version[1]} is too old; 6.0 or newer is needed")

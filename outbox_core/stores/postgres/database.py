@@ -30,12 +30,14 @@ from outbox_core.stores.postgres import driver
 from outbox_core.stores.postgres.driver import DriverConnection, Status, errors
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.transactions import Transaction
 
 Row: TypeAlias = dict[str, Any]
+Login: TypeAlias = "Callable[[], Mapping[str, object]]"
+"""Returns the options that replace those of the URL for one new connection."""
 
 _MAX_IDLE = 4
 _MS = timedelta(milliseconds=1)
@@ -125,7 +127,8 @@ class OwnConnection(DriverConnection):
 class Database:
     """One process's connections. They are opened on demand, so a failure to connect is reported at once."""
 
-    def __init__(self, url: str, schema: str, limits: Limits) -> None:
+    def __init__(self, url: str, schema: str, limits: Limits, login: Login = dict) -> None:
+        self._login = login
         self.schema = schema
         self.limits = limits
         self._quoted_schema = quoted(schema)
@@ -174,11 +177,12 @@ class Database:
 
     def connect(self) -> OwnConnection:
         """Open a connection that the caller closes, preferring a writable host. Raises UnreachableError."""
-        connection = self._open(self._options)
+        options = {**self._options, **self._login()}
+        connection = self._open(options)
         if connection.opened_writable or self._options.get("target_session_attrs", "any") not in {"any", "primary"}:
             return connection
         try:
-            writable = self._open({**self._options, "target_session_attrs": "read-write"})
+            writable = self._open({**options, "target_session_attrs": "read-write"})
         except UnreachableError:
             return connection
         connection.close()

@@ -14,7 +14,7 @@ from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.metrics import active_alarm_of
 from outbox_core.stores.postgres.calls import PostgresCalls
 from outbox_core.stores.postgres.consumers import POLLABLE, PROGRESS, REPLAYS, PostgresConsumers
-from outbox_core.stores.postgres.database import Database, Queries
+from outbox_core.stores.postgres.database import Database, Login, Queries
 from outbox_core.stores.postgres.notifications import Listener, Notifier
 from outbox_core.stores.postgres.schema import CALLS_MIGRATIONS, migrate, pending, schema_sql, table_access
 from outbox_core.stores.postgres.stream import PostgresStream
@@ -73,11 +73,18 @@ class PostgresStore:
     """Implements `LifecycleDatabase`. Construction does not connect."""
 
     def __init__(
-        self, url: str, schema: str, table: tuple[str, str, str, str], limits: Limits, *, notify: bool
+        self,
+        url: str,
+        schema: str,
+        table: tuple[str, str, str, str],
+        limits: Limits,
+        *,
+        notify: bool,
+        login: Login = dict,
     ) -> None:
         """`table` holds the names of the application's table and of its id, tenant and `deleted_at` columns."""
         names = TableNames(*table)
-        self.database = Database(url, schema, limits)
+        self.database = Database(url, schema, limits, login)
         self._query = Queries(self.database, ALL_TENANTS)
         self._table = ObservedTable(names, self._query)
         self.maintenance = PostgresMaintenance(self._query, names)

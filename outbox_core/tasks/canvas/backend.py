@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -23,9 +23,10 @@ from outbox_core.tasks.api import current_batch
 from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
 from outbox_core.tasks.canvas.placing import place_of_chord
 from outbox_core.tasks.canvas.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
-from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.current import NewChord, current_attempt
+from outbox_core.tasks.headers import context_headers, inherited_headers, short_headers
 from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
-from outbox_core.tasks.sending.calls import check_follow_ons, inherited_headers
+from outbox_core.tasks.sending.calls import check_follow_ons
 from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.serialization import encode_call, encode_message, without_object_ids
 from outbox_core.tasks.steps.errors import encode_error
@@ -41,6 +42,9 @@ if TYPE_CHECKING:
 
 EXACT_ERROR = "outbox_error"
 """The key of a failed part that keeps the exception's class and attributes, which Celery's form can lose."""
+
+SHARED_HEADERS = "outbox_shared_headers"
+"""The field of a stored body with the headers in which all members agree."""
 
 _logger = logging.getLogger("outbox.run")
 
@@ -118,14 +122,26 @@ class DurableBackend(FailureHooks):
         require_event_id(chord_id, "group id")
         mark = ChordMark(chord_id, require_id(current_tenant.get(), "tenant"), canvas.queue)
         check_follow_ons(self.app, mark.tenant_id, body)
-        encoded = self._encoded(mark, body, body)
-        if is_large(encoded.text):  # An earlier release could not end this chord.
-            mark = mark._replace(queue=large_queue(mark.queue))
+        with suppress(InvalidInputError):  # The members' serializer may accept it.
+            if is_large(self._encoded(mark, body, body).text):  # An earlier release could not end this chord.
+                mark = mark._replace(queue=large_queue(mark.queue))
         outer = tuple(dict.fromkeys(member for _mark, member, _body in chord_members(body)))
-        place = place_of_chord(self.app, chord_id, body)
-        started = ChordStarted(chord_id, encoded.text, _shape(results), place, outer)
+        started = ChordStarted(chord_id, "", _shape(results), place_of_chord(self.app, chord_id, body), outer)
+        fields = {"args": [{**body, "options": dict(body.options)}], "kwargs": {}}
+        position = len(canvas.calls)
+
+        def store() -> None:
+            shared = {} if chord.headers is None else {SHARED_HEADERS: short_headers(context_headers(chord.headers))}
+            text, chunks = encode_call(
+                {**fields, **shared}, chord.serializer, self.app.outbox.runtime.limits, mark.tenant_id
+            )
+            canvas.calls[position] = replace(
+                canvas.calls[position], chord_write=replace(started, body=text), chunks=chunks
+            )
+
+        chord = canvas.chords[chord_id] = NewChord(serializer_of(self.app, body), outer, store)
         body.options[CHORD_MARK] = list(mark)
-        return store_calls(self.app, [replace(self._call(mark, started), chunks=encoded.chunks)])
+        return store_calls(self.app, [self._call(mark, started)])
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """A stored chord knows its members' ids instead."""

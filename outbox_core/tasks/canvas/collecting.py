@@ -34,10 +34,12 @@ if TYPE_CHECKING:
 PUBLISH = "outbox.publish"
 
 
-def _send(canvas: Canvas, session: object, *, follows: bool) -> None:
+def send_canvas(canvas: Canvas, session: object, *, follows: bool) -> None:
     """Store the calls. The ordinary ones are published now or, if they must wait for a commit, by a stored task."""
+    for chord in canvas.chords.values():
+        chord.store()
     has_chord = any(call.chord_write for call in canvas.calls)
-    if follows or has_chord or transaction_of(session) is not None:
+    if follows or has_chord or transaction_of(session, canvas.app.outbox) is not None:
         store_calls(
             canvas.app,
             [*without_members_places(canvas.calls), *(_relayed(canvas, one) for one in canvas.messages)],
@@ -89,19 +91,21 @@ def store_calls(app: Any, calls: Sequence[NewTask], session: object = None) -> f
         attempt.store_chunks()
     if not calls:
         return None
-    with failing_as_publish() if transaction_of(session) is None else nullcontext():
+    with failing_as_publish() if transaction_of(session, app.outbox) is None else nullcontext():
         duplicates: frozenset[str] | None = app.outbox.enqueue_many(calls, session)
     return duplicates
 
 
 @contextmanager
-def collected(app: Any, queue: str, session: object = None, *, follows: bool = False) -> Iterator[None]:
+def collected(app: Any, queue: str, session: object = None, *, follows: bool = False) -> Iterator[Canvas]:
     """Collect the block's calls, and send them unless it raises. With `follows`, they wait for a task's outcome."""
     # A SQL transaction must not wait for the result backend, so its results are subscribed to when they are awaited.
-    canvas = Canvas(app, queue, subscribes=not follows and not is_sql_session(transaction_of(session)))
+    canvas = Canvas(app, queue, subscribes=not follows and not is_sql_session(transaction_of(session, app.outbox)))
+    if outer := canvas_of(app):
+        canvas.headers = outer.headers
     with assigned(current_canvas, canvas):
-        yield
-    _send(canvas, session, follows=follows)
+        yield canvas
+    send_canvas(canvas, session, follows=follows)
 
 
 @cache

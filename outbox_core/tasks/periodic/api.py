@@ -79,15 +79,15 @@ class ScheduleMethods(OutboxBase):
     ) -> datetime | None:
         """Like `schedule_task`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
         schedule = partial(self.schedule_task, name, signature, **options)
-        return await self._in_thread(lambda usable: schedule(session=usable), _mongo_transaction(session))
+        return await self._in_thread(lambda usable: schedule(session=usable), _mongo_transaction(session, self))
 
     async def aunschedule_task(self, name: Id, *, tenant: Id | None = None, session: object = None) -> bool:
         """Like `unschedule_task`, without blocking the event loop."""
         unschedule = partial(self.unschedule_task, name, tenant=tenant)
-        return await self._in_thread(lambda usable: unschedule(session=usable), _mongo_transaction(session))
+        return await self._in_thread(lambda usable: unschedule(session=usable), _mongo_transaction(session, self))
 
     def _write_schedule(self, tenant_id: str, session: object, write: Callable[[Transaction | None], _T]) -> _T:
-        within = _mongo_transaction(session)
+        within = _mongo_transaction(session, self)
         if isinstance(within, OutboxTransaction):
             return write(within.transaction)
         if within is not None:
@@ -102,8 +102,8 @@ def _tenant_id(tenant: Id | None) -> str:
     return require_id(as_id(current_tenant.get() if tenant is None else tenant), "tenant")
 
 
-def _mongo_transaction(session: object) -> object:
-    within = transaction_of(session)
+def _mongo_transaction(session: object, outbox: OutboxBase) -> object:
+    within = transaction_of(session, outbox)
     if is_sql_session(within):
         raise InvalidInputError(
             "a schedule is stored in MongoDB, so it cannot join a SQL transaction; "

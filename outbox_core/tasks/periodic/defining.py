@@ -7,26 +7,29 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
+from celery import Celery
 from celery.utils.functional import maybe_list
 
+from outbox_core.common.django_threads import schema_headers
 from outbox_core.effects.chunks import is_large
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
-from outbox_core.tasks.internals import default_options
+from outbox_core.tasks.internals import default_options, receivers_of
 from outbox_core.tasks.periodic.occurrences import MAX_AT_ONCE
 from outbox_core.tasks.periodic.stored import Definition, schedule_key
 from outbox_core.tasks.periodic.timing import timing_of
 from outbox_core.tasks.sending.calls import build_call
-from outbox_core.tasks.sending.publishing import Publication
-from outbox_core.tasks.sending.selection import is_selected
+from outbox_core.tasks.sending.publishing import PUBLISH_SIGNALS, Publication
+from outbox_core.tasks.sending.selection import is_selected, warn_once
 from outbox_core.tasks.sql.rows import encode_row
-from outbox_core.tasks.task import is_durable, remote_task
+from outbox_core.tasks.task import is_durable, overrides, remote_task
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.effects.model import NewTask
 
+_TRACERS = ("opentelemetry.", "ddtrace.", "sentry_sdk.")
 _MAX_CATCH_UP = 1_000
 _ONE_CALL_ONLY = ("task_id", "session", "chain", "chord", "group_id")
 
@@ -44,11 +47,18 @@ def define(  # noqa: PLR0913 - the arguments of `schedule_task`
 ) -> Definition:
     """Return the definition of a schedule that is set at run time. Raises InvalidInputError."""
     task = _durable_task(app, signature)
+    if skipped := skipped_code(task):
+        warn_once(
+            f"the scheduled calls of task {task.name} skip {' and '.join(skipped)}; "
+            "set their headers and options on the signature, or schedule a task that calls it"
+        )
     for option in ("eta", "expires"):
         if isinstance(signature.options.get(option), datetime | str):
             raise InvalidInputError(
                 f"{option}: a fixed time cannot apply to every occurrence; use seconds or remove it"
             )
+    if schema := schema_headers():
+        signature = signature.clone(headers={**schema, **(signature.options.get("headers") or {})})
     return Definition(
         key=schedule_key(tenant_id, name),
         name=name,
@@ -57,6 +67,19 @@ def define(  # noqa: PLR0913 - the arguments of `schedule_task`
         call=encode_row([scheduled_call(task, schedule_key(tenant_id, name), name, tenant_id, signature)]),
         catch_up=catch_up_count(catch_up),
     )
+
+
+def skipped_code(task: Any) -> list[str]:
+    """Name the application's code that a call passes through, and that an occurrence does not."""
+    receivers = [one for signal in PUBLISH_SIGNALS for one in receivers_of(signal, task.name)]
+    found = {
+        "the task's own apply_async": overrides(task, "apply_async"),
+        "the app's own send_task": type(task.app).send_task is not Celery.send_task,
+        "the receivers of publish signals": any(
+            not str(getattr(one, "__module__", "")).startswith(_TRACERS) for one in receivers
+        ),
+    }
+    return [name for name, is_found in found.items() if is_found]
 
 
 def _durable_task(app: Any, signature: Any) -> Any:

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery import schedules
+from celery.backends.base import DisabledBackend
 from celery.beat import BeatLazyFunc
 
 from outbox_core.common.ids import as_id, join_key, require_id, task_bot_id
 from outbox_core.common.redaction import redact_text
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.periodic.defining import catch_up_count, scheduled_call, zone_of
+from outbox_core.tasks.periodic.defining import catch_up_count, scheduled_call, skipped_code, zone_of
 from outbox_core.tasks.periodic.firing import Entries, Entry
 from outbox_core.tasks.periodic.stored import ENTRIES, Definition, digest
 from outbox_core.tasks.periodic.timing import Timing, timing_of
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 NOT_DURABLE = "its task is not durable"
+LEFT_TO_BEAT = 'its options have "periodic": False'
 _MAX_NAME_CHARS = 200
 _SOLAR_GAP = timedelta(seconds=3)
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
@@ -58,9 +61,14 @@ def _digest(value: object) -> str:
 
 def read_entries(app: Any, *, is_periodic: bool) -> tuple[Entries, dict[str, str]]:
     """Return the entries that workers fire, and for the name of each other one the reason."""
+    if not is_periodic:
+        return Entries(app_id(app)), {}
     entries = {}
     reasons = {}
-    for name, given in app.conf.beat_schedule.items() if is_periodic else ():
+    app.finalize()  # Receivers of its signal add entries.
+    if app.conf.result_expires and not isinstance(app.backend, DisabledBackend) and not app.backend.supports_autoexpire:
+        reasons["celery.backend_cleanup"] = "it deletes the expired results of this result backend"
+    for name, given in app.conf.beat_schedule.items():
         try:
             entry = _entry(app, name, given)
         except InvalidInputError as error:
@@ -78,6 +86,8 @@ def _entry(app: Any, name: object, given: Mapping[str, Any]) -> Entry:
         raise InvalidInputError(NOT_DURABLE if task else f"task {given['task']} is not imported")
     timing = _timing(app, schedules.maybe_schedule(given["schedule"], given.get("relative", False), app=app))
     options = dict(given.get("options") or {})
+    if not options.pop("periodic", True):
+        raise InvalidInputError(LEFT_TO_BEAT)
     catch_up = catch_up_count(options.pop("catch_up", False))
     options["headers"] = {**(options.get("headers") or {}), "celery_beat_task": True}
     tenant_id = require_id(as_id(options.get("tenant") or DEFAULT_TENANT), "tenant")
@@ -102,7 +112,16 @@ def _entry(app: Any, name: object, given: Mapping[str, Any]) -> Entry:
         deadline_s=app.conf.beat_cron_starting_deadline if timing.cron else None,
         is_local=is_lazy or bool(timing.solar),
     )
-    return Entry(definition, build if is_lazy else None)
+    return Entry(definition, build if is_lazy else None, [*skipped_code(task), *_sentry_monitor(str(name))])
+
+
+def _sentry_monitor(name: str) -> list[str]:
+    get_client = getattr(sys.modules.get("sentry_sdk"), "get_client", None)
+    integration: Any = get_client and get_client().get_integration("celery")
+    if not getattr(integration, "monitor_beat_tasks", False):
+        return []
+    is_excluded = any(re.search(f"{pattern}$", name) for pattern in integration.exclude_beat_tasks or ())
+    return [] if is_excluded else ["the check-ins of Sentry's monitor_beat_tasks"]
 
 
 def _computed(value: object) -> object:

@@ -16,7 +16,7 @@ from outbox_core.common.terminal import printable
 from outbox_core.effects.hints import hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.states import State
-from outbox_core.errors import ContentionError, OutboxError, TransientError
+from outbox_core.errors import ContentionError, OutboxError, TransientError, UnreachableError
 from outbox_core.events.transaction import open_transaction
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.periodic.occurrences import call_for, due_records, recorded, stored_call
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
     Document = Mapping[str, Any]
 
+LEAVE_TO_BEAT = 'to let beat send an entry, add "periodic": False to its options'
 BATCH = 250
 _HORIZON = timedelta(seconds=2)
 _FIRST_WAIT_S = 0.25
@@ -43,10 +44,14 @@ _log = logging.getLogger("outbox.schedules")
 
 
 class Entry(NamedTuple):
-    """An entry of `beat_schedule` as this process has it. `build` makes its call, if each has its own arguments."""
+    """An entry of `beat_schedule` as this process has it. `build` makes its call, if each has its own arguments.
+
+    `skipped` names the application's code that beat would have run for each call.
+    """
 
     definition: Definition
     build: Callable[[], NewTask] | None = None
+    skipped: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -61,6 +66,12 @@ class Entries:
     def tokens(self) -> tuple[str, ...]:
         """What a worker reports about them."""
         return tuple(entry.definition.token for entry in self.by_key.values())
+
+    @property
+    def warnings(self) -> list[str]:
+        """What the entries' calls skip."""
+        skipping = [entry for entry in self.by_key.values() if entry.skipped]
+        return [f"the calls of entry {one.definition.name!r} skip {' and '.join(one.skipped)}" for one in skipping]
 
 
 class Fired(NamedTuple):
@@ -173,6 +184,8 @@ class Firing:
             build = build or partial(stored_call, definition)
             records, next_at = due_records(schedule, now, up_since)
             calls = [call_for(definition, build(), one, now) for one in records if one.task_id]
+        except UnreachableError:
+            raise
         except Exception as error:  # noqa: BLE001 - an entry's arguments may be computed by user code
             self._set_aside(read, now, error)
             return None

@@ -99,6 +99,14 @@ class EntrySync:
             if write(self._store, self._runtime, read, ended):
                 _log.info("schedule %r has ended, because no worker has it any more", old.definition.name)
 
+    def keep(self) -> None:
+        """Store entries that only beat has. Workers do not end one that has changed recently, so repeat this."""
+        stored = self._stored()
+        now = self._store.maintenance.now()
+        for key, entry in self._entries.by_key.items():
+            read = stored.get(key)
+            write(self._store, self._runtime, read, _continued(readable(read), entry.definition, now))
+
     def take_over(self, last_runs: Mapping[str, datetime]) -> None:
         """Store the entries that beat has been sending, so that they continue from their last runs."""
         stored = self._stored()

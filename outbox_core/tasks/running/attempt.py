@@ -9,7 +9,7 @@ import sys
 import threading
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -29,17 +29,27 @@ from celery.exceptions import (
 from celery.utils.functional import maybe_list
 
 from outbox_core.common.limits import RUN_TTL
-from outbox_core.common.redaction import hidden_values
+from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.system import retry_transient
 from outbox_core.common.tracebacks import place_of
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.cancellation import StopCheck
 from outbox_core.effects.chords import ChordKept, check_call
 from outbox_core.effects.chunks import is_large
+from outbox_core.effects.coroutines import current_body
 from outbox_core.effects.ending import continuing, replacing_ids
-from outbox_core.effects.event_loop import current_body
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Failed, Hung, Postponed, Retried, Suspended
+from outbox_core.effects.outcomes import (
+    Delivered,
+    Dropped,
+    DropReason,
+    Failed,
+    Hung,
+    Postponed,
+    Retried,
+    Suspended,
+    overdue_text,
+)
 from outbox_core.effects.running import assigned, current_transaction, failure_from_exception
 from outbox_core.errors import (
     BotOverstayedError,
@@ -47,9 +57,10 @@ from outbox_core.errors import (
     ConfigurationError,
     InvalidInputError,
     RetryLater,
+    RetryLaterExceededError,
     UnclearCommitError,
 )
-from outbox_core.tasks import framework
+from outbox_core.tasks.api import django_transaction
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.batches import in_batches
@@ -57,6 +68,7 @@ from outbox_core.tasks.canvas.collecting import collected
 from outbox_core.tasks.canvas.signatures import chord_mark
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.display import read_message
+from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.logs import RunLog
 from outbox_core.tasks.sending.calls import ChordResults
@@ -113,6 +125,7 @@ class Attempt:
         self._request: Mapping[str, Any] = {}
         self._check = StopCheck(run.runtime.clock)
         self.is_batched = False
+        self._headers: Mapping[str, Any] = {}
 
     @property
     def is_ending(self) -> bool:
@@ -181,10 +194,11 @@ class Attempt:
         return args
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def following(self, headers: Mapping[str, Any] | None = None) -> Iterator[None]:
         """Keep all of the block's calls for the settlement, ordinary ones included, unless it raises."""
         self._body_ended = True
-        with collected(self.task.app, broker_queue(self.run.effect.queue), follows=True):
+        with collected(self.task.app, broker_queue(self.run.effect.queue), follows=True) as canvas:
+            canvas.headers = headers or canvas.headers or self._headers
             yield
 
     def replace(self, call_replace: Callable[[], Any]) -> Any:
@@ -232,7 +246,9 @@ class Attempt:
         """Return whether a handler has begun a transaction. A replacement is kept even if `atomic()` rolls back."""
         if current_transaction.get() not in (None, self._transaction):
             return True
-        return current_transaction.get() is None and not self._replacing and bool(framework.current().transaction())
+        return (
+            current_transaction.get() is None and not self._replacing and bool(django_transaction(outbox_of(self.task)))
+        )
 
     @property
     def ended_as(self) -> str:
@@ -268,6 +284,7 @@ class Attempt:
         """Fail a task that the pool has ended, calling its handlers and error links as Celery's worker does."""
         task = self.task
         context = Context(request, called_directly=False)
+        self._headers = context_headers(request)  # No `task_prerun` has applied them here.
         self._body_started = self._body_ended = True
         extend_backend(task.backend)
         task.request_stack.push(context)
@@ -354,11 +371,10 @@ class Attempt:
         self._body_started = True
         running_attempts.add(self)
         try:
-            with assigned(current_body, threading.current_thread()):
+            with assigned(current_body, threading.current_thread()), self.postponing():
                 self._outcome = self._decide(body)
-        except RetryLater as error:
-            self.run.follow_ons.clear()
-            self._outcome = Postponed(error.delay, str(error))
+                if isinstance(self._outcome, Postponed):
+                    raise RetryLater(self._outcome.delay, self._outcome.error)  # noqa: TRY301 - for the block
         except Exception as error:
             self.run.follow_ons.clear()
             self._replacing = False
@@ -368,14 +384,32 @@ class Attempt:
         finally:
             self._body_ended = True
             running_attempts.discard(self)
-        if isinstance(self._outcome, Postponed):
-            raise Ignore(self._outcome.error)
         if isinstance(self._outcome, Suspended):
             raise Ignore(f"waiting for {self._outcome.wait.target or 'a worker'}")
         if self._replacing:
             raise Ignore("Replaced by new task")
         self.task.request.errbacks = None  # The tracer would call them if it could not encode the result.
         return self._result
+
+    @contextmanager
+    def postponing(self) -> Iterator[None]:
+        """Keep Celery from taking RetryLater for a failure, until the task has been postponed for too long."""
+        try:
+            yield
+        except (RetryLater, Reject) as error:
+            is_postponed = isinstance(error, RetryLater) or error.requeue
+            if is_postponed and self._lost is None and self.run.now() >= self._deadline():
+                raise RetryLaterExceededError(overdue_text(self.run.limits, str(error))) from error
+            if isinstance(error, Reject):
+                raise
+            self._outcome = Postponed(error.delay, str(error), self._deadline())
+            raise Ignore(str(error)) from None
+
+    def _deadline(self) -> datetime:
+        """Return until when the task may be postponed. A finished step renews that time."""
+        is_renewed = self._steps is not None and self._steps.has_progressed
+        since = None if is_renewed else self.run.effect.waiting_since
+        return (since or self.run.now()) + self.run.limits.retry_later_max
 
     def _decide(self, body: Callable[[], Any]) -> Outcome:
         task = self.task
@@ -455,7 +489,7 @@ class Attempt:
             reraise_shutdown(error)
             if self._steps is None:
                 raise
-            self._steps.close(cancel=isinstance(error, BotOverstayedError | SoftTimeLimitExceeded))
+            self._steps.close()
             if isinstance(error, OverlapError):
                 raise
             if self._steps.stopped is None:
@@ -505,9 +539,13 @@ class Attempt:
         if isinstance(error, Retry) and self._retry is not None:
             return Retried(self._retry, self._failure(error.exc or error.__context__ or error, error))
         if isinstance(error, Ignore):
-            return Dropped(DropReason.IGNORED)
+            return self._outcome if isinstance(self._outcome, Postponed) else Dropped(DropReason.IGNORED)
         if isinstance(error, Reject) and error.requeue:
-            return Postponed(_REQUEUE_DELAY, f"rejected: {error.reason}")
+            return Postponed(_REQUEUE_DELAY, f"rejected: {error.reason}", self._deadline())
+        if isinstance(error, RetryLaterExceededError):
+            return replace(
+                self._failure(error), error=redact_text(str(error), self.hidden), error_class=RetryLater.__name__
+            )
         is_expected = isinstance(error, tuple(maybe_list(self.task.throws) or ())) and not isinstance(
             error, Retry | Reject
         )

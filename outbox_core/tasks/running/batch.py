@@ -2,53 +2,119 @@
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
+from contextlib import suppress
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celery import signals, states
+from celery import states
 from celery.app.task import Context
-from celery.app.trace import task_has_custom
-from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+from celery.app.trace import IGNORE_STATES, TraceInfo, task_has_custom
+from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded, TimeLimitExceeded
 
-from outbox_core.common.redaction import hidden_values
+from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.user_code import reraise_shutdown
-from outbox_core.effects.batches import BatchCall, Fails, Succeeds, mark_rest
+from outbox_core.effects.batches import BatchCall, Fails, Succeeds, mark_rest, size_after_error
 from outbox_core.effects.cancellation import StopCheck
-from outbox_core.effects.outcomes import Crashed, Postponed
-from outbox_core.effects.running import assigned, contended
-from outbox_core.errors import BotOverstayedError, EventConflictError, RetryLater, TransientError
+from outbox_core.effects.flow import Placement
+from outbox_core.effects.outcomes import Crashed, Postponed, Rerouted, Retried
+from outbox_core.effects.running import assigned, contended, current_transaction
+from outbox_core.errors import BotOverstayedError, EventConflictError, InvariantError, RetryLater, TransientError
 from outbox_core.events.transaction import batch_transaction, commit_outcomes
-from outbox_core.tasks.batched import call_function, conclude, instead_of_function
+from outbox_core.tasks.batched import RunningBatch, call_function, conclude, instead_of_function
+from outbox_core.tasks.headers import (
+    as_fields,
+    common_headers,
+    context_headers,
+    custom_headers,
+    separating_headers,
+    tracing_headers,
+)
 from outbox_core.tasks.internals import as_current_task
 from outbox_core.tasks.running.attempt import time_limits
+from outbox_core.tasks.sending.selection import warn_once
+from outbox_core.tasks.task import around_body, overrides
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from datetime import timedelta
 
     from outbox_core.effects.batches import Mark
+    from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.tasks.running.claimed import ClaimedTask
 
     Begin = Callable[[ClaimedTask], tuple[Any, dict[str, Any]] | Outcome]
 
 
+_MORE_GROUPS_S = 1.0
+"""For how long a claim's further groups of calls may begin. The outcomes of the earlier ones are stored only then."""
+
+_MANY_GROUPS = 10
+
+
+class _QuietInfo(TraceInfo):
+    """Gives `task_postrun` the state of a batch, and reports nothing else. Each call reports its own outcome."""
+
+    def __init__(self, state: str, retval: Any = None) -> None:
+        super().__init__(*(retval.args if isinstance(retval, _Ended) else (state, retval)))
+
+    def handle_ignore(self, *_args: Any, **_options: Any) -> None:
+        pass
+
+    handle_reject = handle_error_state = handle_ignore
+
+
+class _Ended(Ignore):
+    """Ends the trace of a batch. Its arguments are the state and the value."""
+
+
+QUIET_TRACER = {"Info": _QuietInfo, "IGNORE_STATES": states.ALL_STATES | IGNORE_STATES}
+
+
+class Tracers(NamedTuple):
+    """Celery's tracers for a task's function, and for the outcome of each call."""
+
+    of_batch: Any
+    of_call: Any
+
+
 def run_batch(
-    task: Any, worker: Any, tracer: Any, runs: Sequence[ClaimedTask], begin: Begin, exchange: Any
+    task: Any, worker: Any, tracers: Tracers, runs: Sequence[ClaimedTask], begin: Begin, exchange: Any
 ) -> list[Outcome]:
     """Return the outcome of each run. `begin` returns its attempt and request, or its outcome if it must not run."""
-    try:
-        if task.outbox_async:
-            worker.lifespan.enter()
-    except RetryLater as error:
-        return [Postponed(error.delay, str(error))] * len(runs)
     begun = [_begin(run, begin) for run in runs]
     members = [one for one in begun if isinstance(one, Member)]
-    limits = time_limits(task, (None, None), worker.time_limits)
-    outcomes = iter(BatchRun(task, tracer, members, *limits).run() if members else ())
+    outcomes: dict[Member, Outcome] = {
+        one: Rerouted(Placement(one.job.effect.queue, one.job.effect.rank)) for one in members
+    }
+    clock = runs[0].runtime.clock
+    runs_once = task.transactional or runs[0].job.has_rate
+    deadline = clock.monotonic() + (0 if runs_once else _MORE_GROUPS_S)
+    for group in _groups(task, members):
+        ended = BatchRun(task, worker, tracers, group).run()
+        outcomes.update(zip(group, ended, strict=True))
+        may_be_held = any(isinstance(one, Postponed | Retried) for one in ended)
+        if may_be_held or clock.monotonic() >= deadline:
+            break
     if exchange is not None and members:
         exchange.traced = members[0].attempt.traced
-    return [next(outcomes) if isinstance(one, Member) else one for one in begun]
+    return [outcomes[one] if isinstance(one, Member) else one for one in begun]
+
+
+def _groups(task: Any, members: Sequence[Member]) -> list[list[Member]]:
+    """Split a claim's calls by their headers, so that one call's schema never applies to another."""
+    groups = defaultdict(list)
+    for member in members:
+        groups[repr(sorted(member.separating.items()))].append(member)
+    if len(groups) == len(members) >= _MANY_GROUPS and task.outbox_flow.batch.headers is None:
+        names = members[0].separating.keys() - common_headers(*(one.separating for one in members)).keys()
+        warn_once(
+            f"task {task.name}: calls run singly, because they differ in the headers {sorted(names)}; "
+            "name those that matter in Batch(headers=[...])"
+        )
+    return list(groups.values())
 
 
 def _begin(run: ClaimedTask, begin: Begin) -> Member | Outcome:
@@ -67,6 +133,11 @@ class Member:
         self.attempt = attempt
         self.job = attempt.run.job
         self.request = request
+        names = attempt.task.outbox_flow.batch.headers
+        fields = {**custom_headers(request), **request}
+        self.separating = (
+            separating_headers(request) if names is None else {one: fields[one] for one in names if one in fields}
+        )
         self.call = BatchCall(
             id=request["id"],
             args=tuple(request["args"]),
@@ -81,43 +152,68 @@ class _RolledBackError(Exception):
 
 
 class BatchRun:
-    """One run of a batch task. `hard` and `soft` are the task's time limits."""
+    """One call of a batch task's function, as a request of its own that has the headers which its calls share."""
 
-    def __init__(
-        self, task: Any, tracer: Any, members: Sequence[Member], hard: timedelta | None, soft: timedelta | None
-    ) -> None:
+    def __init__(self, task: Any, worker: Any, tracers: Tracers, members: Sequence[Member]) -> None:
         self._task = task
-        self._tracer = tracer
+        self._worker = worker
+        self._tracers = tracers
         self._members = members
         self._calls = [member.call for member in members]
         self._first = members[0].attempt.run
-        self._hard = hard
-        self._soft = soft
+        self._hard, self._soft = time_limits(task, (None, None), worker.time_limits)
         self._ran: tuple[tuple[str, float] | None, float] = (None, 0.0)
+        self._function = RunningBatch(task)
+        self._wrappers = RunningBatch(task)
+        """What came out of `autoretry_for` and the class's `__call__`."""
+        self._to_commit: dict[Job, Outcome] = {}
+        self._fault: Exception | None = None
+
+    @property
+    def _mark(self) -> Mark:
+        return self._wrappers.mark if isinstance(self._function.mark, Succeeds) else self._function.mark
 
     def run(self) -> list[Outcome]:
         """Return each member's outcome. Raises TransientError if its transaction did not commit, or may not have."""
         is_transactional = self._task.transactional
         try:
-            self._calls = list(filter(self._may_start, self._calls))
-            if not self._calls:
-                return list(map(self._trace, self._members))
-            if is_transactional and self._hard is not None:
-                return self._run_in_transaction(self._hard)
-            mark = self._call_function()
-        except _RolledBackError as error:
-            mark = error.args[0]
+            with suppress(_RolledBackError):
+                if is_transactional and self._hard is not None:
+                    return self._run_in_transaction(self._hard)
+                self._trace_function()
         except BaseException as error:
             reraise_shutdown(error)
             if is_transactional and isinstance(error, TransientError):
                 raise
-            is_crash = is_transactional or not isinstance(error, Exception)  # As after a time limit or `sys.exit`.
-            if len(self._members) > 1 and is_crash:  # Smaller batches find the call at fault.
-                return [Crashed(f"{type(error).__name__}: {error}")] * len(self._members)
+            if len(self._members) > 1:  # As after a time limit or `sys.exit`. Smaller batches find the call at fault.
+                return [self._crashed(error)] * len(self._members)
             failure = TimeLimitExceeded(error.limit.total_seconds()) if isinstance(error, BotOverstayedError) else error
-            mark = Fails(failure, error.__traceback__)
-        mark_rest(self._calls, mark, is_rolled_back=is_transactional)
-        return list(map(self._trace, self._members))
+            self._function.failure = Fails(failure, error.__traceback__)
+        has_raised = bool(self._function.failure or self._wrappers.failure)
+        mark = self._mark
+        mark_rest(
+            self._calls, mark, is_rolled_back=is_transactional or (has_raised and overrides(self._task, "__call__"))
+        )
+        return [self._share(one, mark) if one.call.mark is mark else self._trace(one) for one in self._members]
+
+    def _share(self, member: Member, mark: Mark) -> Outcome:
+        """End a call as its batch has ended. Another call may have caused an error, so it gets a smaller batch."""
+        if isinstance(mark, Succeeds):
+            return self._trace(member)
+        error = mark.error if isinstance(mark, Fails) else mark.options["exc"]
+        retry = next(reversed(self._function.retries or self._wrappers.retries), None)
+        most = retry.options.get("max_retries") if retry else None
+        most = self._task.max_retries if most is None else most
+        left = math.inf if most is None else most - member.call.retries
+        was_last = error is not None and retry is not None and member.call.retries > 0 and left <= 0
+        if len(self._calls) > 1 and (was_last or isinstance(error, SoftTimeLimitExceeded)):
+            return self._crashed(error)
+        if error is not None:
+            member.job.result.batch_limit = size_after_error(len(self._calls), is_last=left <= 1)
+        return self._trace(member)
+
+    def _crashed(self, error: BaseException) -> Crashed:
+        return Crashed(redact_text(f"{type(error).__name__}: {error}", self._hidden))
 
     def _may_start(self, call: BatchCall) -> bool:
         """Call `before_start`. If it raises, the call is marked, and is left out of the batch."""
@@ -130,36 +226,57 @@ class BatchRun:
             call.mark = mark
         return call.mark is None
 
-    def _call_function(self) -> Mark:
-        """Call it through the task's `__call__`, as a request of its own, with the signals that surround a run."""
+    def _trace_function(self) -> None:
         task = self._task
+        request = self._request()
+        call = partial(self._function.call, calls=self._calls)
+        with assigned(around_body, (task, self._around_function)), assigned(instead_of_function, (task, call)):
+            self._fault = InvariantError("Celery's tracer has not called the function")
+            self._tracers.of_batch(request["id"], (self._calls,), {}, request)
+        if self._fault is not None:
+            raise self._fault
+
+    def _around_function(self, body: Callable[[], object]) -> None:
+        """Everything that needs the context of `task_prerun`."""
+        self._fault = None
+        with assigned(instead_of_function, None), assigned(current_transaction, None):
+            self._calls[:] = filter(self._may_start, self._calls)
+        if self._calls:
+            with suppress(Exception):  # It is in the mark.
+                self._wrappers.call(lambda _: self._call_limited(body), ())
+        mark = self._mark
+        if isinstance(mark, Succeeds):
+            if self._task.transactional:
+                self._prepare_commit()
+            raise _Ended(states.SUCCESS, None)
+        failure = self._wrappers.failure
+        if failure is None or isinstance(failure.error, Retry | RetryLater):
+            raise _Ended(states.RETRY, Retry())
+        raise failure.error
+
+    def _call_limited(self, body: Callable[[], object]) -> None:
         run = self._first
-        marks: list[Mark] = [Succeeds()]
+        if self._task.outbox_async:
+            self._worker.lifespan.enter()
         soft = (self._soft, SoftTimeLimitExceeded) if self._soft and self._soft <= (self._hard or self._soft) else None
         limits = (None, None) if run.pool_limits else (self._hard, soft)
-        check = StopCheck(run.runtime.clock, self._hard, self._soft)
+        try:
+            with run.limited(*limits):
+                StopCheck(run.runtime.clock, self._hard, self._soft).call(body)
+        finally:
+            self._ran = (run.job.result.ran, run.job.result.ran_from)
 
-        def call(function: Callable[..., Any]) -> None:
-            marks.append(call_function(task, function, self._calls))
-
-        request = self._request()
-        about = {"sender": task, "task_id": request.id, "task": task, "args": request.args, "kwargs": {}}
-        with as_current_task(task, request), assigned(instead_of_function, (task, call)):
-            signals.task_prerun.send(**about)
-            try:
-                with run.limited(*limits):
-                    check.call(partial(task, self._calls))
-            finally:
-                self._ran = (run.job.result.ran, run.job.result.ran_from)
-                state = states.SUCCESS if isinstance(marks[-1], Succeeds) else states.FAILURE
-                signals.task_postrun.send(**about, retval=None, state=state)
-        return marks[-1]
-
-    def _request(self) -> Any:
-        first = self._members[0].request
-        shared = {name: first[name] for name in ("hostname", "delivery_info", "task")}
-        shared["retries"] = min(call.retries for call in self._calls)
-        return Context(shared, id=self._first.claim_id, args=(self._calls,), kwargs={}, called_directly=False)
+    def _request(self) -> dict[str, Any]:
+        first = self._members[0]
+        headers = {**tracing_headers(first.request), **context_headers(first.request), **first.separating}
+        shared = common_headers(headers, *(custom_headers(one.request) for one in self._members)) if headers else {}
+        return {
+            **as_fields(shared),
+            **{name: first.request[name] for name in ("hostname", "delivery_info", "task")},
+            "id": self._first.claim_id,
+            "retries": min(call.retries for call in self._calls),
+            "ignore_result": True,
+        }
 
     @cached_property
     def _hidden(self) -> Sequence[str]:
@@ -174,13 +291,13 @@ class BatchRun:
         run = self._first
         members = self._members
         with batch_transaction(run.store, run.runtime, [member.job for member in members], limit) as transaction:
-            mark = self._call_function()
+            self._trace_function()
+            mark = self._mark
             if isinstance(mark, Fails) and isinstance(mark.error, TransientError | EventConflictError):
                 raise mark.error
             if not isinstance(mark, Succeeds):
-                raise _RolledBackError(mark)
-            mark_rest(self._calls, mark)
-            outcomes = {member.job: self._before_commit(member) for member in members}
+                raise _RolledBackError
+            outcomes = {member.job: self._to_commit.get(member.job) or self._trace(member) for member in members}
             commit_outcomes(run.store, run.runtime, transaction, outcomes)
         for member in members:
             if isinstance(member.call.mark, Succeeds):
@@ -188,12 +305,17 @@ class BatchRun:
                 self._trace(member)
         return list(outcomes.values())
 
-    def _before_commit(self, member: Member) -> Outcome:
-        if not isinstance(member.call.mark, Succeeds):
-            return self._trace(member)
-        outcome: Outcome = member.attempt.succeed_in_transaction(member.request, member.call.mark.value)
-        member.job.result.ran, member.job.result.ran_from = self._ran
-        return outcome
+    def _prepare_commit(self) -> None:
+        """Build the follow-on tasks of the calls that have succeeded."""
+        mark_rest(self._calls, Succeeds())
+        try:
+            for member in self._members:
+                if isinstance(mark := member.call.mark, Succeeds):
+                    self._to_commit[member.job] = member.attempt.succeed_in_transaction(member.request, mark.value)
+                    member.job.result.ran, member.job.result.ran_from = self._ran
+        except Exception as error:
+            self._fault = error
+            raise
 
     def _trace(self, member: Member) -> Outcome:
         mark = member.call.mark or Succeeds()
@@ -203,6 +325,8 @@ class BatchRun:
             member.job.log_context(),
             assigned(instead_of_function, (self._task, lambda _: conclude(self._task, mark))),
         ):
-            outcome: Outcome = member.attempt.trace(self._tracer, member.request)
+            outcome: Outcome = member.attempt.trace(self._tracers.of_call, member.request)
+        if (traced := member.attempt.traced) and traced.retstr:
+            member.job.result.shown = redact_text(traced.retstr, member.attempt.hidden)
         member.job.result.ran, member.job.result.ran_from = self._ran
         return outcome

@@ -24,21 +24,25 @@ from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
+from outbox_core.effects.running import assigned
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.tasks.canvas.collecting import send_canvas
+from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.display import PARAMETERS
+from outbox_core.tasks.headers import RESULTS_OF, as_fields, tracing_headers
 from outbox_core.tasks.internals import default_options
 from outbox_core.tasks.running.attempt import Attempt
-from outbox_core.tasks.running.batch import run_batch
+from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
 from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.running.lifespan import Lifespan
 from outbox_core.tasks.running.logs import adjust_tracer_record
-from outbox_core.tasks.sending.calls import RESULTS_OF, build_call, custom_headers, rank_of
+from outbox_core.tasks.sending.calls import build_call, rank_of
 from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
 from outbox_core.tasks.sending.routing import usual_route
 from outbox_core.tasks.sending.selection import durable_names
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
-from outbox_core.tasks.task import is_durable
+from outbox_core.tasks.task import is_durable, overrides
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -158,9 +162,27 @@ class Handler:
         ordered = bool(self.flow.ordering_key) or self.task.debounce is not None
         return Route(options["queue"], rank_of(self.task.app, options.get("priority", 0)), ordered)
 
-    def call(self, tenant_id: str, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> NewTask:
-        """Build the call for a subscription. The errors of its routers and key functions propagate."""
-        return build_call(self.task, tenant_id, args, kwargs, {**default_options(self.task), "task_id": task_id})
+    def call(
+        self, tenant_id: str, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: dict[str, str]
+    ) -> NewTask:
+        """Build the call for a subscription. The errors of its `apply_async`, routers and key functions propagate."""
+        canvas = Canvas(self.task.app, "", subscribes=False, own_id=task_id)
+        if not overrides(self.task, "apply_async") or canvas.app.conf.task_always_eager:
+            return build_call(
+                self.task,
+                tenant_id,
+                args,
+                kwargs,
+                {**default_options(self.task), "task_id": task_id, "headers": headers},
+            )
+        with assigned(current_canvas, canvas):
+            self.task.apply_async(tuple(args), dict(kwargs), task_id=task_id, headers=headers)
+        own = next((call for call in canvas.calls if call.bot_id == task_bot_id(self.task.name)), None)
+        if own is None:
+            raise TransientError(f"task {self.task.name}: its apply_async has not made the call")
+        canvas.calls.remove(own)
+        send_canvas(canvas, None, follows=False)
+        return own
 
     @property
     def transactional(self) -> bool:
@@ -186,7 +208,9 @@ class Handler:
             return [self.run(runs[0])]
         exchange = _take_exchange()
         exchange = exchange if len(runs) == 1 else None
-        return run_batch(self.task, self._worker, self._tracer, runs, partial(self._begin, exchange=exchange), exchange)
+        return run_batch(
+            self.task, self._worker, self._batch_tracers, runs, partial(self._begin, exchange=exchange), exchange
+        )
 
     def _begin(self, run: ClaimedTask, exchange: Exchange | None) -> tuple[Attempt, dict[str, Any]] | Outcome:
         """Return the attempt and the request of a call, or its outcome if it must not run."""
@@ -256,15 +280,22 @@ class Handler:
 
     @cached_property
     def _tracer(self) -> Any:
+        return self._build_tracer()
+
+    @cached_property
+    def _batch_tracers(self) -> Tracers:
+        return Tracers(self._build_tracer(**QUIET_TRACER), self._tracer)
+
+    def _build_tracer(self, **options: Any) -> Any:
         trace.logger.addFilter(adjust_tracer_record)
         app = _WithoutDeduplication(self.task.app)
-        return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=app)
+        return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=app, **options)
 
     def _decode(self, message: str) -> dict[str, Any]:
         if getattr(self.task, "outbox_plain_call", False):
             # Operators' tools, which have no serializers, also store these. They name no follow-on tasks.
             stored = read_fields(message, self.task.app) if is_large(message) else json.loads(message)
-            return {**custom_headers(stored), "args": stored["args"], "kwargs": {}}
+            return {**as_fields(tracing_headers(stored)), "args": stored["args"], "kwargs": {}}
         if self.task.name == FAIL_CANVAS:  # The rest of the message is the discarded call.
             return {"args": json.loads(message)[DISCARDED_CALL], "kwargs": {}}
         return decode_message(message, self.task.app, self.task.serializer)

@@ -6,19 +6,20 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celery.app.task import Context
 from celery.utils.functional import maybe_list
 from kombu.utils.uuid import uuid
 
-from outbox_core.common.ids import TASKS, as_id, require_event_id, require_id, task_bot_id
-from outbox_core.effects.chunks import LARGE, MOVED_BYTES, OUTLINED_ARGS
+from outbox_core.common.django_threads import SCHEMA_HEADER
+from outbox_core.common.ids import TASKS, as_id, is_built_in, require_event_id, require_id, task_bot_id
+from outbox_core.effects.chunks import MOVED_BYTES
 from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import chord_members, held_keys, require_mappable, task_of, walk
 from outbox_core.tasks.current import current_canvas
-from outbox_core.tasks.display import EMBEDDED, ENCODED, PARAMETERS
+from outbox_core.tasks.display import PARAMETERS
+from outbox_core.tasks.headers import INTERNAL_FIELDS, RESERVED_HEADERS, RESULTS_OF
 from outbox_core.tasks.sending.misspelt import warn_of_call_options
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, expected_route, routed
@@ -51,19 +52,9 @@ _KNOWN = frozenset({
     *_REQUEST_FIELDS, *_FOLLOW_ONS, *_PUBLISHING, *UNIQUE_OPTIONS,
     "task_id", "tenant", "countdown", "eta", "expires", "retries", "headers", "time_limit", "soft_time_limit", "queue",
     "priority", "serializer", "add_to_parent", "result_cls", "task_type", "ordering_key", "chord", "durable", RANK,
+    "periodic",
 })  # fmt: skip
 """Any other option becomes one of the request's `properties`, as in Celery."""
-
-RESULTS_OF = "outbox_results"
-"""The field of a stored call that names the chord whose results are its first argument."""
-
-_INTERNAL_FIELDS = frozenset({*EMBEDDED, ENCODED, LARGE, OUTLINED_ARGS, RESULTS_OF, "delivery_info"})
-_RESERVED_HEADERS = frozenset({*_INTERNAL_FIELDS, "expires", "timelimit"})
-_NOT_CUSTOM = frozenset(
-    {*_RESERVED_HEADERS, *dir(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression", PARAMETERS}
-    - {"headers"}
-)
-_HEADER_TYPES = (str, int, float, list, dict)
 
 _INLINE_CANVAS_BYTES = 4 * 1024 * 1024
 """Beyond this, the calls of a canvas keep only small values, because they are stored in one transaction."""
@@ -126,7 +117,8 @@ def _build(
     if key and key.name in held_keys(options):
         raise InvalidInputError("a task that waits for this call holds this ordering key, so the call could never run")
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
-    unique = merging.unique(task.name, args, kwargs, key) if merging else None
+    scope = f"{task.name}|{request[SCHEMA_HEADER]}" if SCHEMA_HEADER in request else task.name
+    unique = merging.unique(scope, args, kwargs, key) if merging else None
     results = args[0] if args and isinstance(args[0], ChordResults) else None
     if results:
         args = (None, *args[1:])
@@ -139,8 +131,12 @@ def _build(
     if parameters := task.outbox_parameters[: len(args)]:
         request[PARAMETERS] = parameters
     runtime = outbox_of(task).runtime
-    fields = {**request, **embedded, "args": args, "kwargs": kwargs}
     serializer = options.get("serializer") or task.serializer
+    members = _members(tenant_id, task_id, options) if any(embedded.values()) else ()
+    if (canvas := current_canvas.get()) and not is_built_in(task.name):
+        request = canvas.with_headers(request)
+        canvas.note_call(members, serializer, {**request, "id": task_id})
+    fields = {**request, **embedded, "args": args, "kwargs": kwargs}
     message, chunks = encode_call(fields, serializer, runtime.limits, tenant_id, inline=_inline_bytes(results))
     bot_id = task_bot_id(task.name)
     with runtime.spans.enqueue(tenant_id, task_id) as trace:
@@ -157,7 +153,7 @@ def _build(
             due=due,
             may_exist="task_id" in options,
             replaces=bool(options.get("replaced_task_nesting")),
-            members=_members(tenant_id, task_id, options) if any(embedded.values()) else (),
+            members=members,
             place=place_of_call(task.app, task.name, options),
             trace=dict(trace),
             chunks=chunks,
@@ -176,7 +172,7 @@ def _apply_changes(
     publication: Publication, request: dict[str, Any], options: dict[str, Any], due: datetime | timedelta
 ) -> datetime | timedelta:
     """Apply what the receivers of `before_task_publish` have changed, and return when the call is due."""
-    headers = {name: value for name, value in publication.changed_headers.items() if name not in _INTERNAL_FIELDS}
+    headers = {name: value for name, value in publication.changed_headers.items() if name not in INTERNAL_FIELDS}
     if headers.get("expires"):
         headers["expires"] = _moment("expires", headers["expires"]).isoformat()
     if "retries" in headers:
@@ -191,27 +187,6 @@ def _apply_changes(
     if properties:
         request["properties"] = {**request.get("properties", {}), **properties}
     return _due(headers) if "eta" in headers else due
-
-
-def custom_headers(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the application's own headers among the fields of a request."""
-    return {name: value for name, value in fields.items() if name not in _NOT_CUSTOM}
-
-
-def inherited_headers(request: Context) -> dict[str, Any]:
-    """Return the short custom headers of a request, for one of the outbox's own tasks that follows it.
-
-    Tracing libraries add a header named `headers`, which Celery takes for `request.headers`. Both forms are kept.
-    """
-    fields = {name: value for name, value in vars(request).items() if isinstance(value, _HEADER_TYPES)}
-    inner = _short(custom_headers(request.headers or {}))
-    if not inner:
-        return {}
-    return {**_short(custom_headers(fields)), **inner, "headers": inner}
-
-
-def _short(headers: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in headers.items() if len(repr(value)) <= MOVED_BYTES}
 
 
 def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[Member, ...]:
@@ -297,8 +272,8 @@ def _request(app: Any, options: Mapping[str, Any], due: datetime | timedelta) ->
     if own:
         request["properties"] = {name: options[name] for name in sorted(own)}
     headers = options.get("headers", {})
-    if not isinstance(headers, Mapping) or not _RESERVED_HEADERS.isdisjoint(headers):
-        raise InvalidInputError(f"headers must be a dict without the keys {', '.join(sorted(_RESERVED_HEADERS))}")
+    if not isinstance(headers, Mapping) or not RESERVED_HEADERS.isdisjoint(headers):
+        raise InvalidInputError(f"headers must be a dict without the keys {', '.join(sorted(RESERVED_HEADERS))}")
     return {**request, **headers}
 
 

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Any
 from celery import signals
 from celery.utils.saferepr import saferepr
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.tasks.display import EMBEDDED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-_SIGNALS = (signals.before_task_publish, signals.after_task_publish, signals.task_sent)
+PUBLISH_SIGNALS = (signals.before_task_publish, signals.after_task_publish, signals.task_sent)
 _NOT_HEADERS = ("delivery_info", "properties", "reply_to")
 
 
@@ -38,7 +39,7 @@ class Publication:
 
     def __init__(self, task: Any) -> None:
         self._task = task
-        self.is_observed = any(signal.receivers for signal in _SIGNALS) and not task.name.startswith("outbox.")
+        self.is_observed = any(signal.receivers for signal in PUBLISH_SIGNALS) and not is_built_in(task.name)
         self.changed_headers: dict[str, Any] = {}
         self.changed_properties: dict[str, Any] = {}
         self._message: dict[str, Any] = {}

@@ -68,6 +68,18 @@ def usual_route(task: Any, given: Mapping[str, Any]) -> dict[str, Any]:
         return {"queue": ""}
 
 
+def delivered_queue(app: Any, delivery_info: Mapping[str, Any]) -> str | None:
+    """Return the queue that a message came through, or None if other queues or workers may have got it too."""
+    exchange = delivery_info.get("exchange")
+    key = delivery_info.get("routing_key") or ""
+    if not exchange:
+        return key or str(app.conf.task_default_queue)
+    queues = [queue for queue in list(app.amqp.queues.values()) if _is_bound(queue, exchange, key)]
+    if len(queues) != 1 or getattr(queues[0].exchange, "type", "") == "fanout":
+        return None
+    return str(queues[0].name)
+
+
 def _bound_queue(app: Any, options: Mapping[str, Any]) -> Any:
     """Return the queue of a call that names none. As in Celery, a direct exchange needs both options to reroute it."""
     exchange = options.get("exchange")

@@ -105,5 +105,5 @@ def with_own_strategy(app: Any) -> list[str]:
 
 @cache
 def warn_once(text: str) -> None:
-    """Log why a task that matches a pattern is not durable."""
+    """Log a warning about a task, once in each process."""
     logging.getLogger("outbox.run").warning("%s", text)

@@ -11,6 +11,7 @@ from celery.utils.nodenames import anon_nodename
 from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
@@ -18,7 +19,7 @@ from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replie
 from outbox_core.tasks.builtins import ACCUMULATE, MAP, STARMAP, register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, store_calls
-from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, require_mappable, with_tenant
+from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, chord_members, require_mappable, with_tenant
 from outbox_core.tasks.current import Message, current_attempt
 from outbox_core.tasks.internals import (
     add_async_methods,
@@ -149,11 +150,13 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     if tenant is None:
         tenant = current_tenant.get()
     needs_reply = _address_reply(app, task.backend, options)
+    if task.name == STORE_RESULT:  # An override of `send_task` may have added the application's.
+        options.pop("headers", None)
     if not is_built_in(task.name):
         options["origin"] = options.get("origin") or anon_nodename()
         options["reply_to"] = options.get("reply_to") or app.thread_oid
     publication = Publication(task)
-    chosen_id = options.get("task_id") is not None
+    chosen_id = options.get("task_id") not in (None, getattr(canvas_of(app), "own_id", None))
     call = build_call(task, tenant, args, kwargs, options, chosen_id=chosen_id, publication=publication)
     result = (options.get("result_cls") or task.AsyncResult)(call.task_id)
     if call.unique:
@@ -163,9 +166,8 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
                 "set ignore_result=True, or use another backend"
             )
         expect_merge(result)
-        copies = not options.get("ignore_result") and not isinstance(task.backend, OutboxBackend | DisabledBackend)
         caller = attempt.run.effect.event_id if attempt else ""
-        call = replace(call, unique=replace(call.unique, copies_result=copies, caller=caller))
+        call = replace(call, unique=replace(call.unique, copies_result=copies_results(task, options), caller=caller))
     if needs_reply:
         _declare_reply_queue(app, task.backend, call.task_id)
     duplicates = store_calls(app, [call], session)
@@ -179,6 +181,11 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     if app.conf.task_send_sent_event and not result.duplicate and not task.name.startswith("outbox."):
         send_sent_event(task, call, args, kwargs, options)
     return result
+
+
+def copies_results(task: DurableTask, options: dict[str, Any]) -> bool:
+    """Return whether a call that is merged after its sender has an id needs a copy of the result under that id."""
+    return not options.get("ignore_result") and not isinstance(task.backend, OutboxBackend | DisabledBackend)
 
 
 def _is_duplicate(call: NewTask, duplicates: frozenset[str] | None) -> bool | None:
@@ -201,6 +208,10 @@ def _defer(canvas: Canvas, message: Message) -> Any:
     _inherit(app, options)
     if _address_reply(app, app.backend, options):
         _declare_reply_queue(app, app.backend, options["task_id"])
+    if canvas.headers:
+        options["headers"] = canvas.with_headers(options.get("headers") or {})
+    members = [member for _mark, member, _body in chord_members({"options": options})]
+    canvas.note_call(members, options.get("serializer") or app.conf.task_serializer, options.get("headers") or {})
     canvas.messages.append(Message(message.name, message.args, message.kwargs, options, message.publish))
     return _register(app, (options.get("result_cls") or app.AsyncResult)(options["task_id"]), options)
 

@@ -248,7 +248,7 @@ def _write(
             store_events(store, runtime, [content], opened)
             continue
         if calls:  # One of them may be the signal's recipient.
-            stored = _enqueue(store, runtime, calls, opened)
+            stored = enqueue_relayed(store, runtime, calls, opened)
             new = [call for call in calls if call.task_id not in stored.duplicates]
             added += [(call, stored.merged.get(call.task_id, call.task_id)) for call in new]
             calls = []
@@ -258,7 +258,8 @@ def _write(
     return added
 
 
-def _enqueue(store: Store, runtime: Runtime, calls: Sequence[NewTask], opened: OutboxTransaction) -> Enqueued:
+def enqueue_relayed(store: Store, runtime: Runtime, calls: Sequence[NewTask], opened: OutboxTransaction) -> Enqueued:
+    """Store calls whose senders have their ids already."""
     effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
     stored = effects.enqueue(calls, opened.transaction)
     opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))

@@ -14,10 +14,12 @@ from weakref import ref
 
 from kombu.utils.uuid import uuid
 
+from outbox_core.common.django_threads import orm_executor
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import is_async, require_synchronous
-from outbox_core.effects.event_loop import run_coroutine
+from outbox_core.effects.branches import Branches, current_branches
+from outbox_core.effects.coroutines import run_coroutine
 from outbox_core.effects.steps import StepKind, StoredStep
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.tasks.batched import running_batch
@@ -28,6 +30,7 @@ from outbox_core.tasks.task import calling_task, is_durable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
+    from concurrent.futures import Executor
     from contextlib import AbstractContextManager
 
     from outbox_core.common.limits import Duration
@@ -138,7 +141,11 @@ class AsyncSteps(_Steps):
 
     def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Awaited:
         """Like `Steps.transaction`. The body is synchronous, and is called in a thread."""
-        return self._tracked(name, StepKind.TRANSACTION, lambda step: self._in_thread(self._transaction, step, body))
+        return self._tracked(
+            name,
+            StepKind.TRANSACTION,
+            lambda step: self._in_thread(self._transaction, step, body, executor=orm_executor()),
+        )
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> Awaited:
         """Like `Steps.sleep`."""
@@ -160,16 +167,13 @@ class AsyncSteps(_Steps):
 
         async def step() -> Any:
             del log.unawaited[token]
-            log.awaiting[token] = asyncio.current_task()
             try:
-                with log.entered(name, number, kind) as entered:
+                with log.entered(name, number, kind) as entered, (current_branches.get() or Branches()).step():
                     return await work(entered)
             except Suspension:
                 while log.in_progress:  # noqa: ASYNC110 - a task group would cancel the overlapping steps
                     await asyncio.sleep(0.01)
                 raise
-            finally:
-                del log.awaiting[token]
 
         coroutine = step()
         log.unawaited[token] = (name, ref(coroutine))
@@ -192,7 +196,7 @@ class AsyncSteps(_Steps):
             with log.running(step):
                 ended = function(*args, **kwargs)
         else:
-            ended = await self._in_thread(call)
+            ended = await self._in_thread(call, executor=orm_executor())
         if not isinstance(ended, StoredStep):
             with log.running(step):
                 value = await ended
@@ -202,11 +206,11 @@ class AsyncSteps(_Steps):
     async def _after_yielding(self, function: Callable[..., Any], *args: Any) -> Any:
         """Yield first, so that an overlapping wait is refused. Awaiting a thread that has finished may not yield."""
         await asyncio.sleep(0)
-        return await self._in_thread(function, *args)
+        return await self._in_thread(function, *args, executor=orm_executor())
 
-    async def _in_thread(self, function: Callable[..., Any], *args: Any) -> Any:
+    async def _in_thread(self, function: Callable[..., Any], *args: Any, executor: Executor | None = None) -> Any:
         """A thread cannot be cancelled, so it finishes and stores its step even if nothing awaits it any more."""
-        thread = asyncio.get_running_loop().run_in_executor(None, copy_context().run, function, *args)
+        thread = asyncio.get_running_loop().run_in_executor(executor, copy_context().run, function, *args)
         thread.add_done_callback(self._log.keep_open())
         return await asyncio.shield(thread)
 

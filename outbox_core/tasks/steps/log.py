@@ -21,7 +21,6 @@ from outbox_core.tasks.steps.values import decode_value, encode_value
 from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
-    from asyncio import Task
     from collections.abc import Callable, Iterable, Iterator
     from weakref import ref
 
@@ -47,7 +46,6 @@ class StepLog:
         self.task = task
         self.identity = identity
         self.in_progress: list[StepKind | None] = []
-        self.awaiting: dict[object, Task[Any] | None] = {}
         self.unawaited: dict[object, tuple[str, ref[Any]]] = {}
         self._steps = {(step.name, step.number): step for step in stored}
         self._known = set(self._steps)
@@ -100,16 +98,10 @@ class StepLog:
             self.in_progress.remove(kind)
             self._lock.notify_all()
 
-    def close(self, *, cancel: bool = False) -> None:
-        """Let no further step begin, and wait for those in progress. Their results could not be stored later.
-
-        With `cancel`, the asyncio tasks that are `awaiting` a step are cancelled first.
-        """
+    def close(self) -> None:
+        """Let no further step begin, and wait for those in progress. Their results could not be stored later."""
         with self._lock:
             self._closed = True
-            for task in list(self.awaiting.values()):
-                if cancel and task is not None:
-                    task.get_loop().call_soon_threadsafe(task.cancel)
             self._lock.wait_for(lambda: not self.in_progress)
 
     def _begin(self, name: str, number: int, kind: StepKind) -> StoredStep:

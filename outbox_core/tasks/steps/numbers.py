@@ -7,7 +7,8 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.event_loop import current_body, in_event_loop
+from outbox_core.effects.coroutines import current_body
+from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:

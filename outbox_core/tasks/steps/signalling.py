@@ -66,7 +66,7 @@ class SignalMethods(OutboxBase):
         text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
         signal = Signal(signal_id, require_name(name, "a signal's name"), text)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
-        within = transaction_of(session)
+        within = transaction_of(session, self)
         sent = SqlSignal(target, signal, tenant_id, current_tenant.get())
         if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
             return
@@ -104,7 +104,7 @@ class SignalMethods(OutboxBase):
         def send(usable: object) -> None:
             self.signal(task_id, name, value, signal_id=signal_id, tenant=tenant, session=usable)
 
-        await self._in_thread(send, transaction_of(session))
+        await self._in_thread(send, transaction_of(session, self))
 
 
 def send_signal(

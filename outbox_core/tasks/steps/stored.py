@@ -64,6 +64,7 @@ class StoredStepLog(StepLog):
         kept = [step for step in set_aside if step.succeeded and step.replay == self._workflow.replay]
         super().__init__(task, identity, [*self._workflow.steps.values(), *kept])
         self.run = run
+        self.has_progressed = False
         self.retries_base = self._workflow.retries_base
         self._is_leaving = is_leaving
         self._transaction = transaction
@@ -124,6 +125,7 @@ class StoredStepLog(StepLog):
         super()._record(step)
         self._set_aside.pop((step.name, step.number), None)
         if step.is_progress:
+            self.has_progressed = True
             self.retries_base = self.run.call.retries
 
     def start_call(self, step: StoredStep, signature: Any) -> StoredStep:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.states import DONE, State
+from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.states import DONE, REROUTE, State
 from outbox_core.worker.celery.request import EffectRequest
 
 if TYPE_CHECKING:
@@ -21,17 +23,27 @@ class BatchRequest(EffectRequest):
         if not self.feeder.sends_events or not self.task.send_events:
             return
         runtime = value.result.ran[1] if value and value.result.ran else 0.0
-        for job in self.work.members:
+        shown = [one.shown for one in (value.result, *value.result.others)] if value else []
+        for job, result in zip_longest(self.work.members, shown):
             settlement = job.settlement
-            if settlement is None:
+            if settlement is None or settlement.edge is REROUTE or settlement.outcome == DropReason.IGNORED:
                 continue
             if settlement.edge is DONE:
-                self._send(job, "task-succeeded", result=None, runtime=runtime)
+                self._send(job, "task-succeeded", result=result, runtime=runtime)
             elif settlement.edge.target is State.DONE and not settlement.error:
                 self._send(job, "task-revoked", terminated=False, signum=None, expired=False)
             else:
                 kind = "task-failed" if settlement.edge.target in {State.FAILED, State.DONE} else "task-retried"
                 self._send(job, kind, exception=settlement.error, traceback=settlement.traceback)
+
+    def terminate_for_operator(self) -> None:
+        """End the run. All its calls are revoked, which their next claims report."""
+        self.cancel(self.feeder.consumer.pool)
+
+    def terminate(self, pool: Any, signal: Any = None) -> None:
+        """End the run, unless that has begun."""
+        if not self.is_cancelled:
+            super().terminate(pool, signal)
 
     def _report(self, reply: Reply) -> None:
         """The tracer has logged each call."""

@@ -59,6 +59,12 @@ def ticks(limits: Limits) -> dict[str, dict[str, object]]:
     }
 
 
+def has_tick_queue(app: Celery) -> bool:
+    """Return False if the broker has fixed queues, and none for ticks. Workers then run the overdue ticks."""
+    fixed = (app.conf.broker_transport_options or {}).get("predefined_queues")
+    return not fixed or (app.conf.task_default_queue + TICKS_SUFFIX).replace(".", "-") in fixed
+
+
 def tick_queue(app: Celery) -> Any:
     """Return the queue of the ticks, registered with the app so that beat and workers declare it alike.
 
@@ -116,6 +122,8 @@ class MessageTask(Task):
     def apply_async(self, *args: Any, producer: Any = None, **options: Any) -> Any:
         """Send a tick to its queue, unless one is still waiting there. Dedicated queues have routes instead."""
         if self.name in _TICK_TASKS and self.app.outbox_installation.dedicated_queues is None:
+            if not has_tick_queue(self.app):  # The scheduler has stored the entry.
+                return self.AsyncResult("skipped")
             queue = tick_queue(self.app)
             if producer is not None and not self._gate.allows(producer, queue.name, self.name, _TICK_TASKS):
                 return self.AsyncResult("skipped")

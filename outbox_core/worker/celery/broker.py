@@ -92,7 +92,7 @@ def consumed_queues(app: Any) -> set[str] | None:
     if app is None:
         return None
     with bounded_connection(app) as connection:
-        if not app.conf.worker_enable_remote_control:
+        if not app.conf.worker_enable_remote_control or not connection.supports_exchange_type("fanout"):
             connection.connect()
             return None
         replies = app.control.inspect(timeout=2, connection=connection).active_queues() or {}

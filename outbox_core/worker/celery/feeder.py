@@ -231,7 +231,7 @@ class PoolFeeder:
     def terminate(self, job: Job) -> None:
         """End and revoke a running job, as `revoke(terminate=True)` does, if the pool can."""
         for request in self._requests_of(job):
-            request.stop_and_revoke()
+            request.terminate_for_operator()
             if self.has_limits or getattr(request.task, "outbox_async", False):
                 _logger.info("Terminating %s[%s] for an operator", request.name, request.id)
             else:

@@ -36,7 +36,7 @@ from outbox_core.tasks.sending.selection import (
 )
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.task import DurableTask
-from outbox_core.worker.celery.beat import register_tasks, tick_queue, ticks
+from outbox_core.worker.celery.beat import has_tick_queue, register_tasks, tick_queue, ticks
 from outbox_core.worker.celery.broker import consumed_queues, missing_settings
 from outbox_core.worker.celery.scope import task_scope
 
@@ -187,13 +187,18 @@ class Installation:
     @cached_property
     def entries(self) -> Entries:
         """The entries that this worker fires."""
-        from outbox_core.tasks.periodic.entries import NOT_DURABLE
+        return self.read_entries()[0]
+
+    def _warn_of_entries(self) -> None:
+        from outbox_core.tasks.periodic.entries import LEFT_TO_BEAT, NOT_DURABLE
+        from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 
         entries, reasons = self.read_entries()
         for name, reason in reasons.items():
-            level = logging.INFO if reason == NOT_DURABLE else logging.WARNING
+            level = logging.INFO if reason in {NOT_DURABLE, LEFT_TO_BEAT} else logging.WARNING
             _logger.log(level, "the entry %r of beat_schedule still depends on beat: %s", name, reason)
-        return entries
+        for warning in entries.warnings:
+            _logger.warning("%s; %s", warning, LEAVE_TO_BEAT)
 
     def _task_scope(self, name: str, run_id: str) -> AbstractContextManager[None]:
         if not self.in_worker:
@@ -290,7 +295,8 @@ class Installation:
         gc.freeze()
 
     def _consume_ticks(self) -> None:
-        self.app.amqp.queues.select_add(tick_queue(self.app))
+        if has_tick_queue(self.app):
+            self.app.amqp.queues.select_add(tick_queue(self.app))
         # Compose sets both variables, because its services run either kind of app.
         if "broker_url" in self.settings.model_fields_set and not os.environ.get("CELERY_BROKER_URL"):
             _logger.warning(
@@ -334,6 +340,7 @@ class Installation:
         if self.in_worker:
             self._log_ready()
             self._warn_of_mistakes()
+            self._warn_of_entries()
 
     def _log_ready(self) -> None:
         database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
@@ -364,7 +371,7 @@ class Installation:
     def _schedule_ticks(self, beat: Any) -> None:
         """Add to the running scheduler, because the application may assign `beat_schedule` after `install`."""
         _report_ready()
-        if beat.app is self.app and self.dedicated_queues is None:
+        if beat.app is self.app and self.dedicated_queues is None and has_tick_queue(self.app):
             entries = ticks(self.settings.limits).values()
             beat.scheduler.update_from_dict({entry["task"]: {**entry, "options": {}} for entry in entries})
 

@@ -1,18 +1,18 @@
 """What beat does under `install(app, periodic=True)`: it leaves the durable entries to the workers.
 
-While `periodic` is being switched on or off, the app's workers are running without it. Beat then fires the stored
-schedules in their place.
+Beat fires the stored schedules of those that no running worker has, as while `periodic` is being switched on or off.
 """
 
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
 from outbox_core.tasks.periodic.entries import entry_key, entry_name, read_entries
-from outbox_core.tasks.periodic.firing import Firing
+from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT, Entries, Firing
 from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.stored import HIDDEN, beat_key, digest
 from outbox_core.tasks.periodic.syncing import EntrySync
@@ -46,14 +46,16 @@ class PeriodicBeat:
         self._firing_since: float | None = None
         self._firing = Firing(outbox.store, outbox.runtime, self._entries)
         self._sent: frozenset[str] = frozenset()
-        self._recorded: frozenset[str] | None = None
+        self._own = replace(self._entries, by_key={})
+        self._recorded: object = None
 
     def start(self) -> None:
         """Take the entries out of the scheduler's sending, and start the thread."""
         wrap_sending(self._scheduler, self._apply_entry, self._apply_async)
         wrap_tick(self._scheduler, self._tick)
-        names = sorted(entry.definition.name for entry in self._entries.by_key.values())
-        _logger.info("workers fire these entries: %s", ", ".join(names) or "none")
+        _logger.info("workers fire these entries: %s", ", ".join(_names(self._entries)) or "none")
+        for warning in self._entries.warnings:
+            _logger.warning("%s; %s", warning, LEAVE_TO_BEAT)
         Loop("checking who fires the periodic tasks", self._step).start()
 
     def _is_left(self, entry: Any) -> bool:
@@ -97,8 +99,8 @@ class PeriodicBeat:
             self._outbox.require_schema()
             self._read_workers(now)
             self._read_at = now
-        if self._listed_at >= 0 and self._sent != self._recorded:
-            self._record(self._sent)
+        if self._listed_at >= 0:
+            self._record()
         if self._firing_since is None:
             return POLL_S
         return min(POLL_S, self._firing.fire(GONE_AFTER + timedelta(seconds=now - self._firing_since)).wait_s)
@@ -113,17 +115,30 @@ class PeriodicBeat:
         if not self._has_taken_over and not workers_fire:
             EntrySync(self._outbox.store, self._outbox.runtime, self._entries).take_over(self._last_runs)
         self._has_taken_over = True
-        if workers_fire or not own:
-            self._firing_since = None
-        elif self._firing_since is None:
-            self._firing_since = now
-            _logger.info("no worker has periodic=True, so beat fires the stored entries until one has")
+        missing = {key: entry for key, entry in self._entries.by_key.items() if digest(key) not in self._of_workers}
+        self._fire_itself(replace(self._entries, by_key=missing if own else {}), now)
 
-    def _record(self, names: frozenset[str]) -> None:
+    def _fire_itself(self, entries: Entries, now: float) -> None:
+        store = self._outbox.store
+        runtime = self._outbox.runtime
+        if entries.by_key:
+            EntrySync(store, runtime, entries).keep()
+        if entries.by_key.keys() == self._own.by_key.keys():
+            return
+        self._own = entries
+        self._firing = Firing(store, runtime, entries)
+        self._firing_since = (self._firing_since or now) if entries.by_key else None
+        _logger.info("beat fires the stored entries that no worker has: %s", ", ".join(_names(entries)) or "none")
+
+    def _record(self) -> None:
         """Tell `doctor` which entries depend on beat."""
         schedules = self._outbox.store.task_schedules
         key = beat_key(self._entries.app)
-        values = {**HIDDEN, "sent_by_beat": sorted(names)[:_MAX_LISTED]}
-        if not schedules.update([({"_id": key}, values)]):
+        values = {**HIDDEN, "sent_by_beat": sorted(self._sent)[:_MAX_LISTED], "fired_by_beat": _names(self._own)}
+        if values != self._recorded and not schedules.update([({"_id": key}, values)]):
             schedules.add(key, values)
-        self._recorded = names
+        self._recorded = values
+
+
+def _names(entries: Entries) -> list[str]:
+    return sorted(entry.definition.name for entry in entries.by_key.values())[:_MAX_LISTED]

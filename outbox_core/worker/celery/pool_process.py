@@ -9,16 +9,20 @@ import signal
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import billiard
-from billiard.common import TERM_SIGNAL
+from billiard.common import EX_SOFTWARE, TERM_SIGNAL
+from celery.utils.log import current_process_index
 
+from outbox_core.common.django_threads import closing_connections
 from outbox_core.effects.cancellation import current_cancellation
 from outbox_core.effects.running import assigned
 from outbox_core.errors import OutboxError
 from outbox_core.events.drain import drain_group
 from outbox_core.tasks.running.handler import Exchange, current_exchange
+from outbox_core.tasks.sending.received import Received, store_received
 from outbox_core.worker.jobs import run_effect
 
 if TYPE_CHECKING:
@@ -48,12 +52,29 @@ def _poll_consumer(outbox: WorkerMethods, tenant_id: str, consumer_id: str) -> o
     return report is not None and report.more
 
 
-POOL_CALLS: Mapping[str, Callable[..., Any]] = {"drain": _drain, "poll_consumer": _poll_consumer}
+def _store_messages(outbox: Any, messages: Sequence[Received]) -> object:
+    return closing_connections(partial(store_received, outbox.tasks.app, messages))
+
+
+def _build_entry(outbox: Any, key: str) -> object:
+    """Return the call of an entry with computed arguments, or the text of the error."""
+    try:
+        return closing_connections(outbox.tasks.app.outbox_installation.entries.by_key[key].build)
+    except Exception as error:  # noqa: BLE001 - the application's functions
+        return str(error) if isinstance(error, OutboxError) else f"{type(error).__name__}: {error}"
+
+
+POOL_CALLS: Mapping[str, Callable[..., Any]] = {
+    "drain": _drain,
+    "poll_consumer": _poll_consumer,
+    "store_messages": _store_messages,
+    "build_entry": _build_entry,
+}
 
 
 @dataclass(frozen=True, slots=True)
 class PoolCall:
-    """Work without an effect that calls user code, and so runs in the pool: a drain, or a consumer's poll.
+    """Work without an effect that calls user code, and so runs in the pool, such as a consumer's poll.
 
     `name` is a key of `POOL_CALLS`. `done` receives the return value, or None if the call failed.
     """
@@ -62,6 +83,11 @@ class PoolCall:
     args: tuple[Any, ...]
     time_limit_s: float
     done: Callable[[Any], None]
+
+    @property
+    def shown_args(self) -> list[str]:
+        """The names among its arguments. The others may hold an application's data."""
+        return [one for one in self.args if isinstance(one, str)]
 
 
 @dataclass
@@ -81,6 +107,8 @@ def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
     """Run one effect."""
     outbox = outboxes[hostname]
     exchange = Exchange(headers)
+    if current_process_index() is not None:
+        job.cancellation.end_process = partial(os._exit, EX_SOFTWARE)
     with _deferring_sigterm, assigned(current_exchange, exchange), assigned(current_cancellation, job.cancellation):
         reply = Reply(run_effect(outbox.tenant, outbox.runtime, job))
     traced = exchange.traced
@@ -94,7 +122,7 @@ def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
 
 
 def run_call(hostname: str, name: str, args: tuple[Any, ...]) -> tuple[object]:
-    """Run a drain or a consumer's poll. Its value is None after an error of the store, which a later tick repeats."""
+    """Run a `PoolCall`. Its value is None after an error of the store, and whoever submitted it repeats it."""
     with _deferring_sigterm:
         try:
             return (POOL_CALLS[name](outboxes[hostname], *args),)

@@ -49,7 +49,7 @@ class Receiver:
     def receive_call(self, call: PoolCall) -> CallRequest:
         """Return the request for a drain or a poll."""
         name = f"outbox.{call.name}"
-        fields = {"id": uuid(), "task": name, "args": list(call.args), "kwargs": {}}
+        fields = {"id": uuid(), "task": name, "args": call.shown_args, "kwargs": {}}
         request: CallRequest = CallRequest.build(self._feeder, call, handler_task(self._tasks.app, name), fields)
         request.hard_limit_s = call.time_limit_s
         return request
@@ -123,7 +123,7 @@ class Receiver:
             request.hard_limit_s = hard.total_seconds() if hard else None
             request.soft_limit_s = soft.total_seconds() if soft else None
         elif hard is not None:
-            request.hard_limit_s = self._last_resort_s(hard, interruptible=feeder.has_processes or task.outbox_async)
+            self._set_last_resort(request, hard, interruptible=feeder.has_processes or task.outbox_async)
 
     def _fail_task(self, handler: Handler, run: ClaimedTask, fields: dict[str, Any], error: Exception) -> Outcome:
         run.follow_ons.clear()
@@ -161,13 +161,14 @@ class Receiver:
         runtime = self._outbox.runtime
         bot = bot_of(runtime, job)
         limit = bot.limit(runtime.limits) if bot else runtime.limits.effect_time_limit
-        request.hard_limit_s = self._last_resort_s(limit, interruptible=self._feeder.has_processes)
+        self._set_last_resort(request, limit, interruptible=self._feeder.has_processes)
         return limit
 
-    def _last_resort_s(self, limit: timedelta, *, interruptible: bool) -> float:
-        """Return when the pool ends a run: KILL_GRACE after its limit if the run is first interrupted from within."""
+    def _set_last_resort(self, request: EffectRequest, limit: timedelta, *, interruptible: bool) -> None:
+        """Set when the pool ends a run: KILL_GRACE after its limit if the run is first interrupted from within."""
         grace = self._outbox.settings.limits.kill_grace if interruptible else timedelta(0)
-        return (limit + grace).total_seconds()
+        request.own_limit_s = limit.total_seconds()
+        request.hard_limit_s = (limit + grace).total_seconds()
 
     def _announce(self, request: EffectRequest) -> None:
         if _logger.isEnabledFor(logging.DEBUG if is_built_in(request.name) else logging.INFO):

@@ -15,7 +15,7 @@ from functools import cache, cached_property
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from billiard.common import TERM_SIGNAL
+from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.exceptions import Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.platforms import signals as platform_signals
@@ -60,6 +60,8 @@ class OutboxRequest(RequestHooks):
 
     hard_limit_s: float | None = None
     soft_limit_s: float | None = None
+    own_limit_s: float | None = None
+    """The hard limit that the running process enforces. It exits if the run's threads continue."""
     pool_result: Any = None
     process: Any = None
     submitted = False
@@ -186,9 +188,12 @@ class OutboxRequest(RequestHooks):
 
     def is_overdue(self) -> bool:
         """Return whether the run has passed its hard time limit, and nothing is ending it."""
-        if not self.hard_limit_s or self._accepted_at is None or self._overdue:
+        return not self._overdue and self._has_run_for(self.hard_limit_s)
+
+    def _has_run_for(self, seconds: float | None) -> bool:
+        if not seconds or self._accepted_at is None:
             return False
-        return time.monotonic() - self._accepted_at > self.hard_limit_s
+        return time.monotonic() - self._accepted_at > seconds
 
     def time_out(self) -> None:
         """End a run whose time limit the pool has lost, or whose greenlet has caught the pool's exception."""
@@ -204,6 +209,12 @@ class OutboxRequest(RequestHooks):
             self.ended = True
         if self._overdue and error is not None:
             error = TimeLimitExceeded(self.hard_limit_s)
+        elif (
+            error is not None
+            and self._has_run_for(self.own_limit_s)
+            and getattr(self.process, "exitcode", None) == EX_SOFTWARE
+        ):
+            error = TimeLimitExceeded(self.own_limit_s)
         try:
             self.conclude(value, error)
         except Exception:
@@ -237,7 +248,7 @@ class OutboxRequest(RequestHooks):
 
 
 class CallRequest(OutboxRequest):
-    """A drain or a consumer's poll."""
+    """The request for a `PoolCall`."""
 
     work: PoolCall
 
@@ -248,7 +259,7 @@ class CallRequest(OutboxRequest):
     def conclude(self, value: Any, error: BaseException | None) -> None:
         """Pass the value, or None after an error, to whoever submitted the call."""
         if error is not None and not self.feeder.is_stopping():
-            _logger.error("%s%s failed: %r", self.name, self.work.args, error)
+            _logger.error("%s%s failed: %r", self.name, self.work.shown_args, error)
         self.work.done(value[0] if error is None else None)
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's signature
@@ -392,6 +403,8 @@ class EffectRequest(OutboxRequest):
         """End the run, and revoke the task once it has ended. Any thread may call this."""
         self._revoking = True
         self._stop(TERMINATE_GRACE_S)
+
+    terminate_for_operator = stop_and_revoke
 
     @property
     def _parameters(self) -> Sequence[str]:

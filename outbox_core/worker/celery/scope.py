@@ -7,10 +7,9 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery, Task, signals, states
+from celery import Celery, Task, signals
 
-from outbox_core.errors import RetryLater
-from outbox_core.tasks.own_tasks import own_class
+from outbox_core.tasks.own_tasks import own_class, task_signals
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,7 +26,7 @@ def task_scope(app: Celery, name: str, run_id: str) -> Iterator[None]:
         if isolation_scope := getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None):
             stack.enter_context(isolation_scope())
         if signals.task_prerun.receivers or signals.task_postrun.receivers:
-            stack.enter_context(_task_signals(handler_task(app, name), run_id))
+            stack.enter_context(task_signals(handler_task(app, name), run_id, {}))
         yield
 
 
@@ -37,21 +36,3 @@ def handler_task(app: Celery, name: str) -> Any:
     task = type("Handler", (own_class(app, Task),), {"name": name})()
     task.bind(app)
     return task
-
-
-@contextmanager
-def _task_signals(task: Any, run_id: str) -> Iterator[None]:
-    call = {"sender": task, "task": task, "task_id": run_id, "args": (), "kwargs": {}}
-    state = states.SUCCESS
-    result = None
-    task.push_request(id=run_id, task=task.name, args=(), kwargs={}, delivery_info={}, called_directly=False)
-    try:
-        signals.task_prerun.send(**call)
-        yield
-    except BaseException as error:
-        state = states.RETRY if isinstance(error, RetryLater) else states.FAILURE
-        result = error
-        raise
-    finally:
-        signals.task_postrun.send(**call, retval=result, state=state)
-        task.pop_request()

@@ -16,12 +16,14 @@ from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.celery.broker import trim_queue
 from outbox_core.worker.celery.control import extend_panel
 from outbox_core.worker.celery.feeder import PoolFeeder, is_requested
+from outbox_core.worker.celery.intake import Intake
 from outbox_core.worker.celery.internals import (
     survive_outages,
 )
 from outbox_core.worker.celery.outage import connect_while_serving
 from outbox_core.worker.loop import IDLE, Loop
 from outbox_core.worker.service import WorkerService
+from outbox_core.worker.upkeep.scheduler import computed_in_pool
 
 if TYPE_CHECKING:
     from outbox_core.worker.celery.install import Installation
@@ -43,6 +45,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         self._service: WorkerService | None = None
         self._trimmer = Loop("trimming the hint queues of earlier releases", self._trim, on_demand=True)
         consumer.outbox_service = None
+        consumer.outbox_intake = Intake(consumer, self._feeder)
 
     def start(self, consumer: Any) -> None:
         """Start the dispatcher, unless the worker has only reconnected."""
@@ -50,7 +53,10 @@ class DispatcherStep(bootsteps.StartStopStep):
             return
         feeder = self._feeder
         has_keys = any(bot.flow.ordering_key for bot in registry)
-        service = WorkerService(self._create_outbox, feeder, drain_in_pool=has_keys, entries=self._installation.entries)
+        entries = self._installation.entries
+        if feeder.has_processes:
+            entries = computed_in_pool(entries, feeder)
+        service = WorkerService(self._create_outbox, feeder, drain_in_pool=has_keys, entries=entries)
         self._service = consumer.outbox_service = service
         feeder.start(service.dispatcher)
         survive_outages(consumer, feeder.flush_pool, self._reconnect)

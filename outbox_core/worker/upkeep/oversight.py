@@ -72,14 +72,14 @@ class Oversight:
             return
         slow = self._held.unfinished_since(now - _TERMINATE_CHECK_S)
         self._terminated.intersection_update(slow)
-        # Terminating one call of a batch must not end the others.
-        jobs = [job for job in slow if job.effect.call is not None and not job.others and job not in self._terminated]
+        jobs = [job for job in slow if job.effect.call is not None and job not in self._terminated]
         if not jobs:
             return
         self._checked_at = now
-        claims = self._finder.terminated_claims([job.effect.effect_id for job in jobs])
+        claims = self._finder.terminated_claims([one.effect.effect_id for job in jobs for one in job.members])
         for job in jobs:
-            if claims.get(job.effect.effect_id) != job.claim_id:
+            # Terminating one call of a batch must not end the others.
+            if any(claims.get(one.effect.effect_id) != job.claim_id for one in job.members):
                 continue
             self._terminated.add(job)
             if self._held.give_up_if_waiting(job):  # The next claim drops it.

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import math
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.model import NewTask
 from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
+from outbox_core.errors import DefinitiveError, UnreachableError
 from outbox_core.tasks.periodic.firing import Firing
 from outbox_core.tasks.periodic.syncing import EntrySync
+from outbox_core.worker.celery.pool_process import PoolCall
 from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
@@ -21,10 +26,12 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
     from outbox_core.stores.mongo.polling import DueSchedule, Polled
     from outbox_core.tasks.periodic.firing import Entries
+    from outbox_core.worker.pool import Pool
 
 _TURN_S = 0.1
 """Workers try in turn, this far apart, so that usually only one reads and writes."""
 
+_COMPUTING_S = 600.0
 _LAST_TURN = 6
 _OUTAGE_S = 30.0
 """A longer time without a successful poll is an outage. An election is shorter."""
@@ -116,3 +123,21 @@ def _up_since(workers: Sequence[Worker], since: datetime) -> datetime:
         if worker.seen_at + (timedelta(0) if worker.stopped else RECORD_INTERVAL * 1.1) >= since:
             since = min(since, worker.started_at)
     return since
+
+
+def computed_in_pool(entries: Entries, pool: Pool) -> Entries:
+    """Return entries whose arguments the pool computes. Processes that are forked later must inherit no connection."""
+
+    def build(key: str) -> NewTask:
+        built: Future[NewTask | str | None] = Future()
+        pool.submit([PoolCall("build_entry", (key,), _COMPUTING_S, built.set_result)])
+        while not pool.is_stopping() and not wait([built], POLL_S).done:
+            pass
+        if pool.is_stopping():
+            raise UnreachableError("the worker is stopping")
+        if isinstance(call := built.result(), NewTask):
+            return call
+        raise DefinitiveError(call or "the process that computed its arguments has ended")
+
+    by_key = {key: one._replace(build=partial(build, key)) if one.build else one for key, one in entries.by_key.items()}
+    return replace(entries, by_key=by_key)

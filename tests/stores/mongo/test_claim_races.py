@@ -26,8 +26,8 @@ def claim_that_a_rival_forestalls(
     look = effects._candidates
     rivals: list[Claim] = []
 
-    def look_and_stall(limit: int, queue: str, **options: Any) -> Any:
-        found = look(limit, queue, **options)
+    def look_and_stall(*args: Any, **options: Any) -> Any:
+        found = look(*args, **options)
         rivals.append(claim(quick, size, LEASE, "rival"))
         return found
 

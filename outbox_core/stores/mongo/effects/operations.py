@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import join_key
+from outbox_core.common.ids import TASKS, join_key
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.states import State
@@ -79,9 +79,12 @@ class Operations(EffectCollections):
             return {}
         group = {"event": {"$eq": ["$kind", DEAD_EVENT]}, "name": "$bot_id", "error_class": "$error_class"}
         counted: Counter[LetterGroup] = Counter()
-        for group_key, count in dead_groups(self._effects, query, "updated_at", filters, group):
-            kind = LetterKind.EVENT if group_key["event"] else LetterKind.EFFECT
-            counted[group_of(kind, group_key)] += count
+        # The index covers the count of a subscription's launches, but not that of its tasks.
+        parts = [{**query, "sub_id": TASKS, **part} for part in query.pop("$or")] if filters.sub_id else [query]
+        for part in parts:
+            for group_key, count in dead_groups(self._effects, part, "updated_at", filters, group):
+                kind = LetterKind.EVENT if group_key["event"] else LetterKind.EFFECT
+                counted[group_of(kind, group_key)] += count
         return counted
 
     def limiter(self, bot_id: str) -> Limiter | None:

@@ -1,0 +1,122 @@
+"""The asyncio tasks and threads that one run has started, and which of them end with it."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cache
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from concurrent.futures import Future
+
+    Task = asyncio.Task[Any]
+
+current_branches: ContextVar[Branches | None] = ContextVar("outbox_branches", default=None)
+
+_CHECK_S = 0.01
+_log = logging.getLogger("outbox.run")
+
+
+class Branches:
+    """`threads` has the asyncio task that has started each unfinished call in a thread.
+
+    After `end`, `awaited_threads` are those that must not overlap a retry.
+    """
+
+    def __init__(self) -> None:
+        self.threads: dict[Future[Any], Task | None] = {}
+        self.awaited_threads: list[Future[Any]] = []
+        self.is_interrupted = False
+        self._parents: WeakKeyDictionary[Task, Task | None] = WeakKeyDictionary()
+        self._in_steps: list[Task | None] = []
+        self._body: Task | None = None
+        self._is_ending = False
+
+    def begin(self) -> None:
+        """Make the current asyncio task the run's body."""
+        self._body = asyncio.current_task()
+        current_branches.set(self)
+
+    def add(self, task: Task) -> None:
+        """Note a task that the current one has created."""
+        if self._body is not None:
+            self._parents[task] = asyncio.current_task(task.get_loop())
+
+    def interrupt(self) -> None:
+        """Cancel the body and its steps, once. A second cancellation would end their clean-up."""
+        if self._body is not None and not self.is_interrupted and not self._is_ending:
+            self._body.cancel()
+        self.is_interrupted = True
+
+    @contextmanager
+    def step(self) -> Iterator[None]:
+        """Let a step finish even if the body ends meanwhile."""
+        if self._is_ending:
+            raise asyncio.CancelledError
+        task = asyncio.current_task()
+        self._in_steps.append(task)
+        try:
+            yield
+        finally:
+            self._in_steps.remove(task)
+
+    async def end(self, *, has_failed: bool) -> None:
+        """Wait for the steps in progress. After a failure, also cancel and await what `gather` has left running."""
+        self._is_ending = True
+        while (ending := self._abandoned() if has_failed else []) or self._in_steps:
+            spared = set() if self.is_interrupted else {one for task in self._in_steps for one in self._lineage(task)}
+            for task in (*ending, *self._in_steps):
+                if task is not None and task not in spared and not task.cancelling():
+                    task.cancel()
+            await asyncio.sleep(_CHECK_S)
+        if has_failed:
+            for task in list(self._parents):
+                if not task.done() and not task.cancelling():
+                    _warn_of_survivor(getattr(task.get_coro(), "__qualname__", ""))
+            self.awaited_threads = [one for one, task in self.threads.copy().items() if self._has_ended(task)]
+        self._body = None
+        self._parents.clear()
+
+    def _has_ended(self, task: Task | None) -> bool:
+        return task is not None and (task is self._body or task.done())
+
+    def _lineage(self, task: Task | None) -> Iterator[Task]:
+        while task is not None:
+            yield task
+            task = self._parents.get(task)
+
+    def _abandoned(self) -> list[Task]:
+        """The branches of a task that goes on, such as a shared client's, are left to it."""
+        left = [task for task in list(self._parents) if not task.done() and _is_left_by_gather(task)]
+        return [task for task in left if all(map(self._has_ended, self._lineage(self._parents[task])))]
+
+
+def _is_left_by_gather(task: asyncio.Future[Any]) -> bool:
+    """Return whether nothing awaits a task but a `gather` that has ended. Asyncio has no public way to tell."""
+    is_gathered = False
+    for callback, _context in getattr(task, "_callbacks", None) or ():
+        if getattr(callback, "__qualname__", "").startswith("gather."):
+            outer = inspect.getclosurevars(callback).nonlocals.get("outer")
+            if outer is None or not (outer.done() or _is_left_by_gather(outer)):
+                return False
+            is_gathered = True
+        elif isinstance(getattr(callback, "__self__", None), asyncio.Task):
+            return False
+        elif getattr(getattr(callback, "func", callback), "__module__", "") == asyncio.tasks.__name__:
+            return False  # `shield`, `wait` or `wait_for`.
+    return is_gathered
+
+
+@cache
+def _warn_of_survivor(name: str) -> None:
+    _log.warning(
+        "the asyncio task %s continues after the run that started it has failed, and may overlap a retry; "
+        "start it in a TaskGroup or, if runs share it, in the lifespan",
+        name,
+    )

@@ -1,0 +1,65 @@
+"""Check that a server has what the outbox needs. Services that imitate MongoDB, such as DocumentDB, may not."""
+
+from __future__ import annotations
+
+import re
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from pymongo.errors import OperationFailure
+
+from outbox_core.errors import ConfigurationError
+from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET, is_stand_in
+from outbox_core.stores.mongo.errors import REFUSALS, translated
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from pymongo.database import Database
+
+_OLDEST_SERVER = (6, 0)
+_UNSUPPORTED = re.compile(
+    r"(?i)not (yet )?(support|implement)|unsupported|unrecognized|undefined variable|no such command"
+)
+_ADVICE = "use MongoDB 6.0 or newer, or Atlas; imitations such as DocumentDB and Cosmos DB are not supported"
+_VERSIONS = "schema_versions"
+_STAGES: list[dict[str, Any]] = [
+    {"$documents": [{"now": "$$NOW"}]},
+    {"$lookup": {"from": _VERSIONS, "localField": "now", "foreignField": "_id", "pipeline": [], "as": "found"}},
+    {"$unionWith": {"coll": _VERSIONS, "pipeline": [{"$limit": 1}]}},
+    {"$facet": {"all": [{"$limit": 1}]}},
+]
+
+
+@contextmanager
+def required_features() -> Iterator[None]:
+    """Translate the block's errors, with ConfigurationError for a command that the server does not support."""
+    with translated():
+        try:
+            yield
+        except OperationFailure as error:
+            text = str(error).partition(", full error")[0]
+            if _UNSUPPORTED.search(text):
+                raise ConfigurationError(
+                    f"the server lacks a feature that the outbox needs ({text:.200}); {_ADVICE}"
+                ) from None
+            raise
+
+
+def require_fit(database: Database[dict[str, Any]]) -> None:
+    """Raise ConfigurationError if the server is too old, has no transactions, or lacks another feature."""
+    with required_features():
+        hello = database.command("hello")
+        version = tuple(database.client.server_info()["versionArray"][:2])
+        if "setName" not in hello and hello.get("msg") != "isdbgrid":
+            raise ConfigurationError(NOT_A_REPLICA_SET)
+        if version < _OLDEST_SERVER:
+            raise ConfigurationError(f"MongoDB {version[0]}.{version[1]} is too old; 6.0 or newer is needed")
+        if is_stand_in(database):
+            return
+        try:
+            database.aggregate(_STAGES).close()
+            database[_VERSIONS].update_one({"_id": {"$in": []}}, [{"$set": {"now": "$$NOW"}}])  # It matches nothing.
+        except OperationFailure as error:
+            if error.code not in REFUSALS:  # Privileges are checked separately.
+                raise

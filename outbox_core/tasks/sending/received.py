@@ -1,0 +1,89 @@
+"""Store the calls that another program has sent as broker messages."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from celery.app.task import Context
+
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.events.transaction import retry_transaction
+from outbox_core.tasks.headers import custom_headers
+from outbox_core.tasks.sending.calls import build_call
+from outbox_core.tasks.sending.publishing import Publication, argument_reprs
+from outbox_core.tasks.sending.routing import own_router
+from outbox_core.tasks.sending.send import copies_results
+from outbox_core.tasks.serialization import decode_message
+from outbox_core.tasks.sql.relay import enqueue_relayed
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.effects.model import NewTask
+
+_logger = logging.getLogger("outbox.run")
+
+
+class Received(NamedTuple):
+    """A message for a task. `text` has the fields of its request, encoded by `serializer`."""
+
+    task_name: str
+    queue: str
+    serializer: str
+    text: str
+
+
+def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
+    """Store messages in order. Returns for each why it cannot be stored, or "". Raises TransientError."""
+    calls = []
+    problems = []
+    for message in messages:
+        try:
+            calls.append(_call(app, message))
+            problems.append("")
+        except Exception as error:  # noqa: BLE001 - decoders are user code
+            problems.append(f"{type(error).__name__}: {error}")
+    if not calls:
+        return problems
+    outbox = app.outbox
+    write = partial(enqueue_relayed, outbox.store, outbox.runtime, calls)
+    for task_id in retry_transaction(outbox.tenant(DEFAULT_TENANT), outbox.runtime, write).duplicates:
+        _logger.warning("the message for task %s is ignored, because a call with its id is stored already", task_id)
+    return problems
+
+
+def _call(app: Any, message: Received) -> NewTask:
+    task = app.tasks[message.task_name]
+    fields = decode_message(message.text, app, message.serializer)
+    nested = {"headers": fields["headers"]} if "headers" in fields else {}
+    options = {
+        **Context(fields).as_execution_options(),
+        **{name: fields.get(name) for name in ("eta", "ignore_result")},
+        **_own_reprs(app, fields),
+        "headers": {**custom_headers(fields), **nested},
+        "priority": fields["delivery_info"]["priority"],
+        "queue": message.queue,
+        "serializer": message.serializer,
+        "router": own_router(app),
+    }
+    publication = Publication(task)
+    publication.is_observed = False  # Its sender has sent the signals.
+    build = partial(build_call, task, DEFAULT_TENANT, fields["args"], fields["kwargs"], publication=publication)
+    try:
+        call = build(options)
+    except Exception as error:  # noqa: BLE001 - key functions are user code
+        own_key = fields["id"] if task.outbox_flow.ordering_key else None
+        call = build({**options, "ordering_key": own_key}, chosen_id=True)
+        _logger.error("task %s[%s] is stored without its key, which raised %r", task.name, call.task_id, error)  # noqa: TRY400 - one line
+    if call.unique:
+        call = replace(call, unique=replace(call.unique, copies_result=copies_results(task, options)))
+    return replace(call, relayed=True)  # As after a SQL transaction, its sender has an id, and may have revoked it.
+
+
+def _own_reprs(app: Any, fields: dict[str, Any]) -> dict[str, str]:
+    """Return `argsrepr` and `kwargsrepr` if the sender has chosen them. Celery's own would show secrets."""
+    usual = [argument_reprs(app, kind(fields["args"]), fields["kwargs"]) for kind in (tuple, list)]
+    return {name: fields[name] for name in usual[0] if fields.get(name) not in (None, *(one[name] for one in usual))}

@@ -1,0 +1,125 @@
+"""Store the broker messages of tasks with a limit, key or batch, and acknowledge them only then."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from celery.worker import state, strategy
+
+from outbox_core.common.ids import task_bot_id
+from outbox_core.common.limits import MAX_CANVAS_BYTES
+from outbox_core.tasks.internals import serializer_name
+from outbox_core.tasks.sending.received import Received
+from outbox_core.tasks.sending.routing import delivered_queue
+from outbox_core.tasks.sending.selection import warn_once
+from outbox_core.tasks.serialization import encode_message
+from outbox_core.worker.celery.pool_process import PoolCall
+from outbox_core.worker.loop import POLL_S
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.worker.pool import Pool
+
+_MAX_AT_ONCE = 100
+_TIME_LIMIT_S = 120.0
+_logger = logging.getLogger("outbox.dispatcher")
+
+
+class _Waiting(NamedTuple):
+    message: Received
+    acknowledge: Callable[[], None]
+    run_as_message: Callable[[], None]
+
+
+class Intake:
+    """Key functions are application code, so the pool stores the calls. One group at a time keeps their order."""
+
+    def __init__(self, consumer: Any, pool: Pool) -> None:
+        self._consumer = consumer
+        self._pool = pool
+        self._waiting: list[_Waiting] = []
+        self._lock = threading.Lock()
+
+    def receive(self, task: Any, handle: Callable[..., None], message: Any, body: Any, ack: Any, *rest: Any) -> None:
+        """Take a message, or pass it to Celery's handler."""
+        run_as_message = partial(handle, message, body, ack, *rest)
+        received = self._read(task, message, body) if self._must_store(task) else None
+        if received is None:
+            run_as_message()
+            return
+        with self._lock:
+            self._waiting.append(
+                _Waiting(received, partial(ack, _logger, self._consumer.connection_errors), run_as_message)
+            )
+            if len(self._waiting) == 1:
+                self._submit()
+
+    def _must_store(self, task: Any) -> bool:
+        service = self._consumer.outbox_service
+        if service is None or service.dispatcher is None or task.name.startswith("outbox."):
+            return False
+        has_key = task.outbox_flow.ordering_key or task.outbox_unique.unique_key or task.outbox_unique.debounce
+        return bool(has_key or service.outbox.runtime.quota(task_bot_id(task.name)))
+
+    def _read(self, task: Any, message: Any, body: Any) -> Received | None:
+        queue = delivered_queue(task.app, message.delivery_info or {})
+        try:
+            fields = _fields(message, body)
+            if fields["id"] in state.revoked:
+                return None
+            if queue is None or any(map(fields.get, ("chain", "group", "chord"))):
+                _warn(task.name, "it is a broadcast, or a member of a canvas that was sent without the outbox")
+                return None
+            serializer = serializer_name(message.content_type)
+            return Received(task.name, queue, serializer, encode_message(fields, serializer, MAX_CANVAS_BYTES))
+        except Exception as error:  # noqa: BLE001 - Celery's handler reports a malformed message
+            _warn(task.name, f"it cannot be stored ({type(error).__name__})")
+            return None
+
+    def _submit(self) -> None:
+        messages = [one.message for one in self._waiting[:_MAX_AT_ONCE]]
+        self._pool.submit([PoolCall("store_messages", (messages,), _TIME_LIMIT_S, self._on_stored)])
+
+    def _on_stored(self, problems: Sequence[str] | None) -> None:
+        if problems is None:
+            retry = threading.Timer(POLL_S, self._submit)  # Celery clears its own timer when it loses the broker.
+            retry.daemon = True
+            retry.start()
+            return
+        with self._lock:
+            ended = self._waiting[: len(problems)]
+            del self._waiting[: len(problems)]
+            if self._waiting:
+                self._submit()
+        for one, problem in zip(ended, problems, strict=True):
+            if problem:
+                _warn(one.message.task_name, f"it cannot be stored ({problem})")
+                self._consumer.call_soon(one.run_as_message)
+            else:
+                one.acknowledge()
+
+
+def _fields(message: Any, body: Any) -> dict[str, Any]:
+    """Return the fields of a request, from a message of either of Celery's protocols."""
+    payload = message.payload
+    headers = message.headers
+    if isinstance(payload, dict):
+        convert = strategy.hybrid_to_proto2 if "args" in payload else strategy.proto1_to_proto2
+        payload, headers, *_ = convert(message, dict(body or payload))
+    args, kwargs, embedded = payload
+    return {
+        **headers,
+        **(embedded or {}),
+        "args": args,
+        "kwargs": kwargs,
+        "reply_to": message.properties.get("reply_to"),
+        "delivery_info": {"priority": message.properties.get("priority") or None},
+    }
+
+
+def _warn(name: str, reason: str) -> None:
+    warn_once(f"task {name}: a broker message runs outside its limit, key or batch, because {reason}")

@@ -1,0 +1,78 @@
+"""What an async task has started, when its run fails."""
+
+import asyncio
+import time
+
+import pytest
+
+from outbox_core.effects.coroutines import run_coroutine
+
+pytestmark = pytest.mark.promise("T22")
+
+
+async def refuse():
+    await asyncio.sleep(0.02)
+    raise OSError
+
+
+@pytest.mark.parametrize("start", [lambda branch: branch, asyncio.create_task, asyncio.gather])
+def test_the_other_branches_and_their_threads_end_before_the_run(start):
+    ended = []
+
+    async def pay():
+        try:
+            await asyncio.to_thread(lambda: time.sleep(0.2) or ended.append("thread"))
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.05)
+            ended.append("branch")
+
+    async def body():
+        await asyncio.gather(start(pay()), refuse())
+
+    with pytest.raises(OSError, match=r"^$"):
+        run_coroutine(body())
+    assert sorted(ended) == ["branch", "thread"]
+
+
+def test_the_tasks_of_a_shared_client_continue(caplog):
+    closing = asyncio.Event()
+    started = []
+
+    async def keep_alive(token):
+        return await asyncio.gather(closing.wait(), token)
+
+    async def body():
+        token = asyncio.create_task(closing.wait())
+        started.append(asyncio.create_task(keep_alive(token)))
+        await asyncio.gather(token, refuse())
+
+    async def close():
+        closing.set()
+        return await started[0]
+
+    with pytest.raises(OSError, match=r"^$"):
+        run_coroutine(body())
+    assert run_coroutine(close()) == [True, True]
+    assert "keep_alive continues after the run" in caplog.text
+
+
+def test_a_step_in_progress_finishes_and_the_rest_of_its_branch_is_cancelled(app, kit):
+    done = []
+
+    async def charge():
+        await asyncio.sleep(0.1)
+        done.append("charged")
+
+    @app.task(name="pay", bind=True, autoretry_for=(OSError,))
+    async def pay(self):
+        async def branch():
+            await asyncio.wait_for(self.step.run("charge", charge), 30)
+            await asyncio.sleep(0 if self.request.retries else 30)
+            done.append("mailed")
+
+        await asyncio.gather(branch(), asyncio.sleep(0) if self.request.retries else refuse())
+
+    result = pay.delay()
+    kit.run_to_the_end()
+    assert (result.state, done) == ("SUCCESS", ["charged", "mailed"])
