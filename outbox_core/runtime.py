@@ -103,6 +103,11 @@ class Runtime:
             return quota
         return _of_each_tenant(bot_id) if flow.batch else None
 
+    def declared_batches(self) -> dict[str, tuple[int, float]]:
+        """Return the size and the wait in seconds of the batches of this process's bots and tasks."""
+        batches = {bot_id: self.flow(bot_id).batch for bot_id in (*self.bots.ids(), *self.tasks.keys())}
+        return {bot_id: (one.size, one.wait_for.total_seconds()) for bot_id, one in batches.items() if one}
+
     def declared_quotas(self) -> dict[str, Quota]:
         """Return the limits that this process's code gives to its bots and tasks, by their ids."""
         flows = {bot_id: self.flow(bot_id) for bot_id in (*self.bots.ids(), *self.tasks.keys())}

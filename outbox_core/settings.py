@@ -26,7 +26,7 @@ from pydantic import BeforeValidator, Field, InstanceOf, PrivateAttr, SecretStr,
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
 from outbox_core.common.ids import is_id
-from outbox_core.common.limits import DONE_TTL, Limits
+from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION, Limits
 from outbox_core.common.limits import parse_duration as parse_duration  # noqa: PLC0414 - public since release 0.1.0
 from outbox_core.common.redaction import safe_repr
 from outbox_core.errors import ConfigurationError
@@ -81,6 +81,22 @@ def _retention(value: object, example: str = "90d") -> object:
         raise ValueError(
             f"must be off, or a duration above 0 with a unit such as d or w, up to ten years; use for example {example}"
         )
+    return duration
+
+
+def parse_task_retention(value: object) -> timedelta:
+    """Read how long a finished task is kept. Raises ValueError."""
+    with suppress(ValueError):
+        duration = _retention(value)
+        if isinstance(duration, timedelta) and SHORTEST_RETENTION <= duration <= DONE_TTL:
+            return duration
+    raise ValueError(f"{value!r:.40} must be a duration with a unit, from 1h to 7d, such as 12h")
+
+
+def _failed_retention(value: object) -> object:
+    duration = _retention(value, "30d")
+    if isinstance(duration, timedelta) and duration < SHORTEST_RETENTION:
+        raise ValueError("must be at least 1h, or off; use for example 30d")
     return duration
 
 
@@ -300,6 +316,8 @@ class Settings(BaseSettings):
     webhook_allow_private: Annotated[tuple[str, ...], NoDecode, BeforeValidator(_allow_private)] = ()
     log_format: Annotated[str, _one_of("plain", "console", "json")] = "plain"
     traces: Annotated[str, _one_of("off", "app", "env")] = "off"
+    task_retention: Annotated[timedelta, BeforeValidator(parse_task_retention)] = DONE_TTL
+    failed_retention: Annotated[timedelta | None, BeforeValidator(_failed_retention)] = None
     event_retention: Annotated[timedelta | None, BeforeValidator(_retention)] = None
     audit_retention: Annotated[timedelta | None, BeforeValidator(_audit_retention)] = None
     health_file: str = ""

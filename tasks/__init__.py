@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import module_from_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +23,21 @@ def _applications_folders() -> list[str]:
     """Return the other `tasks` folders on the path that have modules but no `__init__.py`, which this package hides."""
     folders = (Path(entry, "tasks").absolute() for entry in sys.path)
     return [str(one) for one in folders if not (one / "__init__.py").exists() and next(one.glob("**/*.py"), None)]
+
+
+def _applications_module() -> ModuleSpec | None:
+    """Find another `tasks` that this package hides, as one in an editable install."""
+    path = [
+        entry
+        for entry in sys.path
+        if not Path(entry, "tasks", "transport.py").exists() or not Path(entry, "outbox_core").exists()
+    ]
+    specs = (
+        finder.find_spec(__name__, path if finder is PathFinder else None)
+        for finder in sys.meta_path
+        if hasattr(finder, "find_spec")
+    )
+    return next((spec for spec in specs if spec and spec.origin and spec.origin != __file__), None)
 
 
 def _load() -> None:
@@ -48,5 +65,8 @@ def __getattr__(name: str) -> Any:  # noqa: ANN401 - each name has its own type,
 
 _folders = _applications_folders()
 __path__[:0] = _folders
-if not _folders:
+if (_spec := _applications_module()) and _spec.loader:
+    sys.modules[__name__] = module_from_spec(_spec)
+    _spec.loader.exec_module(sys.modules[__name__])
+elif not _folders:
     _load()

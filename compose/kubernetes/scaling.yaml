@@ -1,5 +1,4 @@
-# Adds a worker for every 200 durable tasks that are due. The broker's queue length does not show those.
-# Delayed, limited, blocked and paused work is not counted, because more workers would not speed it up.
+# Runs enough workers for the durable tasks that are running or could start. The broker's queue length does not show those.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -13,8 +12,8 @@ spec:
       metadata:
         serverAddress: http://prometheus.monitoring:9090
         # kustomization.yaml replaces the namespace with its own.
-        query: sum(max by (queue) (outbox_due_effects{namespace="outbox"}))
-        threshold: "200"
+        query: sum(max by (queue) (outbox_wanted_processes{namespace="outbox"}))
+        threshold: "4" # The --concurrency of one worker.
         ignoreNullValues: "false" # A missing metric must not look like an empty backlog.
     # Ordinary tasks wait in the broker. To scale on them too, add a trigger for each queue, such as this for Redis:
     # - type: redis

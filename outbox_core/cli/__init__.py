@@ -24,6 +24,7 @@ _TASK_COMMANDS = {
     "probe": "outbox_core.cli.probe:probe",
     "metrics": "outbox_core.cli.monitoring:metrics",
     "restored": "outbox_core.cli.deployment:restored",
+    "erase-tenant": "outbox_core.cli.erasing:erase_tenant",
 }
 _EVENT_COMMANDS = {
     "pause": "outbox_core.cli.pausing:pause",

@@ -8,6 +8,9 @@ import signal
 import sys
 from typing import TYPE_CHECKING
 
+import click
+
+from outbox_core.common.terminal import say
 from outbox_core.effects.dead_letters import MAX_RATE
 from outbox_core.errors import InvalidInputError
 
@@ -16,6 +19,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.dead_letters import SettleReport
 
+_LINE_EVERY = 5_000
 _RATE = re.compile(r"([0-9]{1,6})(?:/s)?", re.ASCII)
 
 
@@ -37,6 +41,13 @@ def ctrl_c() -> Iterator[Callable[[], bool]]:
             signal.signal(number, handler)
 
 
+def confirm(verb: str, what: str, done: str) -> None:
+    """Ask before a change. Raises InvalidInputError if nobody can answer."""
+    if not sys.stdin.isatty():
+        raise InvalidInputError(f"{what} would be {done}; add --yes to go ahead")
+    click.confirm(f"{verb.title()} {what}?", abort=True, err=True)
+
+
 def parse_rate(text: str) -> int:
     """Read the value of --rate."""
     read = _RATE.fullmatch(text.strip())
@@ -47,9 +58,17 @@ def parse_rate(text: str) -> int:
 
 @contextlib.contextmanager
 def progress_bar(label: str, total: Callable[[], int], *, hidden: bool) -> Iterator[Callable[[SettleReport], None]]:
-    """Show a progress bar if stderr is a terminal."""
+    """Show a progress bar if stderr is a terminal, and otherwise a line now and then."""
+    shown = 0
+
+    def show_line(report: SettleReport) -> None:
+        nonlocal shown
+        if report.seen >= shown + _LINE_EVERY and not hidden:
+            shown = report.seen
+            say(f"{label}: {shown:,} done")
+
     if hidden or not sys.stderr.isatty():
-        yield lambda _report: None
+        yield show_line
         return
     from rich.console import Console  # noqa: PLC0415 - keep Celery startup fast
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415

@@ -39,7 +39,7 @@ _OWN_APP = "if you use install(app), run `celery -A APP outbox doctor` instead"
 @click.option("--check", is_flag=True, help="Only count pending migrations; exit with 1 if there are any.")
 @click.option("--sql", is_flag=True, help="Only print the PostgreSQL migrations as a script, without connecting.")
 @click.option("--shard", is_flag=True, help="Also shard the large collections by tenant.")
-@click.option("--roles", is_flag=True, help="Also create or update the application, worker and monitor roles.")
+@click.option("--roles", is_flag=True, help="Also create or update the application, worker, monitor and eraser roles.")
 @json_option
 @click.pass_context
 def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bool, as_json: bool) -> None:
@@ -152,6 +152,8 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     schedules        with periodic=True: the entries that depend on beat
     subscriptions    with on=: a subscription that is not stored or active
     alarms           active alarms
+    storage          the size now, and at the last hour's rate
+    going back       what needs the outbox, or that install can be removed
     relay            with PostgreSQL: an unreachable server, a missing table
                      or privilege, or calls that have waited ten seconds
     queues           an unreachable broker, or queues in use without a worker
@@ -160,13 +162,22 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     \b
     JSON: {"ok": BOOL, "checks": [{"check", "status", "text", "fix"}]}
     """  # noqa: D301 - click's no-wrap marker
+    from outbox_core.tasks.dependencies import dependencies  # noqa: PLC0415 - only doctor needs Celery
+
     import_from_here()
     app = celery_app() or _default_app(ctx)
     app.loader.import_default_modules()
     installation = app.outbox_installation
     periodic = installation.read_entries() if installation.is_periodic else None
     without_workers = partial(installation.without_workers, own=True)
-    checks = Doctor(app.outbox, role, without_workers, installation.missing_settings, periodic)
+    checks = Doctor(
+        app.outbox,
+        role,
+        without_workers,
+        installation.missing_settings,
+        periodic,
+        None if installation.dedicated_queues else dependencies(app),
+    )
     with closing(app.outbox):
         results = {name: result._replace(text=redact(result.text)) for name, result in checks.results()}
     if not celery_app() and installation.dedicated_queues:

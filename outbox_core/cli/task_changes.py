@@ -1,14 +1,13 @@
-"""`outbox tasks retry`, `run`, `cancel` and `terminate`."""
+"""`outbox tasks retry`, `run`, `cancel`, `terminate`, `move` and `erase`."""
 
 from __future__ import annotations
 
-import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.bulk import ctrl_c, parse_rate, progress_bar
+from outbox_core.cli.bulk import confirm, ctrl_c, parse_rate, progress_bar
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import by_or_login_option, json_option, require_why, stacked
 from outbox_core.cli.output import counted, echo, fields_of, print_json
@@ -16,6 +15,7 @@ from outbox_core.cli.task_filter import TaskFilter, filter_options
 from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
+from outbox_core.effects.dead_letters import MAX_RATE
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.tasks.states import TaskState
@@ -33,6 +33,9 @@ _HELP = {
     TaskAction.CANCEL: "Cancel tasks that are not running.\n\nTheir results become REVOKED, and the rest of their "
     "chains never run. Failed tasks are discarded only by id or with --state failed.",
     TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nAdd --state running to leave the others.",
+    TaskAction.MOVE: "Move waiting and failed tasks to another queue.\n\nThey keep their times, order and limits.",
+    TaskAction.ERASE: "Remove the data of tasks that have ended.\n\nTheir arguments, results, steps, signals, errors "
+    "and logs are removed, and their ids are kept. Failed ones can no longer be retried. It needs ids or a filter.",
 }
 _SHARED_HELP = """
 
@@ -48,6 +51,8 @@ _DONE = {
     TaskAction.RUN: "made due",
     TaskAction.CANCEL: "cancelled",
     TaskAction.TERMINATE: "terminated",
+    TaskAction.MOVE: "moved",
+    TaskAction.ERASE: "erased",
 }
 _INSTEAD = {
     TaskState.RUNNING: "; `outbox tasks terminate` stops it",
@@ -64,10 +69,14 @@ def change_commands() -> list[click.Command]:
     from_step = click.option(
         "--from-step", metavar="STEP", help="Run this step again, and those that finished after it."
     )
-    return [_command(action, *[from_start, from_step] * (action is TaskAction.RETRY)) for action in TaskAction]
+    to = click.option("--to", required=True, metavar="QUEUE", help="The new queue.")
+    own = {TaskAction.RETRY: [from_start, from_step], TaskAction.MOVE: [to]}
+    return [_command(action, *own.get(action, ())) for action in TaskAction]
 
 
 def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
+    usual_rate = MAX_RATE if action in {TaskAction.MOVE, TaskAction.ERASE} else DEFAULT_RATE
+
     @click.command(action.value, help=_HELP[action] + _SHARED_HELP)
     @click.argument("task_ids", metavar="[TASK_ID]...", nargs=-1)
     @filter_options
@@ -76,7 +85,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
     @by_or_login_option
     @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
     @click.option("--dry-run", is_flag=True, help="Only count.")
-    @click.option("--rate", default=f"{DEFAULT_RATE}/s", metavar="N/s", show_default=True, help="Tasks per second.")
+    @click.option("--rate", default=f"{usual_rate}/s", metavar="N/s", show_default=True, help="Tasks per second.")
     @stacked(*own_options)
     @json_option
     @click.pass_context
@@ -94,6 +103,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         as_json: bool,
         from_start: bool = False,
         from_step: str | None = None,
+        to: str | None = None,
         **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
         filters = TaskFilter(**terms)
@@ -101,16 +111,18 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         if not dry_run:
             require_why(why)
         options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate)}
-        options |= {"from_start": from_start, "from_step": from_step}
+        options |= {"from_start": from_start, "from_step": from_step, "to": to}
         with opened() as outbox:
             query = filters.query(outbox, *task_ids)
             named = query.page().tasks if task_ids else ()
             report = counts = query.change(action, **options, dry_run=True)
+            if to and not any(worker.alive and worker.consumes(to) for worker in outbox.workers()):
+                say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
             if not counts.seen:
                 filters.report_unknown(outbox)
             if counts.settled and not dry_run:
-                if not (task_ids or yes):
-                    _confirm(action, counts.settled)
+                if not yes and (action is TaskAction.ERASE or not task_ids):
+                    confirm(action, counted(counts.settled, "task"), _DONE[action])
                 with progress_bar(action, lambda: counts.settled, hidden=as_json) as progress, ctrl_c() as stopping:
                     report = query.change(action, **options, as_of=counts.until, progress=progress, stopping=stopping)
         if task_ids:
@@ -123,6 +135,10 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
 
 
 def _require_selection(action: TaskAction, task_ids: Sequence[str], filters: TaskFilter, *, every: bool) -> None:
+    if action is TaskAction.ERASE:
+        if every or not (task_ids or filters.given):
+            raise InvalidInputError("erase needs task ids, or a filter such as --tenant or --search")
+        return
     if every and (task_ids or filters.given):
         raise InvalidInputError("--all cannot be combined with ids or a filter")
     if not (every or task_ids or filters.given):
@@ -130,12 +146,6 @@ def _require_selection(action: TaskAction, task_ids: Sequence[str], filters: Tas
     states = states_for(action, discard=True)
     if filters.state not in (None, *states):
         raise InvalidInputError(f"--state: `{action}` applies only to tasks that are {', '.join(states)}")
-
-
-def _confirm(action: TaskAction, count: int) -> None:
-    if not sys.stdin.isatty():
-        raise InvalidInputError(f"{counted(count, 'task')} would be {_DONE[action]}; add --yes to go ahead")
-    click.confirm(f"{action.title()} {counted(count, 'task')}?", abort=True, err=True)
 
 
 def _explain_unchanged(action: TaskAction, tasks: Sequence[StoredTask]) -> None:

@@ -12,13 +12,13 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from outbox_core.common.django_schemas import django_connections, proxy_of
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from concurrent.futures import Executor
 
 _T = TypeVar("_T")
-
-SCHEMA_HEADER = "_schema_name"
 
 
 class _Shared(NamedTuple):
@@ -30,19 +30,12 @@ class _Shared(NamedTuple):
 
 
 _shared: ContextVar[_Shared | None] = ContextVar("outbox_connections", default=None)
-_NO_TRANSACTION = SimpleNamespace(atomic_blocks=(), session=None)
-
-
-def _connections() -> Any:
-    settings = getattr(sys.modules.get("django.conf"), "settings", None)
-    is_configured = getattr(settings, "configured", False)
-    return getattr(sys.modules.get("django.db"), "connections", None) if is_configured else None
 
 
 @contextmanager
 def sharing_connections(executor: Executor) -> Iterator[None]:
     """Give the async ORM and `sync_to_async` of the block's coroutines to an executor that runs in this thread."""
-    if (connections := _connections()) is None:
+    if (connections := django_connections()) is None:
         yield
         return
     sync = import_module("asgiref.sync")
@@ -63,19 +56,16 @@ def sharing_connections(executor: Executor) -> Iterator[None]:
                 atomic_blocks=list(connection.atomic_blocks), session=getattr(connection, "session", None)
             )
             shared.transactions[connection] = state
-            stack.callback(shared.transactions.update, {connection: _NO_TRANSACTION})
         yield
 
 
 @contextmanager
 def task_connections() -> Iterator[None]:
-    """Make the task's connections those of this coroutine or thread, so that its calls get the task's schema."""
+    """Make the task's connections those of this coroutine. What outlives the block gets others, in the same schema."""
     shared = _shared.get()
     with ExitStack() as stack:
         for connection in shared.transactions if shared else ():
-            connections = _connections()
-            stack.callback(connections.__setitem__, connection.alias, connections[connection.alias])
-            connections[connection.alias] = connection
+            django_connections()[connection.alias] = stack.enter_context(proxy_of(connection))
         yield
 
 
@@ -95,17 +85,10 @@ def transaction_state(connection: Any) -> Any:
 
 def mongo_sessions() -> list[Any]:
     """Return the sessions of the `atomic()` blocks of django-mongodb-backend that enclose the caller."""
-    if "django_mongodb_backend" not in sys.modules or (connections := _connections()) is None:
+    if "django_mongodb_backend" not in sys.modules or (connections := django_connections()) is None:
         return []
     states = [transaction_state(one) for one in connections.all(initialized_only=True) if one.vendor == "mongodb"]
     return [state.session for state in states if getattr(state, "session", None)]
-
-
-def schema_headers() -> dict[str, str]:
-    """Return the header that tenant-schemas-celery would add, for a call that a worker makes later."""
-    connections = _connections() if "tenant_schemas_celery" in sys.modules else None
-    schema = connections and getattr(connections["default"], "schema_name", None)
-    return {SCHEMA_HEADER: schema} if schema else {}
 
 
 def closing_connections(function: Callable[[], _T]) -> _T:
@@ -113,5 +96,5 @@ def closing_connections(function: Callable[[], _T]) -> _T:
     try:
         return function()
     finally:
-        if (connections := _connections()) is not None:
+        if (connections := django_connections()) is not None:
             connections.close_all()

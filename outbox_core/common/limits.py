@@ -22,7 +22,9 @@ DEFAULT_LEASE = timedelta(seconds=30)
 """The lease, unless it is set or the other limits need a longer one."""
 
 DONE_TTL = timedelta(days=7)
-"""Retention of done effects. It is fixed by the schema's TTL index."""
+"""The longest retention of done effects. It is fixed by the schema's TTL index."""
+
+SHORTEST_RETENTION = timedelta(hours=1)
 
 RUN_TTL = timedelta(days=90)
 """Retention of run records. They outlive effects to distinguish a finished launch from one that never ran."""

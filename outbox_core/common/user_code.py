@@ -13,7 +13,7 @@ from outbox_core.errors import BotOverstayedError, DefinitiveError, InvalidInput
 
 if TYPE_CHECKING:
     import logging
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
 
 
 _REMEDY = "do the work before returning, with asyncio.run() for async code"
@@ -40,6 +40,20 @@ def positional_parameters(function: Callable[..., object]) -> tuple[str, ...]:
     except (TypeError, ValueError):
         return ()
     return tuple(one.name for one in parameters if one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD})
+
+
+def has_refused(
+    function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object], error: TypeError
+) -> bool:
+    """Return whether an error means that a function does not take these arguments, and so has not begun."""
+    inner = inspect.unwrap(function)
+    if any(frame.f_code is getattr(inner, "__code__", None) for frame, _ in traceback.walk_tb(error.__traceback__)):
+        return False
+    try:
+        signature_of(function).bind(*args, **kwargs)
+    except TypeError:
+        return "argument" in str(error)
+    return False
 
 
 def is_async(function: object) -> bool:

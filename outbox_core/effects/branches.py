@@ -66,20 +66,24 @@ class Branches:
         finally:
             self._in_steps.remove(task)
 
-    async def end(self, *, has_failed: bool) -> None:
+    async def end(self, error: BaseException | None) -> None:
         """Wait for the steps in progress. After a failure, also cancel and await what `gather` has left running."""
         self._is_ending = True
-        while (ending := self._abandoned() if has_failed else []) or self._in_steps:
+        while (ending := self._abandoned() if error is not None else []) or self._in_steps:
             spared = set() if self.is_interrupted else {one for task in self._in_steps for one in self._lineage(task)}
             for task in (*ending, *self._in_steps):
                 if task is not None and task not in spared and not task.cancelling():
                     task.cancel()
             await asyncio.sleep(_CHECK_S)
-        if has_failed:
+        if error is not None:
             for task in list(self._parents):
                 if not task.done() and not task.cancelling():
                     _warn_of_survivor(getattr(task.get_coro(), "__qualname__", ""))
-            self.awaited_threads = [one for one, task in self.threads.copy().items() if self._has_ended(task)]
+            threads = [one for one, task in self.threads.copy().items() if self._has_ended(task)]
+            if threads and TimeoutError in {type(error), type(error.__context__)}:  # It has chosen not to wait.
+                _log.warning("a thread continues after its run has timed out, and may overlap a retry")
+            else:
+                self.awaited_threads = threads
         self._body = None
         self._parents.clear()
 

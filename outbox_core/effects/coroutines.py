@@ -14,6 +14,7 @@ from functools import partial
 from queue import Queue
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.django_threads import sharing_connections, task_connections
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.branches import Branches
@@ -60,13 +61,14 @@ class _TaskThread(Executor):
     def __init__(self) -> None:
         self._calls: Queue[tuple[Future[Any], Callable[[], object]] | None] = Queue()
         self._is_closed = False
+        self._thread = threading.current_thread()
 
     def submit(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
-        """Queue a call. An asyncio task that outlives its run gets another thread."""
-        if self._is_closed:
+        """Queue a call. One from after the run, or from an event loop inside this thread, gets another thread."""
+        if self._is_closed or threading.current_thread() is self._thread:
             return loop_threads.get().submit(function, *args, **kwargs)
         future: Future[_T] = Future()
-        self._calls.put((future, partial(function, *args, **kwargs)))
+        self._calls.put((future, in_callers_schema(partial(function, *args, **kwargs))))
         return future
 
     def close(self) -> None:
@@ -101,8 +103,10 @@ class _Run:
             asyncio.run_coroutine_threadsafe(self._capture(coroutine), task_loop())
             self._thread.serve()
             self._await_threads()
-        except BaseException:
+        except BaseException as error:
             self._stop()
+            if isinstance(error, Exception) and isinstance(self._limit_error, BotOverstayedError):
+                raise self._limit_error from error
             raise
         if self._limit_error is not None:
             raise self._limit_error
@@ -129,15 +133,16 @@ class _Run:
             wait(threads, _THREAD_CHECK_S)
 
     def _time_out(self, error: BaseException) -> None:
+        if self._limit_error is not None:  # The hard limit also ends the clean-up after the soft one.
+            self._branches.is_interrupted = False
         self._limit_error = error
         self._branches.interrupt()
 
-    def _start_timer(self) -> asyncio.TimerHandle | None:
+    def _start_timers(self) -> list[asyncio.TimerHandle]:
+        errors: dict[timedelta, BaseException] = {self._hard: BotOverstayedError(self._hard)} if self._hard else {}
         if self._soft is not None:
-            return task_loop().call_later(self._soft[0].total_seconds(), self._time_out, self._soft[1]())
-        if self._hard is not None:
-            return task_loop().call_later(self._hard.total_seconds(), self._time_out, BotOverstayedError(self._hard))
-        return None
+            errors[self._soft[0]] = self._soft[1]()
+        return [task_loop().call_later(limit.total_seconds(), self._time_out, error) for limit, error in errors.items()]
 
     async def _capture(self, coroutine: Coroutine[Any, Any, object]) -> None:
         if not self._ended.set_running_or_notify_cancel():
@@ -148,16 +153,16 @@ class _Run:
         self._cancellation.interrupts.append(self._interrupt)
         if self._cancellation.is_set:
             self._interrupt()
-        timer = self._start_timer()
+        timers = self._start_timers()
         try:
             with task_connections():
-                self._ended.set_result(await coroutine)
-        except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
-            self._ended.set_exception(error)
-        try:
-            await self._branches.end(has_failed=self._ended.exception() is not None)
+                try:
+                    self._ended.set_result(await coroutine)
+                except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
+                    self._ended.set_exception(error)
+                await self._branches.end(self._ended.exception())
         finally:
-            if timer is not None:
+            for timer in timers:
                 timer.cancel()
             self._cancellation.interrupts.remove(self._interrupt)
             self._thread.close()

@@ -133,6 +133,17 @@ def dependent_tasks(effect: Mapping[str, Any]) -> list[str]:
     return [*(task_id for call in waiting_calls(effect) for task_id in call.children), *replacing_tasks(effect)]
 
 
+def called_tasks(effect: Mapping[str, Any], positions: Sequence[int]) -> list[str]:
+    """Return the ids of a stored task's replacement and unsuccessful calls: all, or those at these `positions`."""
+    steps = effect.get("steps")
+    wanted = set(map(str, positions))
+    entries = [one for at, one in steps.items() if not wanted or at in wanted] if isinstance(steps, Mapping) else []
+    if isinstance(effect.get("set_aside"), list):
+        entries += effect["set_aside"]
+    children = [task_id for one in entries if isinstance(one, Mapping) for task_id in stored_ids(one.get("children"))]
+    return [*children, *replacing_tasks(effect)]
+
+
 def replacing_tasks(effect: Mapping[str, Any]) -> list[str]:
     """Return the ids in the canvas that has replaced a stored task."""
     return stored_ids(effect.get("replaced_by"))

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.django_threads import closing_connections
 from outbox_core.common.process import PerProcess
 from outbox_core.effects.branches import current_branches
@@ -28,7 +29,7 @@ class _Threads(ThreadPoolExecutor):
 
     def submit(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
         """Call a function, and tell the current run about it."""
-        future = super().submit(closing_connections, partial(function, *args, **kwargs))
+        future = super().submit(closing_connections, in_callers_schema(partial(function, *args, **kwargs)))
         if (branches := current_branches.get()) is not None:
             branches.threads[future] = asyncio.current_task()
             future.add_done_callback(lambda _: branches.threads.pop(future, None))

@@ -245,7 +245,11 @@ class HeldJobs:
         retries = job.retries or DEFAULT_RETRIES
         settled = settlement(job.effect, result.outcome, now, runtime.limits, runtime.entropy.jitter(), retries)
         settled = replace(
-            settled, failed_steps=result.failed_steps, batch_limit=result.batch_limit, ran=job.run_period(result)
+            settled,
+            failed_steps=result.failed_steps,
+            batch_limit=result.batch_limit,
+            keep=job.keep,
+            ran=job.run_period(result),
         )
         follow_ons = [*result.follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons)]
         job.settlement = settled

@@ -76,6 +76,8 @@ class Job:
     started_at: float = 0.0
     pool_limits: bool = False
     has_rate: bool = False
+    keep: timedelta | None = None
+    """How long the finished task is kept, if that is less than DONE_TTL."""
     retries: RetryPolicy | None = None
     transaction_limit: timedelta | None = None
     result: Result = field(default_factory=Result)

@@ -397,6 +397,7 @@ class NewTask:
     follows: bool = False
     replaces: bool = False
     relayed: bool = False
+    is_occurrence: bool = False
     called_at: datetime | None = None
     revoked: bool = False
     new_arguments: bool = False

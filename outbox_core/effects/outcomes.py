@@ -209,6 +209,7 @@ class TransitionValues:
     retry: NewTask | None = None
     placement: Placement | None = None
     batch_limit: int = 0
+    keep: timedelta | None = None
 
 
 class RunPeriod(NamedTuple):
@@ -239,6 +240,7 @@ class Settlement:
     retry: NewTask | None = None
     placement: Placement | None = None
     batch_limit: int = 0
+    keep: timedelta | None = None
 
     def transition_values(self) -> TransitionValues:
         """Return the values to write to the effect."""
@@ -257,6 +259,7 @@ class Settlement:
             retry=self.retry,
             placement=self.placement,
             batch_limit=self.batch_limit,
+            keep=self.keep,
         )
 
 

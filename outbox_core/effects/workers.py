@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.quotas import Quota
 
-CODE_FIELDS = ("tasks", "limits", "schedules", "declared")
+CODE_FIELDS = ("tasks", "limits", "batches", "schedules", "declared")
 """The fields of a report that grow with the application. They are written only when they change."""
 
 RECORD_INTERVAL = timedelta(seconds=10)
@@ -52,6 +52,8 @@ class WorkerReport:
     periodic: bool = False
     schedules: Sequence[str] = ()
     limits: Mapping[str, Quota] = field(default_factory=dict)
+    batches: Mapping[str, tuple[int, float]] = field(default_factory=dict)
+    """The size of each task's or bot's batches, and the seconds for which one waits."""
     declared: Sequence[str] | None = ()
 
     def consumes(self, queue: str) -> bool:

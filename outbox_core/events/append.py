@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.django_threads import schema_headers
+from outbox_core.common.django_schemas import schema_headers
 from outbox_core.common.ids import Id, as_id
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json, to_json

@@ -89,7 +89,7 @@ class _BotBatch:
                 raise
             if isinstance(error, BotOverstayedError) and len(self._launches) > 1:  # One call may be the slow one.
                 return dict.fromkeys(self._launches, Crashed(str(error)))
-            for job in self._launches:
+            for job in () if isinstance(error, RetryLater) else self._launches:
                 is_last = job.effect.attempts + 2 >= (job.retries or DEFAULT_RETRIES).attempts(self._runtime.limits)
                 job.result.batch_limit = size_after_error(len(self._launches), is_last=is_last)
             mark_rest(list(self._calls.values()), Fails(error, error.__traceback__), is_rolled_back=is_transactional)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from uuid import NAMESPACE_URL, uuid5
 
 from outbox_core.boards.model import without_labels
-from outbox_core.common.django_threads import SCHEMA_HEADER
+from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.coroutines import run_coroutine
@@ -45,6 +45,7 @@ from outbox_core.errors import (
     CardNotFoundError,
     ClaimLostError,
     EventConflictError,
+    RetryLater,
     TransientError,
     UnclearCommitError,
 )
@@ -472,8 +473,10 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
     try:
         with acting_for(effect.tenant_id):
             task = handler.call(effect.tenant_id, task_id, args, launch_arguments(subscription, job.event), headers)
+    except RetryLater as error:
+        return outcome_from_exception(error)
     except Exception as error:  # noqa: BLE001 - routers and key functions are user code
-        return replace(failure_from_exception(error), definitive=not isinstance(error, TransientError))
+        return replace(failure_from_exception(error), definitive=True)
     dependent = not (subscription.declared or task.unique)  # Other calls may be merged into a unique task.
     origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent, provisional=provisional)
     job.result.follow_ons.append(replace(task, trace=effect.trace, origin=origin))

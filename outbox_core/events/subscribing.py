@@ -90,13 +90,13 @@ def check_handler(subscription: Subscription, tasks: Tasks) -> bool:
         if bot.check_vars is not None:
             bot.check_vars(subscription.vars)
         return True
-    task = tasks.get(subscription.bot_id)
-    if task is not None:
-        task.check(arguments)
-    elif subscription.mode == DIRECT and subscription.bot_id in getattr(tasks, "ordinary", ()):
+    if subscription.mode == DIRECT and subscription.bot_id in getattr(tasks, "ordinary", ()):
         raise InvalidInputError(
             f"task {subscription.bot_id} is not durable; give it base=DurableTask, or list it in install()"
         )
+    task = tasks.get(subscription.bot_id)
+    if task is not None:
+        task.check(arguments)
     return task is not None
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, task_key
 from outbox_core.common.limits import DEFAULT_RATE
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.explain.model import Explanation
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
+    from outbox_core.stores.mongo.store import MongoStore
     from outbox_core.telemetry.metrics import Activity, Overview, RelayBacklog
 
 
@@ -46,6 +47,7 @@ class OperatorMethods(Wiring):
 
         Raises InvalidInputError if `top` is below 1.
         """
+        from outbox_core.operations.demand import wanted_processes
         from outbox_core.operations.schedules.reading import schedule_health
         from outbox_core.telemetry.metrics import with_consumers
 
@@ -55,7 +57,8 @@ class OperatorMethods(Wiring):
         overview = replace(with_consumers(first, others[0]) if others else first, relay=self.relay_backlog())
         if not self._has_store or overview.schema_steps_pending:
             return overview
-        return replace(overview, schedules=schedule_health(self.store, overview.now))
+        wanted = wanted_processes(cast("MongoStore", self.store), self.runtime, overview.now)
+        return replace(overview, wanted=dict(wanted), schedules=schedule_health(self.store, overview.now))
 
     def relay_backlog(self) -> RelayBacklog | None:
         """Return the calls that wait in PostgreSQL for the relay, or None if PostgreSQL is not configured.

@@ -6,12 +6,20 @@ from datetime import timedelta
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple, cast
 
+from outbox_core.common.ids import TASKS
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.flow import broker_queue
-from outbox_core.errors import OutboxError
+from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.events.declaring import IN_USE, declared_by, earlier_workers, hindrance
 from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
-from outbox_core.stores.mongo.admin import bots_in_use, data_members, missing_privileges
+from outbox_core.stores.mongo.admin import (
+    bots_in_use,
+    data_members,
+    missing_privileges,
+    storage_in_use,
+    unfinished_chords,
+)
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 from outbox_core.tasks.periodic.stored import beat_key
 
@@ -21,6 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.stores.mongo.store import MongoStore
     from outbox_core.tasks.periodic.firing import Entries
+    from outbox_core.tasks.registry import Dependencies
     from outbox_core.telemetry.metrics import Overview
 
 START_BROKER = "start the broker, let it accept writes, or correct its URL"
@@ -28,6 +37,7 @@ START_BROKER = "start the broker, let it accept writes, or correct its URL"
 _SAFE_MEMBERS = 3
 _LATE = timedelta(minutes=1)
 _MAX_LISTED = 5
+_MAX_COUNTED = 1_000
 
 
 class CheckResult(NamedTuple):
@@ -67,7 +77,9 @@ class Doctor:
         without_workers: Callable[[Sequence[str]], list[str] | None],
         missing_settings: Callable[[], list[str]] = list,
         periodic: tuple[Entries, Mapping[str, str]] | None = None,
+        code: Dependencies | None = None,
     ) -> None:
+        self._code = code
         self._periodic = periodic
         self._outbox = outbox
         self._role = role
@@ -84,6 +96,10 @@ class Doctor:
             others["schedules"] = partial(self._schedules, *self._periodic)
         if mongo and declared_by(self._outbox.tasks):
             others["subscriptions"] = self._subscriptions
+        if mongo:
+            others["storage"] = self._storage
+        if mongo and self._code:
+            others["going back"] = partial(self._going_back, self._code)
         load_bots(self._outbox.settings.bots)
         named_queues: Sequence[str] = ()
         checks_relay = bool(self._outbox.settings.postgres_url)
@@ -211,6 +227,38 @@ class Doctor:
         missing = sorted(declared_by(self._outbox.tasks).keys() - active)
         fix = "start a worker that has these tasks, or run `celery -A APP outbox schema`"
         return _finding(missing, "not active:", fix) or CheckResult("ok", f"all {len(active)} declared ones are active")
+
+    def _storage(self) -> CheckResult:
+        try:
+            storage = storage_in_use(self._mongo.database)
+        except AccessDeniedError:
+            return CheckResult("warning", "the user may not read its size", "run `outbox schema --roles`")
+        kept = 0.0
+        for name, count in storage.last_hour.items():
+            handler = self._outbox.tasks.get(name)
+            kept += count * ((handler.keep if handler else DONE_TTL) / timedelta(hours=1))
+        rate = f"{sum(storage.last_hour.values()):,.0f} finished in the last hour"
+        return CheckResult(
+            "ok",
+            f"{storage.used / 1e6:,.1f} MB in use; {rate}, "
+            f"so the projected size of the history is {kept * storage.per_effect / 1e6:,.1f} MB",
+        )
+
+    def _going_back(self, code: Dependencies) -> CheckResult:
+        own = ", ".join(f"{name} ({', '.join(features)})" for name, features in code.features.items())
+        if code.durable:
+            return CheckResult("ok", f"these tasks need the outbox: {own}" if own else "`durable=` can be reverted")
+        counts = {
+            "unfinished or failed calls": sum(self._overview.rows.values()),
+            "members of chords": unfinished_chords(self._mongo.database),
+            "calls in PostgreSQL": self._overview.relay.rows if self._overview.relay else 0,
+            "schedules": len(self._mongo.task_schedules.page(f"{TASKS}|", "", _MAX_COUNTED)),
+        }
+        needs = [*(f"{what} ({count:,})" for what, count in counts.items() if count), *code.settings, own]
+        if uses_events(self._outbox):
+            needs.append("subscriptions or consumers")
+        listed = ", ".join(filter(None, needs))
+        return CheckResult("ok", f"`install` is still needed for {listed}" if listed else "`install` can be removed")
 
     def _alarms(self) -> CheckResult:
         active = [f"{condition.alarm} ({condition.subject})" for condition in self._overview.conditions]

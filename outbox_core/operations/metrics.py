@@ -84,6 +84,12 @@ GAUGES = (
         lambda overview: _counts({"": 0, **overview.due}),
     ),
     Gauge(
+        "outbox_wanted_processes",
+        "Processes that a queue could use now: its running work, and what could start within its limits.",
+        ("queue",),
+        lambda overview: _counts({"": 0, **overview.wanted}),
+    ),
+    Gauge(
         "outbox_dead_letters",
         "Dead letters (failed work awaiting replay or discard), by kind.",
         ("kind",),

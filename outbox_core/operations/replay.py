@@ -6,12 +6,12 @@ import logging
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from outbox_core.common.ids import TASKS, dead_event_key, join_key
+from outbox_core.common.ids import TASKS, dead_event_key, join_key, split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.chords import stored_members
 from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
-from outbox_core.effects.ending import calls_after_operator
+from outbox_core.effects.ending import called_tasks, calls_after_operator, is_continued, revoking
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.reruns import Rerun
@@ -114,12 +114,38 @@ class PageSettler:
         upto = max(letter.parked_at for letter in letters)
         settle = effects.replay if self._settling is Settling.REPLAY else effects.discard
         with self._store.transactions.begin() as transaction:
+            is_restart = self._settling is Settling.REPLAY and (self._request.from_start or self._request.from_step)
+            before = effects.relatives([letter.event_id for letter in letters], transaction) if is_restart else ()
             settled = settle(transaction, [letter.key for letter in letters], self._request, upto=upto)
+            restarted = [task for task in before if task["_id"] in settled and task["state"] == State.FAILED]
+            self._cancel_children(restarted, self._request.step_positions, transaction)
             task_ids = [letter.event_id for letter in letters if letter.sub_id == TASKS and letter.letter_id in settled]
             if task_ids:
                 self._tell_chords(effects.relatives(task_ids, transaction), transaction)
             transaction.commit()
         return settled
+
+    def _cancel_children(
+        self, callers: Sequence[Mapping[str, Any]], positions: Sequence[int], transaction: Transaction
+    ) -> None:
+        """Cancel the tasks of the steps that a restart forgets. Retrying them later would repeat their work."""
+        effects = self._store.effects
+        request = replace(self._request, from_start=False, from_step="", step_positions=())
+        for caller in callers:
+            seen: set[str] = set()
+            running: list[str] = []
+            ids = set(called_tasks(caller, positions))
+            while ids:
+                seen |= ids
+                children = [one for one in effects.relatives(sorted(ids), transaction) if one.get("members")]
+                effects.discard(transaction, [one["_id"] for one in children], request)
+                effects.cancel_many(transaction, [one["_id"] for one in children], request)
+                running += [
+                    split_key(one["_id"])[-1] for one in children if one["state"] == State.CLAIMED or is_continued(one)
+                ]
+                ids = {task_id for one in children for task_id in called_tasks(one, ())} - seen
+            if calls := revoking(self._runtime.entropy, caller["tenant_id"], stored_text(caller, "queue"), running):
+                effects.enqueue(calls, transaction)
 
     def _tell_chords(self, tasks: Sequence[Mapping[str, Any]], transaction: Transaction) -> None:
         """Reopen the chords of replayed tasks, or end those of discarded ones, which may not have told them."""

@@ -10,7 +10,6 @@ from celery import states
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import EagerResult, ResultSet, assert_will_not_block
 
-from outbox_core.common.django_threads import task_connections
 from outbox_core.common.ids import as_id
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.tasks.api import current_batch, transaction_of
@@ -95,8 +94,7 @@ async def apply_in_thread(target: Any, args: Sequence[Any], options: Mapping[str
 
     def send(usable: object) -> Any:
         given = {} if usable is None else {"session": usable}
-        with task_connections():
-            return target.apply_async(*args, **options, **given)
+        return target.apply_async(*args, **options, **given)
 
     app = unproxied(target.app)
     return await _in_thread(app, send, transaction_of(session, getattr(app, "outbox", None)))

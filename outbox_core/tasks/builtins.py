@@ -65,7 +65,7 @@ from outbox_core.tasks.canvas.batches import STORE_CALLS, held_calls
 from outbox_core.tasks.canvas.collecting import PUBLISH
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
-from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, walk
+from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, walk
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.internals import publisher
@@ -73,6 +73,7 @@ from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.claimed import UNKNOWN
 from outbox_core.tasks.sending.calls import ChordResults
+from outbox_core.tasks.sending.selection import can_run_stored
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.merged import COPY_RESULT
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
@@ -206,6 +207,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
 
 
 def _call_body(task: _OwnTask, body: Any, results: object, headers: Mapping[str, Any]) -> None:
+    inherit_headers(body, headers)
     try:
         with task.attempt.following(headers):
             body.apply_async((results,))
@@ -220,6 +222,7 @@ def _fail_body(task: _OwnTask, body: Any, error: ChordError, headers: Mapping[st
     outer = body.options.get("chord")
     if chord_mark(outer):  # Celery copies that chord's error links to this one. They are called when that one fails.
         body.options["link_error"] = [link for link in _error_links(body) if link not in _error_links(outer)]
+    inherit_headers(body, headers)
     try:
         raise error
     except ChordError:
@@ -259,6 +262,7 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
     result_id = self.request.id if is_taken or meta.get("status") in states.READY_STATES else task_id
     store = not request.ignore_result or task.store_errors_even_if_ignored
     headers = context_headers({**call, "id": task_id})
+    inherit_headers(request.errbacks, headers)
     with self.attempt.following(headers), inline_error_links(self.app, request.errbacks, self.request.id, headers):
         task.backend.mark_as_failure(result_id, error, meta.get("traceback"), request=request, store_result=store)
 
@@ -410,6 +414,7 @@ def _map(self: _OwnTask, task: Any, it: Any) -> list[Any]:
 
 def _starmap(self: _OwnTask, task: Any, it: Any) -> list[Any]:
     inner = signature(task, app=self.app).type
+    can_run_stored(inner)
     if reason := _reason_to_wait(self.attempt.run, inner):
         error = TransientError(f"task {inner.name} is {reason}")
         raise self.retry(exc=error, countdown=_LONGEST_CHECK_S, max_retries=self.request.retries + 1)

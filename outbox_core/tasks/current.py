@@ -60,14 +60,7 @@ class Canvas:
     """The id that a subscription has given to its call. Nothing waits for it, so the call may be merged."""
     chords: dict[str, NewChord] = field(default_factory=dict)
     headers: Mapping[str, Any] = field(default_factory=dict)
-    """The headers that a chord's body takes from its members, whose context has ended."""
-
-    def with_headers(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a call's headers with those of the canvas."""
-        headers = {**given, **self.headers}
-        if isinstance(headers.get("headers"), dict):
-            headers["headers"] = {**headers["headers"], **self.headers}
-        return headers
+    """The headers that its calls inherit from a run that has ended. Receivers cannot change them."""
 
     def note_call(self, members: Sequence[Member], serializer: str, fields: Mapping[str, Any]) -> None:
         """Tell new chords about a call that they wait for. As in Celery, its serializer carries their bodies."""
@@ -107,6 +100,8 @@ class CurrentAttempt(Protocol):
     def ended_as(self) -> str: ...
 
     def following(self, headers: Mapping[str, Any] | None = None) -> AbstractContextManager[None]: ...
+
+    def postponement(self, error: object) -> Exception | None: ...
 
     def postponing(self) -> AbstractContextManager[None]: ...
 

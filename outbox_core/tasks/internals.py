@@ -38,6 +38,8 @@ else:
 
 # Sending
 
+TIME_LIMITS = ("time_limit", "soft_time_limit")
+
 BINDING_ATTRIBUTES = frozenset({"_app", "abstract"})
 """The attributes that tie a task class to its app."""
 
@@ -119,9 +121,23 @@ def extend_flower() -> None:
     flower.outbox_tab = None
 
 
+def after_purge(report: Callable[..., None]) -> None:
+    """If this process is a celery command, call `report` with the options of `celery purge` when that has ended."""
+    command = getattr(sys.modules.get("celery.bin.purge"), "purge", None)
+    if command is None:
+        return
+    original = command.callback
+
+    def purge(**options: Any) -> None:
+        original(**options)
+        report(**options)
+
+    command.callback = purge
+
+
 def default_options(task: Any) -> dict[str, Any]:
-    """Return the options that `apply_async` takes from a task."""
-    return dict(task._get_exec_options())
+    """Return the options that `apply_async` takes from a task. Its time limits are read when it runs."""
+    return {name: value for name, value in task._get_exec_options().items() if name not in TIME_LIMITS}
 
 
 def sent_events(app: Any) -> Any:
@@ -237,6 +253,11 @@ def as_current_task(task: Any, request: Any) -> Iterator[None]:
     finally:
         task.request_stack.pop()
         _state._task_stack.pop()
+
+
+def is_decorator_option(cls: type, name: str) -> bool:
+    """Return whether an attribute of a task's class was passed to `@app.task`."""
+    return any(vars(base).keys() >= {name, "_decorated"} for base in cls.__mro__)
 
 
 def body_name(task: Any) -> str:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
+    from datetime import timedelta
 
     from outbox_core.effects.flow import Flow
     from outbox_core.effects.model import NewTask
@@ -44,6 +45,14 @@ class TaskHandler(Protocol):
     def route(self) -> Route:
         """Where the task's launches wait."""
 
+    @property
+    def usual_queue(self) -> str | None:
+        """The queue of a call that names none, or None if that depends on its arguments."""
+
+    @property
+    def keep(self) -> timedelta:
+        """How long a finished call is kept."""
+
     def call(
         self, tenant_id: str, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: dict[str, str]
     ) -> NewTask:
@@ -58,3 +67,11 @@ class Tasks(Protocol):
 
     def keys(self) -> Collection[str]:
         """Return the bot ids of the application's tasks."""
+
+
+class Dependencies(NamedTuple):
+    """An app's `durable` tasks, the outbox's `features` that each task uses, and the `settings` that need it."""
+
+    durable: Sequence[str]
+    features: Mapping[str, Sequence[str]]
+    settings: Sequence[str]

@@ -50,6 +50,8 @@ class TaskScan:
     error: str | None = None
     error_at: str | None = None
     workflows: bool = False
+    with_own: bool = False
+    with_erased: bool = True
 
     @property
     def is_by_error(self) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
+from datetime import timedelta
 from functools import cached_property, lru_cache, partial, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
@@ -25,11 +26,12 @@ from outbox_core.effects.quotas import Limit, is_no_rate
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
 from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
+from outbox_core.settings import parse_task_retention
 from outbox_core.tasks import framework
 from outbox_core.tasks.awaiting import apply_in_thread, replies_by_message
 from outbox_core.tasks.batched import for_batches, instead_of_function, running_batch
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.internals import body_name, pydantic_cell, thread_request
+from outbox_core.tasks.internals import TIME_LIMITS, body_name, is_decorator_option, pydantic_cell, thread_request
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.misspelt import warn_of_task_options
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
@@ -88,11 +90,12 @@ class DurableTask(Task):
     outbox_flow = NO_FLOW
     outbox_unique = UniqueOptions()
     outbox_async = False
+    outbox_keep: timedelta | None = None
     outbox_declared: Subscription | None = None
     outbox_selected = False
     """Whether a pattern has made the task durable."""
     outbox_ordinary = False
-    """Whether it is one of the outbox's messages, which has this class only through the app's."""
+    """Whether its calls are messages, although it has this class through the app's, or to run stored calls."""
     outbox_remote = False
     """Whether it stands in for a task that this process has not imported."""
 
@@ -113,6 +116,12 @@ class DurableTask(Task):
     def bind(cls, app: Any) -> Any:
         """Validate the flow options, once Celery has applied the app's defaults and annotations."""
         bound = super().bind(app)
+        cls.outbox_read_options(app)
+        return bound
+
+    @classmethod
+    def outbox_read_options(cls, app: Any) -> None:
+        """Set the attributes that are derived from the task's options. Raises ConfigurationError."""
         limit = _option_of(cls, "limit", Limit)
         has_rate = not is_no_rate(cls.rate_limit) and not app.conf.worker_disable_rate_limits
         if limit and cls.rate_limit in _default_rates(app):
@@ -129,12 +138,12 @@ class DurableTask(Task):
             )
             if not str(cls.name).startswith("outbox."):  # An annotation may match every task.
                 cls.outbox_unique = UniqueOptions(*(getattr(cls, name) for name in UNIQUE_OPTIONS))
+                cls.outbox_keep = _keep_for(cls)
         except InvalidInputError as error:
             raise ConfigurationError(f"task {cls.name}: {error}") from None
         if not cls.outbox_ordinary and not str(cls.name).startswith(("outbox.", "celery.")):
             warn_of_task_options(cls, is_durable=True)
         cls.outbox_flow = NO_FLOW if flow == NO_FLOW else flow
-        return bound
 
     @cached_property
     def outbox_parameters(self) -> tuple[str, ...]:
@@ -182,6 +191,8 @@ class DurableTask(Task):
         """Store a call and return its AsyncResult. Raises InvalidInputError or TransientError."""
         if is_durable(self) and not hasattr(self.app, "outbox") and not self.app.conf.task_always_eager:
             outbox_of(self)
+        if is_durable(self):  # The task's own limits are read when it runs.
+            options = {**dict.fromkeys(TIME_LIMITS), **options}
         if (tenant := options.get("tenant")) is None:
             return super().apply_async(*args, **options)
         with acting_for(str(tenant)):  # For an eager run.
@@ -208,14 +219,15 @@ class DurableTask(Task):
 
     def retry(self, *args: Any, **options: Any) -> Any:
         """Retry the running task. Only the retries since its last finished step count toward `max_retries`."""
-        if isinstance(options.get("exc"), RetryLater) and (current_attempt.get() or running_batch.get()):
-            raise options["exc"]  # From `autoretry_for`.
         batch = running_batch.get()
+        attempt = self._own_attempt()
+        error = options.get("exc")
+        if (batch and isinstance(error, RetryLater)) or (attempt and attempt.postponement(error)):
+            raise options["exc"]  # From `autoretry_for`.
         if batch is not None and batch.task is self:
             if args or options.keys() & {"args", "kwargs"}:
                 raise InvalidInputError("retry: the calls of a batch have their own arguments; use call.retry")
             return batch.retry(options)
-        attempt = self._own_attempt()
         retry = partial(super().retry, *args, **options)
         return retry() if attempt is None else attempt.retry(self.request, retry)
 
@@ -266,6 +278,16 @@ def _option_of(task: Any, name: str, kind: type[_T]) -> _T | None:
     return value if isinstance(value, kind) and not is_built_in(str(task.name)) else None
 
 
+def _keep_for(task: Any) -> timedelta | None:
+    value = getattr(task, "keep_for", None)
+    try:
+        return parse_task_retention(value) if isinstance(value, str | timedelta | int | float) else None
+    except ValueError as error:
+        if not is_decorator_option(task, "keep_for"):  # A class's attribute may be the application's own.
+            return None
+        raise InvalidInputError(f"keep_for: {error}") from None
+
+
 def _default_rates(app: Any) -> list[object]:
     """Return the rate limits that an app gives to all of its tasks. A `Limit` replaces them."""
     annotations = (
@@ -292,6 +314,14 @@ def _on_commit(task: DurableTask, call: Callable[[], object]) -> None:
 def is_durable(task: Any) -> bool:
     """Return whether a task's calls are stored. Celery's built-in tasks stay ordinary under `task_cls`."""
     return isinstance(task, DurableTask) and not task.outbox_ordinary and not task.name.startswith("celery.")
+
+
+def is_in_memory(app: Any) -> bool:
+    """Return whether an app is set up for tests without servers. Celery's own API then needs no MongoDB."""
+    conf = app.conf
+    if not conf.task_always_eager or not str(conf.broker_transport or conf.broker_write_url).startswith("memory"):
+        return False
+    return not app.outbox._substitute  # noqa: SLF001 - `OutboxTest` sets it
 
 
 def outbox_of(task: Task) -> TaskMethods:

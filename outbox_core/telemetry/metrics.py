@@ -68,6 +68,7 @@ class Overview:
     oldest_due: Mapping[str, timedelta] = field(default_factory=dict)
     due_tenants: int = 0
     due: Mapping[str, int] = field(default_factory=dict)
+    wanted: Mapping[str, int] = field(default_factory=dict)
     dead: Mapping[str, int] = field(default_factory=dict)
     dead_by_class: Mapping[str, int] = field(default_factory=dict)
     undrained: Mapping[str, int] = field(default_factory=dict)

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from outbox_core.boards.projecting import check_projection, project_move
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects import model as effects
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.job import Job, Result
@@ -155,6 +156,8 @@ def _set_policy(runtime: Runtime, job: Job) -> None:
             job.transaction_limit = bot.limit(runtime.limits)
         return
     handler = runtime.tasks.get(job.effect.bot_id)
+    if handler is not None and handler.keep < DONE_TTL:
+        job.keep = handler.keep
     if handler is not None and handler.transactional:
         job.transaction_limit = runtime.limits.transactional_time_limit
 

@@ -10,6 +10,7 @@ from outbox_core.effects.model import DueEffect
 from outbox_core.effects.workers import RECORD_INTERVAL
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
+from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker.dispatch.messages import PermitFreed
 from outbox_core.worker.dispatch.watcher import Watcher
@@ -71,6 +72,9 @@ class WorkerService:
                 scheduler = Scheduler(outbox.store, outbox.runtime, entries, computed=computed)
                 self.dispatcher.poller.on_polled.append(scheduler.note_polled)
                 self._loops.append(scheduler.loop)
+            retention = Retention(outbox.store, outbox.runtime, settings.failed_retention)
+            if retention.is_used:
+                self._loops.append(Loop("ending the retention of tasks", retention.step))
             if settings.postgres_url:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
             if settings.hints and not (settings.postgres_url and settings.postgres_table):

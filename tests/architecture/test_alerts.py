@@ -159,7 +159,7 @@ def test_the_documented_scrape_gives_the_labels_that_alerts_and_scaling_select()
     target = f"{service['metadata']['name']}.{namespace}:{service['spec']['ports'][0]['port']}"
     assert scrape["static_configs"] == [{"targets": [target], "labels": {"namespace": namespace}}]
     query = read(manifests / "scaling.yaml")["spec"]["triggers"][0]["metadata"]["query"]
-    assert query.split('"')[:2] == ["sum(max by (queue) (outbox_due_effects{namespace=", namespace]
+    assert query.split('"')[:2] == ["sum(max by (queue) (outbox_wanted_processes{namespace=", namespace]
 
 
 def test_alerts_and_panels_keep_deployments_apart():

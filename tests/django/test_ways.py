@@ -207,7 +207,7 @@ def test_an_error_link_of_a_chord_runs_in_its_members_schema(project):
 
 
 def test_the_worker_reports_what_periodic_calls_skip(project):
-    skipped = "the task's own apply_async and the app's own send_task and the receivers of publish signals"
+    skipped = "the task's own apply_async and the receivers of publish signals"
     assert f"the calls of entry 'periodic.fails.acme' skip {skipped}" in project.log.read_text()
 
 

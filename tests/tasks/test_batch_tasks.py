@@ -7,7 +7,7 @@ import pytest
 from celery import chord, group
 from celery.exceptions import MaxRetriesExceededError, Retry, SoftTimeLimitExceeded
 
-from outbox_core import Batch, BatchCall, ConfigurationError, DurableTask, InvalidInputError, Limit
+from outbox_core import Batch, BatchCall, ConfigurationError, DurableTask, InvalidInputError, Limit, RetryLater
 from outbox_core.effects.flow import Flow
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
@@ -370,3 +370,27 @@ def test_a_header_that_keeps_all_calls_apart_is_reported(define, timed, batches,
     timed.run_to_the_end()
     assert len(batches) == 10
     assert "differ in the headers ['ticket']" in caplog.text
+
+
+def test_a_batch_whose_marks_are_void_after_each_postponement_still_ends(define, timed):
+    class InContext(DurableTask):
+        def __call__(self, *args):
+            return self.run(*args)
+
+    def body(_task, calls):
+        for call in calls[:3]:
+            call.succeed()
+        if calls[3:]:
+            raise RetryLater(60)
+
+    results = send(define(body, base=InContext, size=6), "abcdef")
+    timed.run_for("2m")
+    assert {one.state for one in results} == {"SUCCESS"}
+
+
+def test_the_schema_separates_calls_whichever_headers_are_named(define, timed, batches):
+    index = define(headers=["locale"])
+    for value in "ab":
+        send(index, value, headers={"_schema_name": value})
+    timed.run_to_the_end()
+    assert batches == [["a"], ["b"]]

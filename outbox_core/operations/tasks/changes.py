@@ -1,4 +1,4 @@
-"""Retry, run, cancel or terminate a page of tasks, in one audited transaction per tenant."""
+"""Change a page of tasks, in one audited transaction per tenant."""
 
 from __future__ import annotations
 
@@ -53,6 +53,8 @@ class TaskAction(StrEnum):
     RUN = "run"
     CANCEL = "cancel"
     TERMINATE = "terminate"
+    MOVE = "move"
+    ERASE = "erase"
 
 
 _LISTED_STEPS = 10
@@ -62,6 +64,8 @@ _STATES = {
     TaskAction.RUN: (TaskState.SCHEDULED, TaskState.RETRYING),
     TaskAction.CANCEL: _NOT_RUNNING,
     TaskAction.TERMINATE: (TaskState.RUNNING, *_NOT_RUNNING),
+    TaskAction.MOVE: (*_NOT_RUNNING, TaskState.FAILED),
+    TaskAction.ERASE: (TaskState.FAILED, TaskState.SUCCEEDED, TaskState.RAISED, TaskState.CANCELLED),
 }
 
 

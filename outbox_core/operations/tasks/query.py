@@ -20,11 +20,12 @@ from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
 from outbox_core.operations.replay import RateLimiter, with_retries
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, count_with_step, require_action, states_for
+from outbox_core.operations.tasks.data import DataChanger, stored_queue
 from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.model import TaskPage, stored_task
 from outbox_core.operations.tasks.progress import progress_of
-from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition
+from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition, TaskScan
 from outbox_core.tasks.started import marked
 from outbox_core.tasks.states import TaskState, task_state
 
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.searching import ArgumentSearch
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.tasks.scan import TaskScan
 
     Row = Mapping[str, Any]
 
@@ -143,6 +143,7 @@ class TaskQuery:
         rate: int = DEFAULT_RATE,
         from_start: bool = False,
         from_step: str | None = None,
+        to: str | None = None,
         dry_run: bool = False,
         as_of: datetime | None = None,
         progress: Callable[[SettleReport], object] | None = None,
@@ -152,6 +153,7 @@ class TaskQuery:
 
         "retry" replays failed tasks, and "run" makes scheduled and retrying ones due. "cancel" ends tasks that are not
         running, and discards failed ones if they were selected by id or state. "terminate" also stops running tasks.
+        "move" moves them `to` another queue. "erase" removes the data of ended tasks, and refuses unfinished ones.
 
         A retry `from_step` forgets that finished step and those after it, and leaves alone the tasks without it.
 
@@ -170,13 +172,18 @@ class TaskQuery:
         scan = self._scan_now()
         until = as_of or scan.now + _MILLISECOND
         report = SettleReport(until=until)
+        queue = stored_queue(self._store, to) if wanted is TaskAction.MOVE else None
+        if wanted is TaskAction.ERASE:
+            self._require_erasable(scan)
         scan = self._scan_for(wanted, scan, until)
         if dry_run and from_step is not None:
             return sum((count_with_step(rows, from_step) for rows in self._pages(scan, _SEARCHED_ROWS)), report)
         if dry_run:
             return replace(report, settled=self._count(scan))
         forbid_in_observer(f"{wanted} tasks")
-        changer = TaskChanger(self._store, runtime, wanted, request)
+        changer: TaskChanger | DataChanger = TaskChanger(self._store, runtime, wanted, request)
+        if wanted in {TaskAction.MOVE, TaskAction.ERASE}:
+            changer = DataChanger(self._store, runtime, request, queue)
         for rows in self._pages(scan, min(_CHANGED_ROWS, rate)):
             if not limiter.wait(len(rows)):
                 return replace(report, ended=False)
@@ -185,11 +192,22 @@ class TaskQuery:
                 progress(report)
         return report
 
+    def _require_erasable(self, scan: TaskScan) -> None:
+        if not (self._ids or self._search) and self._scan == TaskScan(now=self._scan.now, states=tuple(TaskState)):
+            raise InvalidInputError("erase needs task ids or a filter")
+        ended = states_for(TaskAction.ERASE, discard=True)
+        if count := self._count(replace(scan, states=tuple(state for state in scan.states if state not in ended))):
+            raise InvalidInputError(
+                f"nothing was erased, because some of these tasks are unfinished ({count:,}); end them with "
+                "`outbox tasks cancel` or `terminate` and the same filter, or select ended ones with --state"
+            )
+
     def _scan_for(self, action: TaskAction, scan: TaskScan, as_of: datetime) -> TaskScan:
         """Scan the oldest first, so that a task that changes meanwhile is still ahead."""
         chosen = bool(self._ids) or scan.states == (TaskState.FAILED,)
         states = tuple(state for state in states_for(action, discard=chosen) if state in scan.states)
         scan = replace(scan, states=states, oldest_first=True, delayed=action is TaskAction.RUN)
+        scan = replace(scan, with_own=action is TaskAction.MOVE, with_erased=action is not TaskAction.ERASE)
         if action is TaskAction.RUN or states == (TaskState.FAILED,):
             # Otherwise a task that fails again would be found again.
             return replace(scan, until=min(scan.until or as_of, as_of - _MILLISECOND))

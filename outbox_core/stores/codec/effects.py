@@ -194,6 +194,8 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document |= task.place.fields()
     if task.origin:
         document["origin"] = task.origin._asdict()
+    if task.relayed or task.is_occurrence:  # Only this document keeps the call from being stored again.
+        document["keeps_id"] = True
     if task.continues:
         document["continues"] = list(task.continues)
     if task.members:

@@ -24,6 +24,11 @@ TASK_FIELDS = (
 FORGET = [{"$set": {"result": {"$literal": ""}}}]
 
 
+def result_key(task_id: str) -> str:
+    """Return the key under which Celery stores a task's result or progress."""
+    return f"celery-task-meta-{task_id}"
+
+
 def tasks_filter(task_ids: Sequence[str], tenant_id: str | None) -> dict[str, Any]:
     """Return a filter for the tasks with these ids, in one tenant or in all."""
     if tenant_id is None:

@@ -104,7 +104,9 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
         passed = {"$lte" if scan.oldest_first else "$gte": scan.after.effect_id}
         excluded.append({"updated_at": scan.after.at, "_id": passed})
     query |= _terms(scan)
-    if scan.name is None:
+    if not scan.with_erased:
+        excluded.append({"erased": True})
+    if scan.name is None and not scan.with_own:
         excluded.append({"bot_id": {"$regex": OWN_TASKS.pattern}, "state": {"$ne": State.FAILED.value}})
     for state in TaskState:
         shares_stored_state = not {one.value for one in STORED_STATES[state]}.isdisjoint(query["state"]["$in"])

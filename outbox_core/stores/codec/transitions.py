@@ -5,10 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
+from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS, SHORTEST_RETENTION
 from outbox_core.effects.chunks import chunk_ids
 from outbox_core.effects.flow import unlimited_queue
-from outbox_core.effects.model import RESTORED
+from outbox_core.effects.model import RESTORED, TASK
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import (
     CRASHED,
@@ -138,10 +138,10 @@ def edge_update(
         fields |= _reclaim(values)
     elif edge is RETRY and values.error_class == CRASHED:
         fields |= {"attempts": {"$cond": [_WAS_SHARED, "$attempts", _plus_one("attempts")]}, "batch_limit": _HALVED}
-    elif edge.runs_alone is Flag.CLEAR and edge.waiting is not Flag.SET:
+    elif edge.runs_alone is Flag.CLEAR and (values.batch_limit or edge.waiting is not Flag.SET):
         fields["batch_limit"] = values.batch_limit or "$$REMOVE"
     fields |= _given(values)
-    fields |= _restart(edge, values)
+    fields |= _restart(edge, values) | _retention(edge, values)
     if ran:
         fields["ran"] = own_entry({effect_id: list(period) for effect_id, period in ran.items()})
     if results:
@@ -164,6 +164,25 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     if edge is RERUN:  # It is a new call, from which `expires` counts.
         fields |= {"outcome": "$$REMOVE", "created_at": NOW}
     return fields
+
+
+def _retention(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Return when a task expires or, if it may still be needed then, when a worker decides that."""
+    if edge is RERUN:
+        return dict.fromkeys(("expires_at", "review_at"), "$$REMOVE")
+    if edge.target is not State.DONE or values.replaced_by:
+        return {}
+    if edge.fence is Fence.NONE:  # Operators' tools do not know the task's options.
+        soonest = {"$add": [NOW, int(SHORTEST_RETENTION.total_seconds() * 1000)]}
+        return {"review_at": {"$cond": [{"$eq": ["$kind", TASK]}, soonest, "$$REMOVE"]}}
+    if values.keep is None:
+        return {}
+    at = {"$add": [NOW, int(values.keep.total_seconds() * 1000)]}
+    may_be_needed = {"$or": ["$keeps_id", "$origin", "$members", "$related", "$debounce_key"]}
+    return {
+        "expires_at": {"$cond": [may_be_needed, "$$REMOVE", at]},
+        "review_at": {"$cond": [may_be_needed, at, "$$REMOVE"]},
+    }
 
 
 def own_entry(entries: Mapping[str, object], key: str = "$_id") -> dict[str, Any]:

@@ -24,6 +24,7 @@ def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list
     """Return the update that stores a report in the document with its `worker_id`."""
     lists = {name: list(getattr(report, name)) for name in ("queues", "tasks", "topics", "schedules")}
     lists["limits"] = [{"task": bot_id, **asdict(quota)} for bot_id, quota in report.limits.items()]
+    lists["batches"] = [[bot_id, *batch] for bot_id, batch in report.batches.items()]
     values = asdict(report) | lists
     fields = {name: {"$literal": value} for name, value in values.items() if name not in {"worker_id", *unchanged}}
     return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
@@ -54,6 +55,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         periodic=document.get("periodic") is True,
         schedules=_names(document.get("schedules")),
         limits=_limits(document.get("limits")),
+        batches=_batches(document.get("batches")),
         declared=None if document.get("declared") is None else _names(document["declared"]),
         started_at=document["started_at"],
         seen_at=document["seen_at"],
@@ -69,6 +71,11 @@ def decode_member(document: Mapping[str, Any]) -> Member:
 def _limits(stored: object) -> dict[str, Quota]:
     entries = [one for one in stored if isinstance(one, dict)] if isinstance(stored, list) else []
     return {stored_text(one, "task"): quota for one in entries if (quota := decode_quota(one))}
+
+
+def _batches(stored: object) -> dict[str, tuple[int, float]]:
+    entries = [one for one in stored if isinstance(one, list)] if isinstance(stored, list) else []
+    return {one[0]: (max(1, one[1]), one[2]) for one in entries if list(map(type, one)) == [str, int, float]}
 
 
 def _names(stored: object) -> tuple[str, ...]:

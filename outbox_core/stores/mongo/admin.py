@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 import shlex
 import time
+from collections import Counter
 from datetime import timedelta
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pymongo
 from pymongo import MongoClient, UpdateOne
@@ -33,7 +34,7 @@ from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_i
 from outbox_core.telemetry.metrics import sequence_or_zero
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from pymongo.database import Database
 
@@ -56,7 +57,13 @@ _WORKER = {
     "counters activity alarms workers",
     "insert update remove": "rule_sets rule_versions pauses lifecycle_dead_letters",
 }
-ROLES = {"monitor": (), "application": (_APPLICATION,), "worker": (_APPLICATION, _WORKER)}
+_ERASER = {"remove": " ".join(name for name in _COLLECTIONS if name != "schema_versions")}
+ROLES = {
+    "monitor": (),
+    "application": (_APPLICATION,),
+    "worker": (_APPLICATION, _WORKER),
+    "eraser": (_APPLICATION, _WORKER, _ERASER),
+}
 """The writes of each role. All of them read every outbox collection."""
 
 _ATLAS_DOMAINS = (".mongodb.net", ".mongodbgov.net")
@@ -70,6 +77,7 @@ _OLDEST_SHARDED_SERVER = 8
 """A claim for several tenants uses findAndModify without an exact shard key, which 7.0 refuses."""
 
 _SAMPLE = 10_000
+_SMALL_TASK_BYTES = 450
 
 _SCAN_S = 86_400
 _RESTORED_CODE = "database:restored"
@@ -93,7 +101,7 @@ _CALL_TIMEOUT_MS = 2_000
 
 def _actions(role: str) -> dict[str, set[str]]:
     """Return a role's actions by collection. "" is the whole database."""
-    actions = {"": {"listCollections"}, **{name: {"find", "listIndexes"} for name in _COLLECTIONS}}
+    actions = {"": {"listCollections"}, **{name: {"find", "listIndexes", "collStats"} for name in _COLLECTIONS}}
     for writes in ROLES[role]:
         for granted, collections in writes.items():
             for name in collections.split():
@@ -160,7 +168,7 @@ def missing_privileges(database: Database[dict[str, Any]], role: str) -> list[st
         f"{action} on {name or database.name}"
         for name, actions in _actions(role).items()
         for action in sorted(actions)
-        if action != "changeStream" and granted.isdisjoint({(name, action), ("", action)})
+        if action not in {"changeStream", "collStats"} and granted.isdisjoint({(name, action), ("", action)})
     ]
 
 
@@ -194,6 +202,42 @@ def data_members(database: Database[dict[str, Any]]) -> int | None:
     with translated():
         hello = database.command("hello")
     return len(hello["hosts"]) + len(hello.get("passives", ())) if "hosts" in hello else None
+
+
+class Storage(NamedTuple):
+    """Bytes on disk with indexes, in all and for each effect, and the effects that ended in the last hour, by name."""
+
+    used: int
+    per_effect: float
+    last_hour: Mapping[str, float]
+
+
+def storage_in_use(database: Database[dict[str, Any]]) -> Storage:
+    """Measure the outbox's collections. The names come from a sample."""
+    sizes: Counter[str] = Counter()
+    effects = database["trigger_effects"]
+    recent = {"state": State.DONE.value, "done_at": {"$gt": server_now(database) - timedelta(hours=1)}}
+    with translated():
+        for name in _COLLECTIONS:
+            for shard in database[name].aggregate([{"$collStats": {"storageStats": {}}}]):
+                sizes[name] += int(shard["storageStats"]["totalSize"])
+        stored = effects.estimated_document_count()
+        ended = effects.count_documents(recent, hint="done_ttl")
+        names = Counter(
+            str(one.get("bot_id")) for one in effects.find(recent, ["bot_id"], hint="done_ttl", limit=_SAMPLE)
+        )
+    per_effect = (sizes["trigger_effects"] + sizes["chunks"]) / stored if stored >= _SAMPLE else 0
+    return Storage(
+        sizes.total(),
+        max(per_effect, _SMALL_TASK_BYTES),
+        {name: ended * count / names.total() for name, count in names.items()},
+    )
+
+
+def unfinished_chords(database: Database[dict[str, Any]]) -> int:
+    """Count the members that chords wait for. They may be ordinary tasks."""
+    with translated():
+        return database["chords"].count_documents({"waiting": True}, hint="waiting")
 
 
 def bots_in_use(database: Database[dict[str, Any]]) -> list[str]:

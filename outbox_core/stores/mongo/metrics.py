@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import asdict
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import pymongo
 from bson import MinKey
@@ -13,6 +13,7 @@ from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError, PyMongoError
 
 from outbox_core.common.ids import join_key
+from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import DEAD_EVENT
@@ -33,7 +34,7 @@ from outbox_core.stores.codec.metrics import (
 )
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_increments, total_increments, totals_of
-from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
+from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE, NOW
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
@@ -72,6 +73,16 @@ _POSITIONS_PER_READ = 1_000
 """Maximum number of log positions looked up per command."""
 
 _INDEXES = [(state, index) for state, index in STATE_INDEX.items() if state is not State.DONE]
+
+
+class Demand(NamedTuple):
+    """A tenant's effects in a stored queue. The first has been due `since` then."""
+
+    queue: str
+    tenant_id: str
+    running: int
+    due: int
+    since: datetime
 
 
 class MongoMetricsStore:
@@ -216,6 +227,27 @@ class MongoMetricsStore:
             if not limited_bot(queue := str(one["_id"] or "")) or self._was_unknown(queue, query):
                 due[broker_queue(queue)] += one["count"]
         return due
+
+    def demand(self, now: datetime) -> list[Demand]:
+        """Count the running and due effects of each stored queue and tenant, from the keys of an index."""
+        waits = {"$lte": ["$not_before", now]}
+        group = {
+            "_id": {"queue": "$queue", "tenant_id": "$tenant_id"},
+            "running": {"$sum": {"$cond": [waits, 0, 1]}},
+            "due": {"$sum": {"$cond": [waits, 1, 0]}},
+            "since": {"$min": "$not_before"},
+        }
+        demands = []
+        with translated(), pymongo.timeout(_READ_S):
+            paused = set(paused_tenants(list(self._of(PAUSES).find({"lifted_at": None}))))
+            for state, last in ((State.CLAIMED, LAST_DATE), (State.PENDING, now)):
+                query = {"state": state.value, "not_before": {"$gte": FIRST_DATE, "$lte": last}}
+                for one in self._of("trigger_effects").aggregate([{"$match": query}, {"$group": group}], hint="due"):
+                    queue, tenant_id = (stored_text(one["_id"], field) for field in ("queue", "tenant_id"))
+                    demands.append(
+                        Demand(queue, tenant_id, one["running"], 0 if tenant_id in paused else one["due"], one["since"])
+                    )
+        return demands
 
     def _was_unknown(self, queue: str, due: dict[str, Any]) -> bool:
         """Return whether a task has a stored queue of its own only because a worker lacked the task."""

@@ -75,6 +75,10 @@ def _index(name: str, *fields: str, **options: Any) -> IndexModel:  # noqa: ANN4
     return IndexModel([(field, ASCENDING) for field in fields], name=name, **options)
 
 
+def _done_with(field: str) -> dict[str, Any]:
+    return {"state": State.DONE.value, field: {"$exists": True}}
+
+
 _LOG = (
     Collection(
         name="event_sequences",
@@ -542,6 +546,18 @@ _LIMITS = (
     ),
 )
 
+_RETENTION = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Expires the done tasks that are kept for less than a week.
+            _index("keep_ttl", "expires_at", expireAfterSeconds=0, partialFilterExpression=_done_with("expires_at")),
+            # Those that a workflow or a check for duplicates may still need.
+            _index("review", "review_at", partialFilterExpression=_done_with("review_at")),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG),
     SchemaStep(number=2, name="drain", collections=_DRAIN),
@@ -563,6 +579,7 @@ STEPS = (
     SchemaStep(number=18, name="causes", collections=_CAUSES),
     SchemaStep(number=19, name="periodic", collections=_PERIODIC),
     SchemaStep(number=20, name="limits", collections=_LIMITS),
+    SchemaStep(number=21, name="retention", collections=_RETENTION),
 )
 
 

@@ -11,6 +11,7 @@ import inspect
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import WeakSet
 
@@ -21,6 +22,7 @@ from pymongo.errors import OperationFailure
 from pymongo.read_preferences import Primary
 from pymongo.write_concern import WriteConcern
 
+from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.process import PerProcess
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.stores.mongo.errors import REFUSALS, translated
@@ -189,7 +191,7 @@ async def in_thread(function: Callable[[object], _T], session: object) -> _T:
     """
     loop = asyncio.get_running_loop()
     usable = Blocking(session, loop) if isinstance(session, AsyncClientSession) else session
-    future = loop.run_in_executor(_executor.get(), copy_context().run, function, usable)
+    future = loop.run_in_executor(_executor.get(), copy_context().run, in_callers_schema(partial(function, usable)))
     cancelled = None
     while not future.done():
         try:

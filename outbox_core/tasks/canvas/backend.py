@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 
 from celery import states
@@ -16,13 +16,22 @@ from kombu.exceptions import EncodeError
 from outbox_core.common.ids import as_id, require_event_id, require_id
 from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
 from outbox_core.effects.chunks import is_large
-from outbox_core.effects.flow import large_queue
+from outbox_core.effects.flow import broker_queue, large_queue
 from outbox_core.effects.running import current_tenant
-from outbox_core.errors import InvalidInputError
+from outbox_core.effects.workers import CODE_FIELDS, RECORD_INTERVAL, Worker
+from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.api import current_batch
 from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
 from outbox_core.tasks.canvas.placing import place_of_chord
-from outbox_core.tasks.canvas.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
+from outbox_core.tasks.canvas.signatures import (
+    CHORD_MARK,
+    ChordMark,
+    chord_mark,
+    chord_members,
+    serializer_of,
+    task_of,
+    walk,
+)
 from outbox_core.tasks.current import NewChord, current_attempt
 from outbox_core.tasks.headers import context_headers, inherited_headers, short_headers
 from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
@@ -224,7 +233,27 @@ class DurableBackend(FailureHooks):
         return encode_call({"args": [value], "kwargs": {}}, serializer_of(self.app, body), limits, mark.tenant_id, what)
 
     def _call(self, mark: ChordMark, write: ChordWrite, headers: Mapping[str, Any] | None = None) -> NewTask:
-        return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, mark.queue, write, headers)
+        return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, self._queue(mark), write, headers)
+
+    def _queue(self, mark: ChordMark) -> str:
+        """Return the chord's queue or, if a deploy has left that without workers, the member's."""
+        attempt = current_attempt.get()
+        if attempt is None or (own := broker_queue(attempt.run.effect.queue)) == broker_queue(mark.queue):
+            return mark.queue
+        body = attempt.task.request.chord
+        if not body or None in (task_of(self.app, one) for one in walk(body)):  # This worker could not call it.
+            return mark.queue
+        workers = _live_workers(
+            self.app.outbox, attempt.run.runtime.clock.monotonic() // RECORD_INTERVAL.total_seconds()
+        )
+        return own if workers and not any(one.consumes(broker_queue(mark.queue)) for one in workers) else mark.queue
+
+
+@lru_cache(maxsize=1)
+def _live_workers(outbox: Any, _interval: float) -> list[Worker]:
+    with suppress(TransientError):
+        return [worker for worker in outbox.store.workers.all(without=CODE_FIELDS) if worker.alive]
+    return []
 
 
 def _require_stored(result: Any) -> None:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from celery.app.task import Context
 from celery.utils.functional import arity_greater
 
+from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.tasks.canvas.backend import SHARED_HEADERS
-from outbox_core.tasks.canvas.signatures import walk
 from outbox_core.tasks.headers import MEMBER, as_fields, context_headers, custom_headers
 from outbox_core.tasks.internals import as_current_task
 from outbox_core.tasks.own_tasks import task_signals
@@ -41,8 +41,7 @@ def as_last_member(attempt: CurrentAttempt, chord: Chord, stored: Mapping[str, A
         called_directly=False,
     )
     headers = context_headers({**stored.get(SHARED_HEADERS, {}), **fields, "id": task_id})
-    own = {header for signature in walk(stored["args"][0]) for header in signature["options"].get("headers") or ()}
-    inherited = set(stored.get(SHARED_HEADERS, headers)) - own
+    inherited = {*stored.get(SHARED_HEADERS, headers), SCHEMA_HEADER}
     with as_current_task(app.tasks.get(name) or attempt.task, request):
         yield {header: value for header, value in headers.items() if header in inherited and value != name}
 

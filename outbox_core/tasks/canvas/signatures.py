@@ -113,6 +113,15 @@ def held_keys(options: Mapping[str, Any]) -> list[str]:
     return keys
 
 
+def inherit_headers(signatures: Any, headers: Mapping[str, Any]) -> None:
+    """Give the tasks in these signatures, and their error links, the headers that they do not set themselves."""
+    for signature in walk(signatures) if headers else ():
+        options = signature["options"]
+        if signature.get("subtask_type") not in _CONTAINERS:
+            options["headers"] = {**headers, **(options.get("headers") or {})}
+        inherit_headers(options.get("link_error"), headers)
+
+
 def with_tenant(app: Any, options: Mapping[str, Any], tenant_id: str) -> dict[str, Any]:
     """Return options whose durable follow-on tasks name a tenant, because an ordinary task cannot pass it on."""
     copied = dict(options)

@@ -7,15 +7,14 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery
 from celery.utils.functional import maybe_list
 
-from outbox_core.common.django_threads import schema_headers
+from outbox_core.common.django_schemas import schema_headers
 from outbox_core.effects.chunks import is_large
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.signatures import walk
 from outbox_core.tasks.internals import default_options, receivers_of
-from outbox_core.tasks.periodic.occurrences import MAX_AT_ONCE
+from outbox_core.tasks.periodic.occurrences import FOLLOWS_ROUTES, MAX_AT_ONCE
 from outbox_core.tasks.periodic.stored import Definition, schedule_key
 from outbox_core.tasks.periodic.timing import timing_of
 from outbox_core.tasks.sending.calls import build_call
@@ -59,12 +58,14 @@ def define(  # noqa: PLR0913 - the arguments of `schedule_task`
             )
     if schema := schema_headers():
         signature = signature.clone(headers={**schema, **(signature.options.get("headers") or {})})
+    call = scheduled_call(task, schedule_key(tenant_id, name), name, tenant_id, signature)
+    follows = not any(map(signature.options.get, ("queue", "exchange", "routing_key", "router")))
     return Definition(
         key=schedule_key(tenant_id, name),
         name=name,
         tenant=tenant_id,
         timing=timing_of(cron, every, zone_of(app) if zone is None else zone),
-        call=encode_row([scheduled_call(task, schedule_key(tenant_id, name), name, tenant_id, signature)]),
+        call=encode_row([call], **({FOLLOWS_ROUTES: True} if follows else {})),
         catch_up=catch_up_count(catch_up),
     )
 
@@ -74,7 +75,9 @@ def skipped_code(task: Any) -> list[str]:
     receivers = [one for signal in PUBLISH_SIGNALS for one in receivers_of(signal, task.name)]
     found = {
         "the task's own apply_async": overrides(task, "apply_async"),
-        "the app's own send_task": type(task.app).send_task is not Celery.send_task,
+        "the app's own send_task": not type(task.app).send_task.__module__.startswith(
+            ("celery.", "tenant_schemas_celery.")
+        ),
         "the receivers of publish signals": any(
             not str(getattr(one, "__module__", "")).startswith(_TRACERS) for one in receivers
         ),

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import re
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from celery import schedules
@@ -17,16 +18,18 @@ from celery.beat import BeatLazyFunc
 from outbox_core.common.ids import as_id, join_key, require_id, task_bot_id
 from outbox_core.common.redaction import redact_text
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.periodic.defining import catch_up_count, scheduled_call, skipped_code, zone_of
 from outbox_core.tasks.periodic.firing import Entries, Entry
 from outbox_core.tasks.periodic.stored import ENTRIES, Definition, digest
+from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
 from outbox_core.tasks.periodic.timing import Timing, timing_of
+from outbox_core.tasks.sending.selection import can_run_stored
 from outbox_core.tasks.sql.rows import encode_row
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
 NOT_DURABLE = "its task is not durable"
@@ -65,12 +68,13 @@ def read_entries(app: Any, *, is_periodic: bool) -> tuple[Entries, dict[str, str
         return Entries(app_id(app)), {}
     entries = {}
     reasons = {}
+    stored = cache(partial(_stored_keys, app))
     app.finalize()  # Receivers of its signal add entries.
     if app.conf.result_expires and not isinstance(app.backend, DisabledBackend) and not app.backend.supports_autoexpire:
         reasons["celery.backend_cleanup"] = "it deletes the expired results of this result backend"
     for name, given in app.conf.beat_schedule.items():
         try:
-            entry = _entry(app, name, given)
+            entry = _entry(app, name, given, stored)
         except InvalidInputError as error:
             reasons[entry_name(app, name)] = str(error)
         except Exception as error:  # noqa: BLE001 - routers and keys are user code
@@ -80,9 +84,9 @@ def read_entries(app: Any, *, is_periodic: bool) -> tuple[Entries, dict[str, str
     return Entries(app_id(app), is_periodic, entries), reasons
 
 
-def _entry(app: Any, name: object, given: Mapping[str, Any]) -> Entry:
+def _entry(app: Any, name: object, given: Mapping[str, Any], stored: Callable[[], set[str]]) -> Entry:
     task = app.tasks.get(given["task"])
-    if not is_durable(task):
+    if not is_durable(task) and not (task and entry_key(app, name) in stored() and can_run_stored(task)):
         raise InvalidInputError(NOT_DURABLE if task else f"task {given['task']} is not imported")
     timing = _timing(app, schedules.maybe_schedule(given["schedule"], given.get("relative", False), app=app))
     options = dict(given.get("options") or {})
@@ -113,6 +117,14 @@ def _entry(app: Any, name: object, given: Mapping[str, Any]) -> Entry:
         is_local=is_lazy or bool(timing.solar),
     )
     return Entry(definition, build if is_lazy else None, [*skipped_code(task), *_sentry_monitor(str(name))])
+
+
+def _stored_keys(app: Any) -> set[str]:
+    """Workers keep firing an entry whose task is no longer durable, because the deployment may have no beat."""
+    with suppress(TransientError):
+        found = app.outbox.store.task_schedules.page(join_key(ENTRIES, app_id(app), ""), "", MAX_ENTRIES)
+        return {one["_id"] for one in found if not one.get("ended_at")}
+    return set()
 
 
 def _sentry_monitor(name: str) -> list[str]:

@@ -19,7 +19,7 @@ from outbox_core.effects.states import State
 from outbox_core.errors import ContentionError, OutboxError, TransientError, UnreachableError
 from outbox_core.events.transaction import open_transaction
 from outbox_core.tasks.display import one_line
-from outbox_core.tasks.periodic.occurrences import call_for, due_records, recorded, stored_call
+from outbox_core.tasks.periodic.occurrences import call_for, due_records, recorded, routed_call
 from outbox_core.tasks.periodic.stored import Outcome, StoredSchedule
 from outbox_core.telemetry.meters import Alarm
 
@@ -181,7 +181,7 @@ class Firing:
                 schedule = replace(schedule, definition=entry.definition)
                 build = entry.build
             definition = schedule.definition
-            build = build or partial(stored_call, definition)
+            build = build or partial(routed_call, definition, self._runtime.tasks)
             records, next_at = due_records(schedule, now, up_since)
             calls = [call_for(definition, build(), one, now) for one in records if one.task_id]
         except UnreachableError:

@@ -21,6 +21,10 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewTask
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
     from outbox_core.tasks.periodic.timing import Timing
+    from outbox_core.tasks.registry import Tasks
+
+FOLLOWS_ROUTES = "follows_routes"
+"""The field of a schedule's call whose signature names no queue."""
 
 MAX_AT_ONCE = 100
 """A schedule that is further behind goes on in the next pass."""
@@ -100,6 +104,15 @@ def stored_call(definition: Definition) -> NewTask:
     return calls[0]
 
 
+def routed_call(definition: Definition, tasks: Tasks) -> NewTask:
+    """Like `stored_call`, in the queue that this process's routes give to the task."""
+    call = stored_call(definition)
+    handler = tasks.get(call.bot_id)
+    if handler is None or handler.usual_queue is None or not json.loads(definition.call).get(FOLLOWS_ROUTES):
+        return call
+    return replace(call, queue=handler.flow.stored_queue(handler.usual_queue, call.bot_id))
+
+
 def call_for(definition: Definition, call: NewTask, record: Record, now: datetime) -> NewTask:
     """Return a schedule's call with the id and time of an occurrence."""
     local = record.at.astimezone(time_zone(definition.timing.zone))
@@ -108,7 +121,7 @@ def call_for(definition: Definition, call: NewTask, record: Record, now: datetim
     if isinstance(call.due, timedelta) and call.due:
         request["eta"] = (now + call.due).isoformat()
     message = json.dumps(request, separators=(",", ":"))
-    return replace(call, task_id=record.task_id, message=message, may_exist=True, relayed=False)
+    return replace(call, task_id=record.task_id, message=message, may_exist=True, relayed=False, is_occurrence=True)
 
 
 def recorded(schedule: StoredSchedule, records: Sequence[Record], merged: Mapping[str, str]) -> StoredSchedule:

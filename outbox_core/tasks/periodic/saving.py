@@ -6,8 +6,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.periodic.occurrences import with_due_kept
+from outbox_core.common.django_schemas import SCHEMA_HEADER
+from outbox_core.errors import DefinitiveError, InvalidInputError
+from outbox_core.tasks.display import read_message
+from outbox_core.tasks.periodic.occurrences import stored_call, with_due_kept
 from outbox_core.tasks.periodic.stored import StoredSchedule
 
 if TYPE_CHECKING:
@@ -66,6 +68,16 @@ def save(store: Store, runtime: Runtime, definition: Definition, transaction: Tr
         old = readable(read)
         if read and old and old.definition == definition and read.get("fire_at") == old.fire_at:
             return old
+        if old and len({_schema(old.definition), _schema(definition)} - {None}) > 1:
+            raise InvalidInputError(
+                f"name: another schema has the schedule {definition.name!r}; pass tenant= or another name"
+            )
         schedule = defined(old, definition, store.maintenance.now())
         if write(store, runtime, read, schedule, transaction):
             return schedule
+
+
+def _schema(definition: Definition) -> object:
+    with suppress(DefinitiveError):
+        return read_message(stored_call(definition).message).get(SCHEMA_HEADER)
+    return None

@@ -32,7 +32,7 @@ from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.system import retry_transient
 from outbox_core.common.tracebacks import place_of
-from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.common.user_code import has_refused, reraise_shutdown
 from outbox_core.effects.cancellation import StopCheck
 from outbox_core.effects.chords import ChordKept, check_call
 from outbox_core.effects.chunks import is_large
@@ -65,13 +65,15 @@ from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.collecting import collected
-from outbox_core.tasks.canvas.signatures import chord_mark
+from outbox_core.tasks.canvas.signatures import chord_mark, inherit_headers
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.headers import context_headers
+from outbox_core.tasks.internals import TIME_LIMITS
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.logs import RunLog
 from outbox_core.tasks.sending.calls import ChordResults
+from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.steps.numbers import OverlapError
 from outbox_core.tasks.steps.stored import StoredStepLog
 from outbox_core.tasks.task import around_body, outbox_of
@@ -88,6 +90,7 @@ if TYPE_CHECKING:
 
 
 _REQUEUE_DELAY = timedelta(seconds=1)
+_ARGUMENTS_WAIT = timedelta(minutes=5)
 _logger = logging.getLogger("outbox.run")
 
 
@@ -187,6 +190,9 @@ class Attempt:
         stored = read_message(self.run.call.message)
         for name in stored.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them, which would reveal what they hide.
             options.setdefault(name, stored[name])
+        for name, chosen in zip(TIME_LIMITS, stored.get("timelimit") or (None, None), strict=True):
+            if not chosen and options.get(name) == getattr(task, name):
+                options[name] = None
         if isinstance(options.get("expires"), int | float):
             options["expires"] += (self.run.now() - effect.created_at).total_seconds()
         if args and self._chord_results is not None and args[0] is self._chord_results[1]:
@@ -285,6 +291,7 @@ class Attempt:
         task = self.task
         context = Context(request, called_directly=False)
         self._headers = context_headers(request)  # No `task_prerun` has applied them here.
+        inherit_headers(context.errbacks, self._headers)
         self._body_started = self._body_ended = True
         extend_backend(task.backend)
         task.request_stack.push(context)
@@ -396,14 +403,31 @@ class Attempt:
         """Keep Celery from taking RetryLater for a failure, until the task has been postponed for too long."""
         try:
             yield
-        except (RetryLater, Reject) as error:
-            is_postponed = isinstance(error, RetryLater) or error.requeue
+        except Exception as error:
+            later = self.postponement(error)
+            is_postponed = later or (isinstance(error, Reject) and error.requeue)
             if is_postponed and self._lost is None and self.run.now() >= self._deadline():
                 raise RetryLaterExceededError(overdue_text(self.run.limits, str(error))) from error
-            if isinstance(error, Reject):
+            if later is None:
                 raise
-            self._outcome = Postponed(error.delay, str(error), self._deadline())
-            raise Ignore(str(error)) from None
+            if later is not error:
+                warn_once(f"task {self.task.name}: {later}")
+            self._outcome = Postponed(later.delay, str(later), self._deadline())
+            raise Ignore(str(later)) from None
+
+    def postponement(self, error: object) -> RetryLater | None:
+        """Return the delay that an exception stands for. During a deploy, another worker may accept a new argument."""
+        if isinstance(error, RetryLater):
+            return error
+        if not isinstance(error, TypeError) or self.is_batched or not self._worker.has_other_workers:
+            return None
+        run = self.run
+        waited = run.now() - (run.effect.waiting_since or run.now())
+        is_over = waited >= min(_ARGUMENTS_WAIT, run.limits.retry_later_max)
+        if is_over or not has_refused(self.task.run, self._request["args"], self._request["kwargs"], error):
+            return None
+        delay = max(_REQUEUE_DELAY, waited / 20) * run.entropy.jitter()
+        return RetryLater(delay, f"the call is left for other workers, because here {error}")
 
     def _deadline(self) -> datetime:
         """Return until when the task may be postponed. A finished step renews that time."""

@@ -13,6 +13,7 @@ from celery.app.task import Context
 from celery.app.trace import IGNORE_STATES, TraceInfo, task_has_custom
 from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded, TimeLimitExceeded
 
+from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.batches import BatchCall, Fails, Succeeds, mark_rest, size_after_error
@@ -136,7 +137,9 @@ class Member:
         names = attempt.task.outbox_flow.batch.headers
         fields = {**custom_headers(request), **request}
         self.separating = (
-            separating_headers(request) if names is None else {one: fields[one] for one in names if one in fields}
+            separating_headers(request)
+            if names is None
+            else {one: fields[one] for one in (*names, SCHEMA_HEADER) if one in fields}
         )
         self.call = BatchCall(
             id=request["id"],
@@ -191,9 +194,11 @@ class BatchRun:
             self._function.failure = Fails(failure, error.__traceback__)
         has_raised = bool(self._function.failure or self._wrappers.failure)
         mark = self._mark
-        mark_rest(
-            self._calls, mark, is_rolled_back=is_transactional or (has_raised and overrides(self._task, "__call__"))
-        )
+        is_rolled_back = is_transactional or (has_raised and overrides(self._task, "__call__"))
+        if is_rolled_back and (succeeded := sum(isinstance(call.mark, Succeeds) for call in self._calls)):
+            for member in self._members:  # A batch of the same size could stop at the same place for ever.
+                member.job.result.batch_limit = succeeded
+        mark_rest(self._calls, mark, is_rolled_back=is_rolled_back)
         return [self._share(one, mark) if one.call.mark is mark else self._trace(one) for one in self._members]
 
     def _share(self, member: Member, mark: Mark) -> Outcome:
@@ -208,7 +213,7 @@ class BatchRun:
         was_last = error is not None and retry is not None and member.call.retries > 0 and left <= 0
         if len(self._calls) > 1 and (was_last or isinstance(error, SoftTimeLimitExceeded)):
             return self._crashed(error)
-        if error is not None:
+        if error is not None and not isinstance(error, RetryLater):
             member.job.result.batch_limit = size_after_error(len(self._calls), is_last=left <= 1)
         return self._trace(member)
 

@@ -26,7 +26,7 @@ from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
 from outbox_core.effects.running import assigned
 from outbox_core.effects.unique import expiry
-from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.tasks.canvas.collecting import send_canvas
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.display import PARAMETERS
@@ -40,7 +40,7 @@ from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.sending.calls import build_call, rank_of
 from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
 from outbox_core.tasks.sending.routing import usual_route
-from outbox_core.tasks.sending.selection import durable_names
+from outbox_core.tasks.sending.selection import can_run_stored, patterns_of, stored_names, warn_once
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
 from outbox_core.tasks.task import is_durable, overrides
 
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.task import DurableTask
 
 
+_LOCK_WAIT = timedelta(seconds=10)
 _CHUNK_WAIT = timedelta(minutes=10)
 """The chunks of a call that an earlier release has relayed are stored by tasks, which may not have run yet."""
 
@@ -91,7 +92,9 @@ class AppTasks:
         self.hostname = socket.gethostname()
         self.time_limits: tuple[float | None, float | None] = (None, None)
         self.lifespan = Lifespan()
+        self.has_other_workers = False
         self._handlers: dict[str, Handler] = {}
+        self._keys: tuple[object, list[str]] = (None, [])
         self._leaving: mmap.mmap | None = None
 
     def share_shutdown(self) -> None:
@@ -108,16 +111,19 @@ class AppTasks:
         return self._leaving is not None and self._leaving[0] == 1
 
     def get(self, bot_id: str, /) -> Handler | None:
-        """Return the handler of the durable task with this bot id, or None."""
+        """Return the handler of the task with this bot id, or None. `durable=` decides only what is stored."""
         if bot_id not in self._handlers:
             for name, task in list(self.app.tasks.items()):
-                if is_durable(task) and task_bot_id(name) == bot_id:
+                if task_bot_id(name) == bot_id and can_run_stored(task):
                     self._handlers[bot_id] = Handler(task, self)
         return self._handlers.get(bot_id)
 
     def keys(self) -> list[str]:
-        """Return the bot ids of the application's durable tasks."""
-        return list(map(task_bot_id, durable_names(self.app)))
+        """Return the bot ids of the application's tasks that have stored calls."""
+        counts = (len(self.app.tasks), len(self._handlers), len(patterns_of(self.app)))
+        if self._keys[0] != counts:
+            self._keys = (counts, list(map(task_bot_id, stored_names(self.app))))
+        return self._keys[1]
 
     @property
     def ordinary(self) -> set[str]:
@@ -138,6 +144,7 @@ class Handler:
         self.task = task
         self.flow = task.outbox_flow
         self.declared = task.outbox_declared
+        self.keep: timedelta = task.outbox_keep or task.app.outbox.settings.task_retention
         self._worker = worker
 
     def name_and_queue(self, queue: str) -> tuple[str, str]:
@@ -160,26 +167,37 @@ class Handler:
 
         options = usual_route(self.task, default_options(self.task))
         ordered = bool(self.flow.ordering_key) or self.task.debounce is not None
-        return Route(options["queue"], rank_of(self.task.app, options.get("priority", 0)), ordered)
+        return Route(options.get("queue", ""), rank_of(self.task.app, options.get("priority", 0)), ordered)
+
+    @cached_property
+    def usual_queue(self) -> str | None:
+        """The queue of a call that names none, or None if that depends on its arguments."""
+        return usual_route(self.task, default_options(self.task)).get("queue")
 
     def call(
         self, tenant_id: str, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: dict[str, str]
     ) -> NewTask:
-        """Build the call for a subscription. The errors of its `apply_async`, routers and key functions propagate."""
-        canvas = Canvas(self.task.app, "", subscribes=False, own_id=task_id)
-        if not overrides(self.task, "apply_async") or canvas.app.conf.task_always_eager:
-            return build_call(
-                self.task,
-                tenant_id,
-                args,
-                kwargs,
-                {**default_options(self.task), "task_id": task_id, "headers": headers},
-            )
+        """Build the call for a subscription. Raises RetryLater, and the errors of its routers and key functions."""
+        task = self.task
+        options = {"task_id": task_id, **({"headers": headers} if headers else {})}
+        if overrides(task, "apply_async") and not task.app.conf.task_always_eager:
+            try:
+                return self._through_override(args, kwargs, options)
+            except RetryLater:
+                raise
+            except Exception as error:  # noqa: BLE001 - it may need a web request
+                warn_once(
+                    f"task {task.name}: its subscription skips its apply_async, which raised {type(error).__name__}"
+                )
+        return build_call(task, tenant_id, args, kwargs, {**default_options(task), **options})
+
+    def _through_override(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> NewTask:
+        canvas = Canvas(self.task.app, "", subscribes=False, own_id=options["task_id"])
         with assigned(current_canvas, canvas):
-            self.task.apply_async(tuple(args), dict(kwargs), task_id=task_id, headers=headers)
+            self.task.apply_async(tuple(args), dict(kwargs), **options)
         own = next((call for call in canvas.calls if call.bot_id == task_bot_id(self.task.name)), None)
         if own is None:
-            raise TransientError(f"task {self.task.name}: its apply_async has not made the call")
+            raise RetryLater(_LOCK_WAIT, f"task {self.task.name}: its apply_async has not made the call")
         canvas.calls.remove(own)
         send_canvas(canvas, None, follows=False)
         return own
@@ -309,6 +327,8 @@ class Handler:
             stored["kwargs"] |= run.call.vars
         if expires := expiry(run.effect.created_at, stored.get("expires")):
             stored["expires"] = expires.isoformat()
+        hard, soft = stored.get("timelimit") or (None, None)
+        stored["timelimit"] = [hard or self.task.time_limit, soft or self.task.soft_time_limit]
         priority = stored.get("delivery_info", {}).get("priority", 0)
         properties = {"correlation_id": task_id, "reply_to": stored.get("reply_to"), "priority": priority}
         return {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -10,12 +11,14 @@ from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.effects.outcomes import DropReason
+from outbox_core.errors import OutboxError
 from outbox_core.tasks.internals import change_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.sending.notices import announce_revoked
+from outbox_core.tasks.task import is_in_memory
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from outbox_core.effects.model import Revoked
 
@@ -28,6 +31,8 @@ class DurableControl(Control):
 
         A termination is stored too, because a worker that is shutting down or reconnecting misses the broadcast.
         """
+        if is_in_memory(self.app):
+            return super().revoke(task_id, destination, terminate, *args, **kwargs)
         ends_run = terminate and not destination and _ends_a_run(args[0] if args else kwargs.get("signal"))
         task_ids = list(maybe_list(task_id) or ())
         revoked: list[Revoked] = []
@@ -44,6 +49,15 @@ class DurableControl(Control):
             announce_revoked(self.app, [task.task_id for task in revoked], destination)
         return replies
 
+    def purge(self, *args: Any, **options: Any) -> Any:
+        """Discard the broker's messages, and warn of the stored calls that remain."""
+        purged = super().purge(*args, **options)
+        if text := remaining_after_purge(self.app):
+            logging.getLogger("outbox.run").warning("%s", text)
+        return purged
+
+    discard_all = purge
+
     def _store_results(self, waiting: Sequence[Revoked]) -> None:
         """A worker does this when it drops a task, but its tenant may be paused, or its queue have no worker."""
         backend = self.app.backend
@@ -52,6 +66,22 @@ class DurableControl(Control):
         with suppress(Exception):  # The backend may be down or disabled.
             for task in waiting:
                 backend.mark_as_revoked(task.task_id, DropReason.REVOKED.value)
+
+
+def remaining_after_purge(app: Any, queues: Collection[str] = (), but: Collection[str] = ()) -> str:
+    """Say how many stored calls a purge of some queues, or of all, has left, and how to cancel them."""
+    if is_in_memory(app) or not app.outbox.settings.uses_mongo:
+        return ""
+
+    def waiting(queue: str | None) -> int:
+        return int(app.outbox.find_tasks(queue=queue).change("cancel", by="purge", why="count", dry_run=True).settled)
+
+    command = f"`celery -A APP outbox tasks cancel {'--queue QUEUE' if queues or but else '--all'} --why TEXT`"
+    try:
+        count = sum(map(waiting, {*queues} - {*but})) if queues else waiting(None) - sum(map(waiting, {*but}))
+    except OutboxError as error:
+        return f"Stored calls of durable tasks remain, and could not be counted ({error}). {command} cancels them."
+    return f"Stored calls of durable tasks that remain: {count:,}. {command} cancels them." if count else ""
 
 
 def _ends_a_run(signal: object) -> bool:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from celery.utils.functional import maybe_list
 from kombu.utils.uuid import uuid
 
-from outbox_core.common.django_threads import SCHEMA_HEADER
+from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.ids import TASKS, as_id, is_built_in, require_event_id, require_id, task_bot_id
 from outbox_core.effects.chunks import MOVED_BYTES
 from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
@@ -134,7 +134,7 @@ def _build(
     serializer = options.get("serializer") or task.serializer
     members = _members(tenant_id, task_id, options) if any(embedded.values()) else ()
     if (canvas := current_canvas.get()) and not is_built_in(task.name):
-        request = canvas.with_headers(request)
+        request |= {name: value for name, value in options.get("headers", {}).items() if name in canvas.headers}
         canvas.note_call(members, serializer, {**request, "id": task_id})
     fields = {**request, **embedded, "args": args, "kwargs": kwargs}
     message, chunks = encode_call(fields, serializer, runtime.limits, tenant_id, inline=_inline_bytes(results))

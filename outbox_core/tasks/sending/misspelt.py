@@ -16,7 +16,15 @@ from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-_TASK_OPTIONS = ("transactional", "concurrency", "per_tenant", "ordering_key", "on_dead_letter", *UNIQUE_OPTIONS)
+_TASK_OPTIONS = (
+    "transactional",
+    "concurrency",
+    "per_tenant",
+    "ordering_key",
+    "on_dead_letter",
+    "keep_for",
+    *UNIQUE_OPTIONS,
+)
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
 _IN_CELERY = {"max_attempts": "max_retries", "max_retry": "max_retries", "backoff": "retry_backoff"}
 _RETRY_OPTIONS = ("autoretry_for", "dont_autoretry_for", "retry_backoff", "retry_backoff_max", "retry_jitter")

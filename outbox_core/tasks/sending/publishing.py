@@ -84,6 +84,7 @@ class Publication:
             "id": task_id,
             "root_id": task_id,
             "ignore_result": None,
+            "timelimit": [self._task.time_limit, self._task.soft_time_limit],
             "retries": options.get("retries", 0),
             **{name: value for name, value in request.items() if name not in _NOT_HEADERS},
         }

@@ -58,14 +58,14 @@ def expected_route(task: Any, signature: Mapping[str, Any], given: Mapping[str, 
 
 
 def usual_route(task: Any, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Route a task whose arguments are not known. If that fails, the result has the default queue."""
+    """Route a task whose arguments are not known. If that fails, the result has no queue."""
     amqp = task.app.amqp
     # Routing adds a missing queue to the app's, all of which a worker without -Q would then consume.
     router = amqp.Router(amqp.Queues(list(amqp.queues.values())))
     try:
         return routed(task, object(), object(), {**given, "router": router})  # Any use of these arguments raises.
     except Exception:  # noqa: BLE001 - a router may need the arguments
-        return {"queue": ""}
+        return {}
 
 
 def delivered_queue(app: Any, delivery_info: Mapping[str, Any]) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -64,9 +65,16 @@ def is_selected(app: Any, name: str) -> bool:
     return _matches(patterns_of(app), name)
 
 
+def stored_names(app: Any) -> list[str]:
+    """Return the names of the durable tasks, and of the ordinary ones of which this process has met a stored call."""
+    return sorted(
+        name for name, task in app.tasks.items() if isinstance(task, DurableTask) and not name.startswith(_NEVER)
+    )
+
+
 def durable_names(app: Any) -> list[str]:
     """Return the names of the application's durable tasks."""
-    return sorted(name for name, task in app.tasks.items() if is_durable(task) and not name.startswith(_NEVER))
+    return [name for name in stored_names(app) if is_durable(app.tasks[name])]
 
 
 def unused_patterns(app: Any) -> list[str]:
@@ -91,6 +99,22 @@ def _make_durable(task: Any) -> None:
     prepare_task(task)
     if "request_stack" in vars(cls):  # Celery has bound it already.
         task.bind(task.app)
+
+
+def can_run_stored(task: Any) -> bool:
+    """Return whether a task can run stored calls. An ordinary one is prepared for that, and still sends messages."""
+    cls = type(task)
+    if is_durable(task):
+        return True
+    if task.name.startswith(_NEVER) or (_has_own_strategy(cls) and not isinstance(task, DurableTask)):
+        return False
+    if not isinstance(task, DurableTask):
+        attributes = {"__module__": cls.__module__, "__doc__": cls.__doc__, "outbox_ordinary": True}
+        change_class(task, type(cls.__name__, (cls, DurableTask), attributes))
+        with suppress(ConfigurationError):  # Its attributes may only have the names of our options.
+            prepare_task(task)
+            task.outbox_read_options(task.app)  # Binding it again would replace the request stack that Celery uses.
+    return True
 
 
 def _has_own_strategy(cls: Any) -> bool:

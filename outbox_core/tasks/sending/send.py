@@ -41,7 +41,7 @@ from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected, warn_once
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
-from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, outbox_of, remote_task
+from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, is_in_memory, outbox_of, remote_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -77,6 +77,8 @@ def send_task(
     **options: Any,
 ) -> Any:
     """Store or publish a call, and return its AsyncResult."""
+    if options.get("session") is None and not current_attempt.get() and is_in_memory(app):
+        return publish(name, args, kwargs, *rest, **options)
     canvas = canvas_of(app)
     task = _durable_task(app, name, options) or _builtin(app, name, kwargs, options, canvas)
     if task is None:
@@ -107,6 +109,9 @@ def _durable_task(app: Any, name: str, options: dict[str, Any]) -> Any:
     task = options.get("task_type")
     if not task and (app.finalized or app.autofinalize):
         task = app.tasks.get(name)
+    attempt = current_attempt.get()
+    if attempt and attempt.task is task and options.get("task_id") == attempt.run.effect.event_id:
+        return task  # The retry of a stored call stays stored, even if its task is no longer durable.
     if task is None:
         wanted = requested or options.get("session") is not None or is_selected(app, name)
         return remote_task(app, name) if wanted else None
@@ -208,8 +213,6 @@ def _defer(canvas: Canvas, message: Message) -> Any:
     _inherit(app, options)
     if _address_reply(app, app.backend, options):
         _declare_reply_queue(app, app.backend, options["task_id"])
-    if canvas.headers:
-        options["headers"] = canvas.with_headers(options.get("headers") or {})
     members = [member for _mark, member, _body in chord_members({"options": options})]
     canvas.note_call(members, options.get("serializer") or app.conf.task_serializer, options.get("headers") or {})
     canvas.messages.append(Message(message.name, message.args, message.kwargs, options, message.publish))

@@ -119,9 +119,9 @@ def encode_calls(tasks: Sequence[NewTask]) -> Iterator[str]:
     yield _payload(calls=[_call_fields(holding)], holds=list(_marks(tasks)))
 
 
-def encode_row(tasks: Sequence[NewTask]) -> str:
+def encode_row(tasks: Sequence[NewTask], **fields: object) -> str:
     """Return one row with these calls, without their chunks."""
-    return _payload(calls=[_call_fields(task) for task in tasks])
+    return _payload(calls=[_call_fields(task) for task in tasks], **fields)
 
 
 def _marks(tasks: Sequence[NewTask]) -> Iterator[dict[str, Any]]:

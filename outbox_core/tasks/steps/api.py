@@ -284,6 +284,6 @@ class StepAttribute:
     def __get__(self, task: Any, owner: type | None = None) -> Any:
         if task is None:
             return self
-        if not is_durable(task):
+        if not is_durable(task) and getattr(current_attempt.get(), "task", None) is not task:
             raise _NoStepsError(f"task {task.name} has no steps, because it is not durable; give it base=DurableTask")
         return _steps_of(task)

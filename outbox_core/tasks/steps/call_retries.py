@@ -39,6 +39,8 @@ def restart_call(
         raise InvalidInputError(f"step {step.label!r}: the results of its tasks have expired; retry with --from-start")
     ids = [*step.children, *task_ids(chord.shape)]
     rows = run.store.effects.relatives(ids, opened.transaction)
+    if any(row.get("erased") and has_failed(row) for row in rows):
+        raise InvalidInputError(f"step {step.label!r}: its failed task has been erased; retry with --from-start")
     is_changed = _is_changed(step, chord, digests_of(signature))
     has_expired = any(row.get("outcome") == DropReason.EXPIRED for row in rows)
     if (is_changed or has_expired or not rows) and not _has_finished_work(step, chord, rows):

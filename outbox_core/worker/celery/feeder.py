@@ -12,11 +12,9 @@ from typing import TYPE_CHECKING, Any
 from celery.concurrency import prefork, solo
 from celery.worker import state
 
-from outbox_core.common.ids import task_bot_id
 from outbox_core.effects.job import Job
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
-from outbox_core.tasks.sending.selection import durable_names
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.celery.internals import PreforkPool, flushing_events_with, semaphore_queue
 from outbox_core.worker.celery.pool_check import PoolCheck
@@ -64,7 +62,6 @@ class PoolFeeder:
         self._receiver = Receiver(self, installation.outbox, installation.tasks)
         self._queued: deque[Job | PoolCall] = deque()
         self._terminated: deque[EffectRequest] = deque()
-        self._task_names: tuple[int, Sequence[str]] = (0, ())
         self._resubmit: deque[OutboxRequest] = deque()
         self._check_unwanted = False
         self._requests: dict[OutboxRequest, None] = {}
@@ -153,9 +150,6 @@ class PoolFeeder:
 
     def describe(self, worker_id: str) -> WorkerReport:
         """Return what the worker reports about itself. One that is stopping consumes nothing."""
-        app = self.consumer.app
-        if self._task_names[0] != len(app.tasks):
-            self._task_names = (len(app.tasks), tuple(map(task_bot_id, durable_names(app))))
         queues = () if self.is_stopping() else self.duties().queues
         pool = type(self.consumer.pool).__module__.rpartition(".")[2]
         running = len(state.active_requests)
@@ -166,7 +160,7 @@ class PoolFeeder:
             name=self.consumer.hostname,
             queues=tuple(sorted({name for name in queues if name and not name.endswith(TICKS_SUFFIX)})),
             default_queue=self._installation.duty_queues.effects,
-            tasks=self._task_names[1],
+            tasks=tuple(self._installation.tasks.keys()),
             pool="threads" if pool == "thread" else pool,
             concurrency=self._concurrency(),
             running=running,

@@ -23,7 +23,7 @@ from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
-from outbox_core.tasks.internals import default_app, extend_flower, on_finalize
+from outbox_core.tasks.internals import after_purge, default_app, extend_flower, on_finalize
 from outbox_core.tasks.running.handler import AppTasks
 from outbox_core.tasks.sending.misspelt import warn_of_task_options
 from outbox_core.tasks.sending.selection import (
@@ -35,7 +35,7 @@ from outbox_core.tasks.sending.selection import (
     with_own_strategy,
 )
 from outbox_core.tasks.sending.send import extend_sending
-from outbox_core.tasks.task import DurableTask
+from outbox_core.tasks.task import DurableTask, is_in_memory
 from outbox_core.worker.celery.beat import has_tick_queue, register_tasks, tick_queue, ticks
 from outbox_core.worker.celery.broker import consumed_queues, missing_settings
 from outbox_core.worker.celery.scope import task_scope
@@ -149,6 +149,7 @@ class Installation:
             app.set_default()  # Otherwise `shared_task` finds an unconfigured app in other threads.
         on_finalize(app, partial(register_tasks, app, self.outbox))
         extend_flower()
+        after_purge(self._report_purge)
         self.connect(signals.worker_init, self._on_worker_init)
         self.connect(signals.worker_process_init, self._on_process_init)
         self.connect(signals.beat_init, self._watch_beat)
@@ -199,6 +200,14 @@ class Installation:
             _logger.log(level, "the entry %r of beat_schedule still depends on beat: %s", name, reason)
         for warning in entries.warnings:
             _logger.warning("%s; %s", warning, LEAVE_TO_BEAT)
+
+    def _report_purge(self, queues: Sequence[str] | None, exclude_queues: Sequence[str] | None, **_: object) -> None:
+        import click
+
+        from outbox_core.tasks.running.revoking import remaining_after_purge
+
+        if click.get_current_context().obj.app is self.app:
+            click.echo(remaining_after_purge(self.app, queues or (), exclude_queues or ()) or "No stored calls wait.")
 
     def _task_scope(self, name: str, run_id: str) -> AbstractContextManager[None]:
         if not self.in_worker:
@@ -262,6 +271,7 @@ class Installation:
 
         _enable_loggers()
         self.in_worker = True
+        self.tasks.has_other_workers = True
         self.outbox.stores_directly = True
         hostname, hard_limit_s, soft_limit_s = json.loads(os.environ[_WORKER])
         self.tasks.hostname = hostname
@@ -275,7 +285,7 @@ class Installation:
         from outbox_core.worker.celery.health import HealthFile
         from outbox_core.worker.celery.internals import hide_own_tasks
 
-        if worker.app is not self.app:
+        if worker.app is not self.app or is_in_memory(self.app):
             return
         hide_own_tasks(worker)
         free_locks_after_fork()

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.worker.pool import Pool
 
 _MAX_AT_ONCE = 100
+_MAX_CRASHES = 3
 _TIME_LIMIT_S = 120.0
 _logger = logging.getLogger("outbox.dispatcher")
 
@@ -43,6 +44,7 @@ class Intake:
         self._pool = pool
         self._waiting: list[_Waiting] = []
         self._lock = threading.Lock()
+        self._crashes = 0
 
     def receive(self, task: Any, handle: Callable[..., None], message: Any, body: Any, ack: Any, *rest: Any) -> None:
         """Take a message, or pass it to Celery's handler."""
@@ -81,11 +83,16 @@ class Intake:
             return None
 
     def _submit(self) -> None:
-        messages = [one.message for one in self._waiting[:_MAX_AT_ONCE]]
+        messages = [one.message for one in self._waiting[: 1 if self._crashes else _MAX_AT_ONCE]]
         self._pool.submit([PoolCall("store_messages", (messages,), _TIME_LIMIT_S, self._on_stored)])
 
     def _on_stored(self, problems: Sequence[str] | None) -> None:
-        if problems is None:
+        """`problems` is empty after an error of the store, and None if the pool's process has ended."""
+        self._crashes = self._crashes + 1 if problems is None and not self._pool.is_stopping() else 0
+        if self._crashes > _MAX_CRASHES:
+            problems = ["its key function does not return"]
+            self._crashes = 0
+        if not problems:
             retry = threading.Timer(POLL_S, self._submit)  # Celery clears its own timer when it loses the broker.
             retry.daemon = True
             retry.start()

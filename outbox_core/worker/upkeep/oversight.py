@@ -93,10 +93,15 @@ class Oversight:
         report = replace(self._pool.describe(self._runtime.worker), topics=topics, full=own.full)
         recorded = self._recorded
         if recorded and recorded.tasks == report.tasks:
-            report = replace(report, limits=recorded.limits, declared=recorded.declared)
+            report = replace(report, limits=recorded.limits, batches=recorded.batches, declared=recorded.declared)
         else:
             declared = tuple(one.version for one in declared_by(self._runtime.tasks).values())
-            report = replace(report, limits=self._runtime.declared_quotas(), declared=declared)
+            report = replace(
+                report,
+                limits=self._runtime.declared_quotas(),
+                batches=self._runtime.declared_batches(),
+                declared=declared,
+            )
         if (report.running, report.ordinary) != self._running:
             self._running = (report.running, report.ordinary)
             self._running_since = now

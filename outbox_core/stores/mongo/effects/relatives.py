@@ -38,6 +38,7 @@ _FIELDS = [
     "replacement",
     "replaced_by",
     "continues",
+    "erased",
 ]
 _UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
 _REVOKE_ROUNDS = 3
@@ -102,9 +103,12 @@ class RelativeWrites(EffectCollections):
         if effect_ids:
             update = edge_update(states.RERUN, cause)
             query = edge_filter(states.RERUN, self._tenants, effect_ids)
-            self._update_all({**query, "outcome": {"$in": [None, *UNSUCCESSFUL_OUTCOMES]}}, update, transaction)
+            self._update_all(
+                {**query, "erased": None, "outcome": {"$in": [None, *UNSUCCESSFUL_OUTCOMES]}}, update, transaction
+            )
         if replaced_ids:
             continued = {"outcome": DropReason.REPLACED.value, "revoked": "$$REMOVE", "done_at": "$$REMOVE"}
+            continued["review_at"] = "$$REMOVE"
             query = {**self._with_ids(replaced_ids), "state": State.DONE.value}
             self._update_all(query, [{"$set": continued}], transaction)
 

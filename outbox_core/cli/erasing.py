@@ -1,0 +1,52 @@
+"""`outbox erase-tenant`."""
+
+from __future__ import annotations
+
+from itertools import accumulate
+
+import click
+
+from outbox_core.cli.bulk import confirm, progress_bar
+from outbox_core.cli.opening import opened
+from outbox_core.cli.options import by_or_login_option, json_option, require_why
+from outbox_core.cli.output import counted, echo, print_json
+from outbox_core.effects.dead_letters import SettleReport, operator_request
+from outbox_core.operations.erasure import TenantErasure
+
+
+@click.command("erase-tenant", short_help="Delete all of a tenant's data.")
+@click.argument("tenant")
+@click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run.")
+@by_or_login_option
+@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@click.option("--dry-run", is_flag=True, help="Only count.")
+@json_option
+def erase_tenant(*, tenant: str, why: str, by: str, yes: bool, dry_run: bool, as_json: bool) -> None:
+    """Delete a tenant's tasks, events, schedules and all its other data from MongoDB and PostgreSQL.
+
+    Stop making calls for the tenant first. The command refuses a tenant with unfinished work, and leaves one audit
+    record. If it is interrupted, run it again.
+
+    \b
+    JSON: {"dry_run": BOOL, "records": {COLLECTION_OR_TABLE: N}}
+    """  # noqa: D301 - click's no-wrap marker
+    if not dry_run:
+        require_why(why)
+    with opened() as outbox:
+        request = operator_request(by, why or "count", outbox.runtime.entropy.token())
+        erasure = TenantErasure(outbox, tenant)
+        counts = erasure.counts()
+        total = sum(counts.values())
+        what = f"{counted(total, 'record')} of tenant {tenant}"
+        if not dry_run:
+            if not yes:
+                confirm("erase", what, "erased")
+            with progress_bar("erase", lambda: total, hidden=as_json) as progress:
+                for deleted in accumulate(erasure.erase(request)):
+                    progress(SettleReport(settled=deleted))
+    if as_json:
+        print_json({"dry_run": dry_run, "records": counts})
+        return
+    echo(f"{what} {'would be ' if dry_run else ''}erased")
+    for name, count in counts.items():
+        echo(f"  {name}: {count:,}")

@@ -1,0 +1,81 @@
+"""Erase a tenant from both stores."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from outbox_core.common.ids import require_id
+from outbox_core.errors import InvalidInputError
+from outbox_core.events.transaction import retry_transaction
+from outbox_core.stores.mongo.tenant_data import SOURCES, MongoTenantData, naming
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.stores.mongo.store import MongoStore
+    from outbox_core.wiring import Wiring
+
+_AUDIT_CODE = "tenant:erased"
+
+
+class TenantErasure:
+    """Its methods raise InvalidInputError if the tenant has unfinished work, and can be repeated after any error."""
+
+    def __init__(self, outbox: Wiring, tenant_id: str) -> None:
+        self._outbox = outbox
+        self._tenant = require_id(tenant_id, "tenant")
+        self._mongo = self._postgres = None
+        if outbox.settings.uses_mongo:
+            self._mongo = MongoTenantData(cast("MongoStore", outbox.store).database, tenant_id)
+        if outbox.settings.postgres_url:
+            from outbox_core.stores.postgres.tenant_data import PostgresTenantData  # noqa: PLC0415 - an extra
+
+            self._postgres = PostgresTenantData(outbox.postgres.database, tenant_id, naming(tenant_id))
+
+    def counts(self) -> dict[str, int]:
+        """Return the number of the tenant's records in each collection and table that has any."""
+        self._require_finished()
+        stores = [one for one in (self._mongo, self._postgres) if one is not None]
+        return {name: count for store in stores for name, count in store.counts().items() if count}
+
+    def _require_finished(self) -> None:
+        cancel = f"`outbox tasks terminate --tenant {self._tenant}`"
+        if self._postgres and (count := self._postgres.unfinished()):
+            raise InvalidInputError(
+                f"tenant {self._tenant} has unfinished work in PostgreSQL ({count:,}); "
+                f"let a worker relay it, and cancel it with {cancel}"
+            )
+        if self._mongo and (count := self._mongo.unfinished()):
+            raise InvalidInputError(
+                f"tenant {self._tenant} has unfinished work ({count:,}); pause its schedules, "
+                f"and cancel its tasks with {cancel} "
+                "and its other work with `outbox effects cancel`"
+            )
+
+    def erase(self, request: OperatorRequest) -> Iterator[int]:
+        """Delete the records, and yield the size of each page."""
+        self._require_finished()
+        if self._mongo:
+            self._mongo.require_privilege()
+        if self._postgres:
+            yield from self._postgres.delete()
+        if self._mongo:
+            yield from self._erase_mongo(self._mongo, request)
+        elif self._postgres:
+            self._postgres.note(_AUDIT_CODE, request)
+
+    def _erase_mongo(self, data: MongoTenantData, request: OperatorRequest) -> Iterator[int]:
+        for names in (SOURCES, data.others):
+            for name in names:
+                yield from data.delete(name)
+            self._require_finished()  # A schedule or an application may have made a call meanwhile.
+        data.delete_mentions()
+        tenant = self._outbox.tenant(self._tenant)
+
+        def finish(opened: OutboxTransaction) -> None:
+            data.delete_counters(opened.transaction)
+            tenant.audit.note(_AUDIT_CODE, self._tenant, request, opened.transaction)
+
+        retry_transaction(tenant, self._outbox.runtime, finish)

@@ -1,0 +1,152 @@
+"""Move tasks, erase them, and end their retention."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
+from outbox_core.effects.dead_letters import SettleReport, operator_request
+from outbox_core.effects.ending import calls_after_operator
+from outbox_core.effects.flow import is_queue_name
+from outbox_core.effects.outcomes import DISCARDED
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.workers import default_queue
+from outbox_core.errors import InvalidInputError
+from outbox_core.events.transaction import retry_transaction
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from outbox_core.stores.mongo.task_data import MongoTaskData
+from outbox_core.tasks.scan import TaskPosition, TaskScan
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime, timedelta
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+    from outbox_core.stores.mongo.store import MongoStore
+
+    Row = Mapping[str, Any]
+
+_REVIEWED_ROWS = 1_000
+_DISCARDED_ROWS = 100
+_IDLE_S = 60.0
+_NEEDED = "an unfinished workflow needs it; end that first with `outbox tasks cancel`"
+
+
+def stored_queue(store: Store, name: object) -> str:
+    """Return the stored form of a queue's name. Raises InvalidInputError."""
+    if not name or not is_queue_name(name):
+        raise InvalidInputError(f"to: {name!r:.80} is not a queue's name")
+    return "" if name == default_queue(store.workers.all()) else str(name)
+
+
+class DataChanger:
+    """Moves tasks `to` a stored queue or, without one, erases them. Each tenant gets one audit record."""
+
+    def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest, to: str | None) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._request = request
+        self._to = to
+        self._data = MongoTaskData(cast("MongoStore", store).database)
+        self._begun: set[str] = set()
+
+    def change(self, rows: Sequence[Row]) -> SettleReport:
+        """Change a page of tasks."""
+        change = self._erase if self._to is None else self._move
+        return sum(
+            (change(self._store.tenant(some[0]["tenant_id"]), some) for some in _by_tenant(rows)), SettleReport()
+        )
+
+    def _move(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
+        def write(opened: OutboxTransaction) -> int:
+            tenant.audit.note("tasks:moved", self._to or "the default queue", self._request, opened.transaction)
+            return self._data.move(rows, self._to or "", opened.transaction)
+
+        moved = retry_transaction(tenant, self._runtime, write)
+        return SettleReport(settled=moved, taken=len(rows) - moved)
+
+    def _erase(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
+        """Copies go first, because a repeated command finds only the tasks that have not been erased."""
+        needed = self._data.needed(rows, UNFINISHED)
+        report = SettleReport(failed=len(needed), failures=dict.fromkeys(needed, _NEEDED))
+        rows = [row for row in rows if row["_id"] not in needed]
+        if not rows:
+            return report
+        if tenant.tenant_id not in self._begun:
+            self._data.erase_own_tasks(tenant.tenant_id)
+            self._begun.add(tenant.tenant_id)
+        if with_errors := [row["_id"] for row in rows if row.get("last_error")]:
+            self._data.forget_failures({"$in": with_errors})
+
+        def write(opened: OutboxTransaction) -> int:
+            erased = self._data.erase(rows, opened.transaction)
+            failed = [{**row, "members": None} for row in erased if row["state"] == State.FAILED]
+            if calls := [
+                call for row in failed for call in calls_after_operator(self._runtime.entropy, row, DISCARDED)
+            ]:
+                tenant.effects.enqueue(calls, opened.transaction)
+            tenant.audit.note("tasks:erased", tenant.tenant_id, self._request, opened.transaction)
+            return len(erased)
+
+        count = retry_transaction(tenant, self._runtime, write)
+        return replace(report, settled=count, taken=len(rows) - count)
+
+
+class Retention:
+    """A worker's part of retention. MongoDB expires most tasks by itself; these may still be needed."""
+
+    def __init__(self, store: Store, runtime: Runtime, keep_failed: timedelta | None) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._keep_failed = keep_failed
+        self._data = MongoTaskData(cast("MongoStore", store).database)
+        self._after: TaskPosition | None = None
+
+    @property
+    def is_used(self) -> bool:
+        """Whether any task is kept for less than the default."""
+        names = self._runtime.tasks.keys()
+        return bool(self._keep_failed) or any(self._keep(name) < DONE_TTL for name in names)
+
+    def step(self) -> float:
+        """Handle a page of each kind, and return the seconds until the next."""
+        now = self._store.maintenance.now()
+        rows = self._data.to_review(now, _REVIEWED_ROWS)
+        for some in _by_tenant(rows):
+            self._review(some, now)
+        if self._keep_failed:
+            self._discard(now, now - self._keep_failed)
+        return 0.0 if rows or self._after else _IDLE_S * self._runtime.entropy.jitter()
+
+    def _keep(self, name: str) -> timedelta:
+        handler = self._runtime.tasks.get(name)
+        return handler.keep if handler else DONE_TTL
+
+    def _review(self, rows: Sequence[Row], now: datetime) -> None:
+        ended = {row["_id"] for row in rows if row["done_at"] + self._keep(row["bot_id"]) <= now}
+        ended -= self._data.needed(rows, (*UNFINISHED, State.FAILED))
+        self._data.expire([row for row in rows if row["_id"] in ended])
+        self._data.review_again([row for row in rows if row["_id"] not in ended], now + SHORTEST_RETENTION)
+
+    def _discard(self, now: datetime, until: datetime) -> None:
+        scan = TaskScan(now=now, states=(TaskState.FAILED,), until=until, oldest_first=True, after=self._after)
+        rows = self._store.search.tasks(scan, _DISCARDED_ROWS)
+        request = operator_request("outbox", "older than OUTBOX_FAILED_RETENTION", self._runtime.entropy.token())
+        changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
+        for some in _by_tenant(rows):
+            needed = self._data.needed(some, UNFINISHED)
+            changer.change([row for row in some if row["_id"] not in needed])
+        self._after = TaskPosition(rows[-1]["updated_at"], rows[-1]["_id"]) if rows else None
+
+
+def _by_tenant(rows: Iterable[Row]) -> Iterable[Sequence[Row]]:
+    found = defaultdict(list)
+    for row in rows:
+        found[row["tenant_id"]].append(row)
+    return found.values()

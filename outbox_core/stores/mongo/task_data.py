@@ -1,0 +1,253 @@
+"""Move stored tasks, remove their data, and find those that a workflow still needs."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import pymongo
+
+from outbox_core.common.ids import OWN_TASKS, join_key, task_key
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.chords import stored_members
+from outbox_core.effects.chunks import CHUNK_CHECK
+from outbox_core.effects.ending import is_continued, stored_ids
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import TASK
+from outbox_core.effects.outcomes import DISCARDED, TransitionValues
+from outbox_core.effects.places import Place, root_key, stored_place
+from outbox_core.effects.states import DISCARD, UNFINISHED, State
+from outbox_core.stores.codec.chords import CHORDS, chord_key
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.results import RESULTS, result_key
+from outbox_core.stores.codec.transitions import edge_filter, edge_update
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now
+from outbox_core.stores.mongo.effects.chunks import CHUNKS
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from pymongo.database import Database
+
+    from outbox_core.common.transactions import Transaction
+
+    Row = Mapping[str, Any]
+
+SCAN_S = 86_400
+_DONE = State.DONE.value
+_DATA = ("steps", "set_aside", "signals", "last_error", "traceback", "log", "history", "trace", "chunks", "review_at")
+_ERASE = {
+    **dict.fromkeys(_DATA, "$$REMOVE"),
+    "message": '{"args":[],"kwargs":{},"argsrepr":"(erased)"}',
+    "result": "",
+    "ordering_key": {"$cond": ["$key_changed", "$ordering_key", "$$REMOVE"]},
+    "erased": True,
+}
+_RELATIONS = [
+    "tenant_id",
+    "event_id",
+    "bot_id",
+    "done_at",
+    "keeps_id",
+    "origin",
+    "members",
+    "related",
+    "place",
+    "debounce_key",
+]
+_SENDING = timedelta(minutes=5)
+"""A chunk that was written this recently may belong to another call that is about to be stored."""
+
+
+class MongoTaskData:
+    """Methods take the documents of one tenant's tasks, and may raise TransientError."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+        self._effects = self._database[EFFECTS]
+        self._chords = self._database[CHORDS]
+
+    def move(self, rows: Sequence[Row], queue: str, transaction: Transaction) -> int:
+        """Move those that are neither claimed nor done, and return their number. They keep their limits."""
+        by_queue = defaultdict(list)
+        for row in rows:
+            by_queue[stored_text(row, "queue")].append(row)
+        moved = 0
+        for old, some in by_queue.items():
+            query = {**_with_ids(some), "queue": old or None, "state": {"$nin": [State.CLAIMED.value, _DONE]}}
+            update = {"$set": {"queue": queue + old.removeprefix(broker_queue(old)) or None}}
+            with translated():
+                moved += self._effects.update_many(
+                    query, update, hint=BY_ID, session=transaction.session
+                ).modified_count
+        return moved
+
+    def needed(self, rows: Sequence[Row], states: Collection[State]) -> set[str]:
+        """Return the ids of those whose canvas, caller or debounced predecessor has a task in one of these states."""
+        tenant_id = rows[0]["tenant_id"]
+        wanted = {"tenant_id": tenant_id, "state": {"$in": [state.value for state in states]}}
+        with translated():
+            open_chords = self._open_chords(rows, wanted)
+            keys = {row["_id"]: _canvas_keys(row) for row in rows}
+            every = {key for own in keys.values() for key in own}
+            found = self._values("related", every, wanted, **{"$exists": True})
+            found |= self._values("_id", every, wanted)
+            unfinished = {**wanted, "state": {"$in": [state.value for state in UNFINISHED]}}
+            debounced = self._values(
+                "unique_key", filter(None, (row.get("debounce_key") for row in rows)), unfinished, **{"$gt": ""}
+            )
+        return {
+            row["_id"]
+            for row in rows
+            if is_continued(row)
+            or keys[row["_id"]] & found
+            or _chord_ids([row]) & open_chords
+            or row.get("debounce_key") in debounced
+        }
+
+    def _values(self, field: str, values: Iterable[str], query: Row, **bounds: object) -> set[str]:
+        listed = list(values)
+        return set(self._effects.distinct(field, {**query, field: {"$in": listed, **bounds}})) if listed else set()
+
+    def _open_chords(self, rows: Sequence[Row], wanted: Row) -> set[str]:
+        tenant_id = wanted["tenant_id"]
+        ids = [chord_key(tenant_id, chord_id) for chord_id in _chord_ids(rows)]
+        heads = (
+            list(self._chords.find({"_id": {"$in": ids}}, ["chord_id", "expires_at", "succeeded", "related"]))
+            if ids
+            else []
+        )
+        bodies = {head["_id"]: {task_key(tenant_id, one) for one in stored_ids(head.get("related"))} for head in heads}
+        waiting = self._values("_id", (key for own in bodies.values() for key in own), wanted)
+        awaits_retry = State.FAILED.value in wanted["state"]["$in"]
+        return {
+            head["chord_id"]
+            for head in heads
+            if not head.get("expires_at")
+            or bodies[head["_id"]] & waiting
+            or (awaits_retry and not head.get("succeeded"))
+        }
+
+    # Retention
+
+    def to_review(self, now: datetime, limit: int) -> Sequence[Row]:
+        """Return the done tasks of all tenants whose retention may have ended."""
+        query = {"state": _DONE, "review_at": {"$exists": True, "$lte": now}, "done_at": {"$type": "date"}}
+        with translated():
+            return list(self._effects.find(query, _RELATIONS, hint="review", limit=limit, batch_size=limit + 1))
+
+    def review_again(self, rows: Sequence[Row], at: datetime) -> None:
+        self._update_reviewed(rows, {"review_at": at})
+
+    def expire(self, rows: Sequence[Row]) -> None:
+        """Leave tasks to the TTL index. Those whose calls could be stored again keep their ids for the week."""
+        keeping = [row for row in rows if row.get("keeps_id") or row.get("origin")]
+        others = [row for row in rows if not (row.get("keeps_id") or row.get("origin"))]
+        self._update_reviewed(keeping, _ERASE)
+        self._update_reviewed(others, {"expires_at": "$review_at", "review_at": "$$REMOVE"})
+
+    def _update_reviewed(self, rows: Sequence[Row], fields: Row) -> None:
+        if rows:
+            query = {**_with_ids(rows), "state": _DONE, "done_at": {"$lte": max(row["done_at"] for row in rows)}}
+            with translated():
+                self._effects.update_many(query, [{"$set": fields}], hint=BY_ID)
+
+    # Erasure
+
+    def erase(self, rows: Sequence[Row], transaction: Transaction) -> Sequence[Row]:
+        """Erase those that have ended, with their copies in other collections. Returns them as they were."""
+        session = transaction.session
+        tenant_id = rows[0]["tenant_id"]
+        query = {**_with_ids(rows), "state": {"$in": [_DONE, State.FAILED.value]}}
+        with translated():
+            ended = list(self._effects.find(query, hint=BY_ID, session=session))
+            if not ended:
+                return ended
+            discarded = edge_filter(DISCARD, tenant_id, [row["_id"] for row in ended])
+            discard = edge_update(DISCARD, TransitionValues(outcome=DISCARDED))
+            self._effects.update_many(discarded, discard, hint=BY_ID, session=session)
+            self._effects.update_many(query, [{"$set": _ERASE}], hint=BY_ID, session=session)
+            holders = [*ended, *self._delete_chords(ended, transaction)]
+            task_ids = [row["event_id"] for row in ended]
+            later = {one for row in holders for one in stored_ids(row.get("related"))}
+            # The failure of a task is also stored as the result of those that would have followed it.
+            own = {
+                "_id": {"$in": list(map(result_key, [*task_ids, *later]))},
+                "run": {"$regex": of_tenant(tenant_id) + "|^$"},
+            }
+            self._database[RESULTS].delete_many(own, session=session)
+            self._delete_chunks(holders, max(row["updated_at"] for row in ended), transaction)
+        return ended
+
+    def _delete_chords(self, rows: Sequence[Row], transaction: Transaction) -> list[Row]:
+        """Delete the chords of which these tasks are members or bodies, and return what refers to other data."""
+        session = transaction.session
+        tenant = {"tenant_id": rows[0]["tenant_id"]}
+        bodies = {**tenant, "related": {"$in": [row["event_id"] for row in rows], "$exists": True}, "succeeded": True}
+        ids = _chord_ids(rows) | {one["chord_id"] for one in self._chords.find(bodies, ["chord_id"], session=session)}
+        if not ids:
+            return []
+        query = {**tenant, "chord_id": {"$in": list(ids)}}
+        referring = {**query, "$or": [{field: {"$exists": True}} for field in (CHUNKS, "related")]}
+        found: list[Row] = list(self._chords.find(referring, [CHUNKS, "related"], hint="by_chord", session=session))
+        self._chords.delete_many(query, hint="by_chord", session=session)
+        return found
+
+    def _delete_chunks(self, holders: Sequence[Row], ended_at: datetime, transaction: Transaction) -> None:
+        session = transaction.session
+        ids = {one for row in holders for one in stored_ids(row.get(CHUNKS))}
+        for collection in (self._effects, self._chords) if ids else ():
+            for user in collection.find({CHUNKS: {"$in": list(ids), "$exists": True}}, [CHUNKS], session=session):
+                ids.difference_update(user[CHUNKS])
+        if ids:
+            written_by = max(ended_at, estimated_now(self._database) - _SENDING)
+            query = {"_id": {"$in": list(ids)}, "check_at": {"$lte": written_by + CHUNK_CHECK}}
+            self._database[CHUNKS].delete_many(query, session=session)
+
+    def erase_own_tasks(self, tenant_id: str) -> None:
+        """Erase the outbox's finished tasks, which have carried copies of signals, errors and calls."""
+        query = {
+            "tenant_id": tenant_id,
+            "state": _DONE,
+            "kind": TASK,
+            "bot_id": {"$regex": OWN_TASKS.pattern},
+            "erased": None,
+        }
+        with translated(), pymongo.timeout(SCAN_S):
+            self._effects.update_many(query, [{"$set": _ERASE}], hint="done")
+
+    def forget_failures(self, effect_ids: Row) -> None:
+        """Remove the recent failures whose effect ids match a condition."""
+        of_effects = {"$elemMatch": effect_ids}
+        with translated():
+            self._database["activity"].update_many(
+                {"failures": {"$elemMatch": of_effects}}, {"$pull": {"failures": of_effects}}
+            )
+
+
+def of_tenant(tenant_id: str) -> str:
+    """Return the pattern of the keys that begin with a tenant."""
+    return f"^{re.escape(join_key(tenant_id, ''))}"
+
+
+def _with_ids(rows: Sequence[Row]) -> dict[str, Any]:
+    return {"_id": {"$in": [row["_id"] for row in rows]}, "tenant_id": rows[0]["tenant_id"]}
+
+
+def _chord_ids(rows: Iterable[Row]) -> set[str]:
+    return {member.chord_id for row in rows for member in stored_members(row.get("members"))}
+
+
+def _canvas_keys(row: Row) -> set[str]:
+    """Return the `related` entries and effect ids of the rest of a task's workflow. A plain child has none."""
+    place = stored_place(row.get("place")) or Place()
+    others = {one for one in stored_ids(row.get("related")) if one != root_key(place.root)}
+    if not (others or place.after or row.get("members")):
+        return set()
+    root = place.root or stored_text(row, "event_id")
+    return {*others, root_key(root), *(task_key(row["tenant_id"], one) for one in (root, place.parent, *others))}

@@ -1,0 +1,131 @@
+"""Count and delete everything that one tenant has in MongoDB."""
+
+from __future__ import annotations
+
+import re
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import pymongo
+
+from outbox_core.common.ids import ALL_TENANTS, OWN_TASKS, TASKS, task_key
+from outbox_core.effects.ending import stored_ids
+from outbox_core.effects.model import TASK
+from outbox_core.effects.states import UNFINISHED
+from outbox_core.stores.codec.base import prefix_range
+from outbox_core.stores.codec.chords import CHORDS
+from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS
+from outbox_core.stores.codec.results import RESULTS, result_key
+from outbox_core.stores.mongo.audit import AUDIT
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import STATE_INDEX
+from outbox_core.stores.mongo.schema import STEPS
+from outbox_core.stores.mongo.task_data import SCAN_S, MongoTaskData, of_tenant
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.common.transactions import Transaction
+
+SOURCES = ("schedules", "trigger_subscriptions", "lifecycle_consumer_cursors", "board_events", "lifecycle_outbox")
+"""The collections from which new work comes."""
+
+_COUNTERS = ("event_sequences", "trigger_cursors", "lifecycle_sequences")
+_OWN = sorted({one.name for step in STEPS for one in step.collections if one.of_tenant})
+_PAGE = 1_000
+
+
+def naming(tenant_id: str) -> str:
+    """Return the pattern of a text that names a tenant or one of its keys."""
+    name = re.escape(tenant_id)
+    return rf"^{name}($|[ /|])|tenant {name}($|[ :,;])|[ |]{name}\|"
+
+
+class MongoTenantData:
+    """Each step can be repeated, and may raise TransientError."""
+
+    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+        self._tenant = tenant_id
+        own = {"tenant_id": tenant_id}
+        keys = prefix_range(f"{tenant_id}|")
+        has_ended = [
+            {"state": {"$nin": [state.value for state in UNFINISHED]}},
+            {"bot_id": {"$regex": OWN_TASKS.pattern}},
+        ]
+        self._filters: dict[str, Mapping[str, Any]] = {
+            **dict.fromkeys([*SOURCES, *_OWN, "pauses"], own),
+            **dict.fromkeys((RUNS, REVOCATIONS, "limiters"), keys),
+            EFFECTS: {**keys, "$or": has_ended},
+            "schedules": {"$or": [own, {"tenant_id": TASKS, "tenant": tenant_id}]},
+            RESULTS: {"$or": [own, {"run": {"$regex": of_tenant(tenant_id)}}]},
+            "alarms": {"$or": [{field: {"$regex": naming(tenant_id)}} for field in ("subject", "text")]},
+        }
+        self.others = [name for name in self._filters if name not in (*SOURCES, *_COUNTERS)]
+
+    def unfinished(self) -> int:
+        """Count the effects that have not ended, except the outbox's own tasks."""
+        query = {"tenant_id": self._tenant, "bot_id": {"$not": {"$regex": OWN_TASKS.pattern}}}
+        count = self._database[EFFECTS].count_documents
+        with translated(), pymongo.timeout(SCAN_S):
+            return sum(count({**query, "state": state.value}, hint=STATE_INDEX[state]) for state in UNFINISHED)
+
+    def counts(self) -> dict[str, int]:
+        with translated(), pymongo.timeout(SCAN_S):
+            return {name: self._database[name].count_documents(query) for name, query in self._filters.items()}
+
+    def require_privilege(self) -> None:
+        """Raise AccessDeniedError before anything is deleted."""
+        with translated():
+            for name in self._filters:
+                self._database[name].delete_many({"_id": {"$in": []}})
+
+    def delete(self, name: str) -> Iterator[int]:
+        """Delete the tenant's documents in a collection, and yield the size of each page."""
+        collection = self._database[name]
+        query = self._filters[name]
+        with (
+            translated(),
+            pymongo.timeout(SCAN_S),
+            collection.find(query, ["event_id", "related"], batch_size=_PAGE) as found,
+        ):
+            while page := list(islice(found, _PAGE)):
+                if name in {EFFECTS, CHORDS}:
+                    self._delete_by_task_id(page)
+                yield collection.delete_many({**query, "_id": {"$in": [one["_id"] for one in page]}}).deleted_count
+
+    def _delete_by_task_id(self, page: Sequence[Mapping[str, Any]]) -> None:
+        """Delete the results and revocations that have no tenant, unless another tenant has a task with their id."""
+        ids = {one for row in page for one in stored_ids([row.get("event_id"), *stored_ids(row.get("related"))])}
+        shared = {"kind": TASK, "event_id": {"$in": list(ids)}, "tenant_id": {"$ne": self._tenant}}
+        ids.difference_update(
+            one["event_id"] for one in self._database[EFFECTS].find(shared, ["event_id"], hint="by_task_id")
+        )
+        keys = [key for one in ids for key in (result_key(one), f"celery-taskset-meta-{one}")]
+        self._database[RESULTS].delete_many({"_id": {"$in": keys}})
+        self._database[REVOCATIONS].delete_many({"_id": {"$in": [task_key(ALL_TENANTS, one) for one in ids]}})
+
+    def delete_mentions(self) -> None:
+        """Remove the tenant from the documents that all tenants share."""
+        own = {"$regex": of_tenant(self._tenant)}
+        MongoTaskData(self._database).forget_failures(own)
+        with translated():
+            for field, entry in {"permits": {"effect_id": own}, "places": {"tenant": self._tenant}}.items():
+                self._database["limiters"].update_many({field: {"$elemMatch": entry}}, {"$pull": {field: entry}})
+            self._database["limiters"].update_many({"last_tenant": self._tenant}, {"$unset": {"last_tenant": ""}})
+
+    def delete_counters(self, transaction: Transaction) -> None:
+        """Delete the sequence numbers together with whatever has used one meanwhile, so that they can begin again."""
+        with translated():
+            for name in (
+                *_COUNTERS,
+                "board_events",
+                "drain_journal",
+                "lifecycle_outbox",
+                "lifecycle_consumer_cursors",
+                AUDIT,
+            ):
+                self._database[name].delete_many(self._filters[name], session=transaction.session)

@@ -1,0 +1,180 @@
+"""A marker passes through every feature, and is then erased."""
+
+import json
+import zlib
+from types import SimpleNamespace
+
+import pytest
+from celery import chord, group
+from click.testing import CliRunner
+
+from outbox_core import Batch, Match
+from outbox_core.cli import outbox as commands
+from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.running import acting_for
+from outbox_core.lifecycle.consumers import Start
+from outbox_core.operations.erasure import TenantErasure
+from outbox_core.tasks.periodic.firing import Entries, Firing
+from outbox_core.telemetry.meters import Alarm
+
+pytestmark = pytest.mark.promise("T25")
+
+WHO = {"by": "ada", "why": "test"}
+YES = ("--why", "test", "--yes")
+
+
+class Site:
+    def __init__(self, app, admin):
+        self.app, self.outbox, self.admin = app, app.outbox, admin
+        app.backend_cls = "outbox"
+
+        def echo(self, *values):
+            self.update_state(state="PROGRESS", meta=str(values)[:99])
+            return values
+
+        def fail(_self, text):
+            raise ValueError(text)
+
+        def flow(self, text):
+            return self.step.call("call", app.tasks["echo"].s(text)), self.step.wait_for("go")
+
+        def batched(_calls):
+            pass
+
+        options = {
+            "echo": {},
+            "limited": {"concurrency": 5},
+            "own_limit": {"rate_limit": "100/s", "per_tenant": True},
+            "unique": {"unique_key": str},
+            "ordered": {"ordering_key": str},
+            "subscribed": {"on": Match(types=["placed"])},
+        }
+        self.tasks = {name: app.task(name=name, bind=True, shared=False, **own)(echo) for name, own in options.items()}
+        self.tasks |= {one.__name__: app.task(name=one.__name__, bind=True, shared=False)(one) for one in (fail, flow)}
+        self.tasks["batched"] = app.task(name="batched", batch=Batch(wait=0), shared=False)(batched)
+        self.outbox.declare_subscriptions()
+
+    def call_tasks(self, tenant, marker):
+        echo, fail = self.tasks["echo"], self.tasks["fail"]
+        with acting_for(tenant):
+            results = {name: task.delay(marker) for name, task in self.tasks.items()}
+            self.outbox.signal(results["flow"].id, "go", marker)
+            echo.delay(marker * 30_000)
+            (fail.s(marker) | echo.s()).delay()
+            group(echo.s(marker), echo.s(marker), app=self.app).delay().save()
+            for member in (echo, fail):
+                chord([member.s(marker), echo.s(marker * 30_000)], echo.s(marker), app=self.app).delay()
+            self.outbox.revoke(echo.apply_async((marker,), countdown=60).id, tenant=tenant)
+        self.work(tenant)
+
+    def use_the_rest(self, tenant, marker):
+        outbox = self.outbox
+        outbox.subscribe(tenant, marker, self.tasks["batched"], match=Match(types=["placed"]), vars={"text": marker})
+        outbox.publish("placed", {"text": marker}, tenant=tenant, event_id=marker)
+        outbox.revoke(self.tasks["echo"].apply_async(task_id=marker, tenant=tenant).id)
+        outbox.schedule_task(marker, self.tasks["echo"].s(marker), every="1d", tenant=tenant)
+        outbox.run_schedule(marker, tenant, **WHO)
+        Firing(outbox.store, outbox.runtime, Entries()).fire_all()
+        boards = outbox.boards(tenant)
+        boards.create_board(marker, ["todo"])
+        boards.create_card(marker, marker, card_id=marker)
+        boards.delete_card(marker)
+        outbox.runtime.meters.alarm(Alarm.UNREADABLE_SUBSCRIPTION, tenant, marker)
+        self.work(tenant)
+        outbox.hold_limit("own_limit", "1h", tenant=tenant, by="ada", why=marker)
+        outbox.pause_tenant(tenant, by="ada", why=marker)
+        outbox.postgres.tenant(tenant).consumers.register(marker, Start.BEGINNING, "ada")
+
+    def work(self, tenant):
+        self.outbox.drain_tenant(tenant)
+        for _ in range(12):
+            for queue in ("", *self.outbox.store.maintenance.due_queues()):
+                self.outbox.run_slice(tenant, queue=queue)
+        self.outbox.flush_meters()
+
+    def holding(self, text):
+        """Return the records that contain a text, by collection or table."""
+        database = self.outbox.store.database
+        records = {
+            name: [repr((one, name == "chunks" and zlib.decompress(one["data"]))) for one in database[name].find()]
+            for name in database.list_collection_names()
+        }
+        for (table,) in self.admin.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox'").fetchall():
+            records[f"outbox.{table}"] = list(map(repr, self.admin.execute(f"TABLE outbox.{table}")))
+        return {name: found for name, some in records.items() if (found := [one for one in some if text in one])}
+
+    def cli(self, *words, code=0):
+        result = CliRunner().invoke(commands, words, obj=SimpleNamespace(app=self.app), catch_exceptions=False)
+        assert result.exit_code == code, result.output
+        return result.output
+
+
+@pytest.fixture
+def site(app, admin):
+    return Site(app, admin)
+
+
+@pytest.mark.parametrize("pages", [0, 3, 12])
+def test_a_tenant_is_erased_even_after_an_interruption(site, pages):
+    for tenant, marker in (("acme2", "other-marker"), ("acme", "erased-marker")):
+        site.call_tasks(tenant, marker)
+        site.use_the_rest(tenant, marker)
+    before, others = site.holding("erased-marker"), site.holding("other-marker")
+    assert before.keys() >= {
+        "chunks",
+        "chords",
+        "results",
+        "activity",
+        "alarms",
+        "lifecycle_outbox",
+        "outbox.consumers",
+    }
+    assert json.loads(site.cli("erase-tenant", "acme", "--dry-run", "--json"))["records"]["chunks"]
+    assert "add --yes" in site.cli("erase-tenant", "acme", "--why", "test", code=2)
+    assert site.holding("erased-marker") == before
+    erasing = TenantErasure(site.outbox, "acme").erase(operator_request("ada", "test", "first"))
+    for _ in range(pages):
+        next(erasing)
+    erasing.close()
+    for _ in range(2):
+        site.cli("erase-tenant", "acme", *YES)
+    assert site.holding("erased-marker") == {}
+    assert {name: len(found) for text in ("acme|", "'acme'") for name, found in site.holding(text).items()} == {
+        "run_audit": 1
+    }
+    after = site.holding("other-marker")
+    assert after.pop("activity")
+    assert after == {name: found for name, found in others.items() if name != "activity"}
+    site.outbox.publish("placed", tenant="acme")
+    site.work("acme")
+    assert [task.state for task in site.outbox.find_tasks(tenant="acme")] == ["succeeded"]
+
+
+def test_erased_tasks_keep_their_ids_and_cannot_be_retried(site):
+    site.call_tasks("acme", "erased-marker")
+    site.call_tasks("beta", "other-marker")
+    ids = {task.task_id for task in site.outbox.find_tasks(tenant="acme")}
+    others = site.holding("other-marker")["trigger_effects"]
+    assert f"{len(ids)} tasks erased" in site.cli("tasks", "erase", "--tenant", "acme", *YES)
+    assert "0 tasks erased" in site.cli("tasks", "erase", "--tenant", "acme", *YES)
+    assert site.holding("erased-marker").keys() == set()
+    assert site.holding("other-marker")["trigger_effects"] == others
+    assert {task.task_id for task in site.outbox.find_tasks(tenant="acme")} == ids
+    assert "0 tasks retried" in site.cli("tasks", "retry", "--tenant", "acme", *YES)
+    assert "(erased)" in site.cli("tasks", "show", min(ids))
+    assert [one.code for one in site.outbox.tenant("acme").audit.rows()] == ["tasks:erased"]
+
+
+def test_unfinished_work_is_refused(site, connection):
+    echo = site.tasks["echo"]
+    result = chord([echo.s("kept"), echo.s().set(countdown=60)], echo.s(), app=site.app).apply_async(tenant="acme")
+    site.work("acme")
+    echo.apply_async(tenant="beta", session=connection)
+    connection.commit()
+    before = site.holding("kept")
+    assert "outbox tasks terminate --tenant acme" in site.cli("erase-tenant", "acme", *YES, code=2)
+    assert "in PostgreSQL (1)" in site.cli("erase-tenant", "beta", *YES, code=2)
+    assert "outbox tasks cancel" in site.cli("tasks", "erase", "--tenant", "acme", *YES, code=2)
+    assert "workflow needs it" in site.cli("tasks", "erase", result.parent[0].id, *YES, code=1)
+    assert "needs task ids, or a filter" in site.cli("tasks", "erase", "--all", *YES, code=2)
+    assert site.holding("kept") == before
