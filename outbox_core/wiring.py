@@ -372,7 +372,7 @@ class Wiring(OutboxBase):
         disconnect: Callable[[], None] = lambda: None  # noqa: E731 - replaced below
         if postgres is None or settings.uses_mongo:
             url = settings.mongo_url.get_secret_value()
-            least_pool = POOL_SIZE if self.dispatches else 0
+            least_pool = POOL_SIZE if self.dispatches else 2  # A change stream occupies one connection.
             is_default = not settings.has_mongo_url
             database = connect(url, settings.mongo_db, settings.limits, is_default=is_default, least_pool=least_pool)
             store = MongoStore(database, settings.limits, clock, entropy)

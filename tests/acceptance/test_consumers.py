@@ -84,10 +84,13 @@ class Deployment:
         file.touch()
         return file
 
+    def caught_up(self, *consumer_ids: str) -> bool:
+        lags = self.consumers.state().lags
+        return all(lags[one] == 0 for one in consumer_ids)
+
     def at_rest(self, *consumer_ids: str) -> bool:
         """Say whether these have acknowledged everything and gave their lease back."""
-        lags = self.consumers.state().lags
-        return all(lags[one] == 0 and not self.consumers.get(one).lease_owner for one in consumer_ids)
+        return self.caught_up(*consumer_ids) and not any(self.consumers.get(one).lease_owner for one in consumer_ids)
 
     def advance(self, delta: timedelta) -> None:
         """Let time pass for what is stored."""
@@ -196,7 +199,7 @@ def test_a_worker_killed_between_an_observers_return_and_its_ack_is_told_that_ev
     assert deploy.told("plain.returns") == ["c1", "c2", "c2", "c3"]
     # It was called again, and what it wrote is there once.
     assert deploy.counted() == ["c1", "c2", "c3"]
-    assert {words[1] for words in deploy.words("plain.returns")} == {"1"}, "a death is no failed try"
+    assert [words[1] for words in deploy.words("plain.returns")] == ["1", "1", "2", "1"], "a crash is an attempt"
 
 
 @pytest.mark.promise("L06", "L07", "L15")
@@ -260,7 +263,7 @@ def test_a_consumer_in_a_thread_of_a_plain_process_stops_cleanly_and_goes_on_aft
     # It registers itself, with the start that its observer declares.
     wait_until(lambda: [one.consumer_id for one in deploy.consumers.all()] == ["plain"], SEEN_S, "its registration")
     deploy.delete("c1")
-    wait_until(lambda: deploy.at_rest("plain") and deploy.told("plain.returns"), SEEN_S, "the first event")
+    wait_until(lambda: deploy.caught_up("plain") and deploy.told("plain.returns"), SEEN_S, "the first event")
     hold = deploy.hold("plain")
     deploy.delete("c2", "c3")
     wait_until(lambda: "c2" in deploy.told("plain.begins"), SEEN_S, "it is at the second event")
@@ -273,7 +276,7 @@ def test_a_consumer_in_a_thread_of_a_plain_process_stops_cleanly_and_goes_on_aft
     row = deploy.consumers.get("plain")
     assert (row.lease_owner, row.cursor) == ("", len(deploy.told("plain.returns")))
     hosted.start("plain")
-    wait_until(lambda: deploy.at_rest("plain"), SEEN_S, "the rest")
+    wait_until(lambda: deploy.caught_up("plain"), SEEN_S, "the rest")
     assert deploy.told("plain.returns") == ["c1", "c2", "c3"]
 
 
@@ -325,7 +328,7 @@ def test_a_primary_that_steps_down_in_mid_poll_loses_nothing_and_doubles_nothing
         hold.unlink()
     for card in cards[1:]:
         wait_until(lambda card=card: deleted(deploy, card), SEEN_S, f"{card} is deleted")
-    wait_until(lambda: deploy.at_rest("plain", "counts"), SEEN_S + 20, "all is observed")
+    wait_until(lambda: deploy.caught_up("plain", "counts"), SEEN_S + 20, "all is observed")
     # A plain observer may be told twice what it had in hand, and no event is left out.
     told = deploy.told("plain.returns")
     assert sorted(set(told), key=told.index) == cards

@@ -69,7 +69,7 @@ class Site:
 
     def use_the_rest(self, tenant, marker):
         outbox = self.outbox
-        outbox.subscribe(tenant, marker, self.tasks["batched"], match=Match(types=["placed"]), vars={"text": marker})
+        outbox.subscribe(tenant, marker, self.tasks["batched"], types=["placed"], vars={"text": marker})
         outbox.publish("placed", {"text": marker}, tenant=tenant, event_id=marker)
         outbox.revoke(self.tasks["echo"].apply_async(task_id=marker, tenant=tenant).id)
         outbox.schedule_task(marker, self.tasks["echo"].s(marker), every="1d", tenant=tenant)
@@ -88,6 +88,7 @@ class Site:
     def work(self, tenant):
         self.outbox.drain_tenant(tenant)
         for _ in range(12):
+            self.outbox.tenant(tenant).effects.unblock()
             for queue in ("", *self.outbox.store.maintenance.due_queues()):
                 self.outbox.run_slice(tenant, queue=queue)
         self.outbox.flush_meters()

@@ -22,7 +22,7 @@ from outbox_core.effects.states import DISCARD, UNFINISHED, State
 from outbox_core.stores.codec.chords import CHORDS, chord_key
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.results import RESULTS, result_key
-from outbox_core.stores.codec.transitions import edge_filter, edge_update
+from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.effects.chunks import CHUNKS
 from outbox_core.stores.mongo.errors import translated
@@ -181,8 +181,15 @@ class MongoTaskData:
                 "run": {"$regex": of_tenant(tenant_id) + "|^$"},
             }
             self._database[RESULTS].delete_many(own, session=session)
+            self._delete_key_counters(ended, transaction)
             self._delete_chunks(holders, max(row["updated_at"] for row in ended), transaction)
         return ended
+
+    def _delete_key_counters(self, rows: Sequence[Row], transaction: Transaction) -> None:
+        """A counter begins again at the time in microseconds, so one that is behind that time is not needed."""
+        if keys := [join_key(row["tenant_id"], row["ordering_key"]) for row in rows if row.get("ordering_key")]:
+            query = {"_id": {"$in": keys}, "$expr": {"$lt": ["$last", {"$multiply": [{"$toLong": NOW}, 1000]}]}}
+            self._database["ordering_keys"].delete_many(query, session=transaction.session)
 
     def _delete_chords(self, rows: Sequence[Row], transaction: Transaction) -> list[Row]:
         """Delete the chords of which these tasks are members or bodies, and return what refers to other data."""

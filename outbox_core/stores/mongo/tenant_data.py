@@ -15,6 +15,7 @@ from outbox_core.effects.states import UNFINISHED
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.chords import CHORDS
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS
+from outbox_core.stores.codec.limiters import OPERATED
 from outbox_core.stores.codec.results import RESULTS, result_key
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT
@@ -58,7 +59,8 @@ class MongoTenantData:
         ]
         self._filters: dict[str, Mapping[str, Any]] = {
             **dict.fromkeys([*SOURCES, *_OWN, "pauses"], own),
-            **dict.fromkeys((RUNS, REVOCATIONS, "limiters"), keys),
+            **dict.fromkeys((RUNS, REVOCATIONS), keys),
+            "limiters": {"$or": [keys, prefix_range(f"{OPERATED}{tenant_id}|")]},
             EFFECTS: {**keys, "$or": has_ended},
             "schedules": {"$or": [own, {"tenant_id": TASKS, "tenant": tenant_id}]},
             RESULTS: {"$or": [own, {"run": {"$regex": of_tenant(tenant_id)}}]},

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from outbox_core.common import system
 from outbox_core.errors import TransientError
-from outbox_core.lifecycle import poll as observe_lifecycle
+from outbox_core.lifecycle import leases
 from tests.simulation.interleave import casts, consumer_casts, letter_casts
 from tests.simulation.interleave.cast import CASTS
 from tests.simulation.interleave.scheduler import Pruned, Scheduler
@@ -137,7 +137,7 @@ def play(cast: str, strategy: Strategy, *, budget: Budget | None = None) -> Sche
     threads = HeartThreads(stage)
     with (
         patch.object(system, "threading", threads),
-        patch.object(observe_lifecycle, "threading", threads),
+        patch.object(leases, "threading", threads),
         _silent(),
     ):
         judge = chosen.prepare(stage)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -260,6 +261,8 @@ class HeartThreads:
 
     def Lock(self) -> HeartLock:  # noqa: N802
         return HeartLock(self._stage)
+
+    current_thread = staticmethod(threading.current_thread)
 
     def get_native_id(self) -> int:
         """Return what is the same in each play of the same choices."""
