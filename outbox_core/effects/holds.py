@@ -73,7 +73,7 @@ def _parse(until: object, now: datetime) -> timedelta | None:
 
 
 def _parse_text(text: str, now: datetime) -> timedelta | None:
-    if text.isascii() and text.removeprefix("-").replace(".", "", 1).isdigit():
+    if text.isascii() and text.replace(".", "", 1).isdigit():
         return _seconds(float(text), now)
     with suppress(ValueError):
         return parse_duration(text)

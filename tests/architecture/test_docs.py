@@ -79,7 +79,7 @@ def test_every_command_of_ours_that_a_document_shows_exists(document: Path) -> N
     text = (ROOT / document).read_text("utf-8")
     # Span names also start with "outbox". Their table has the span kind in its second column.
     text = re.sub(r"^\|[^|]+\| (producer|consumer|internal) \|", "", text, flags=re.MULTILINE)
-    shown = set(re.findall(r"(?:^|`|bin/)outbox ([a-z]+)", text, re.MULTILINE))
+    shown = set(re.findall(r"(?:^|`|bin/)outbox ([a-z][a-z-]*)", text, re.MULTILINE))
     assert shown <= commands, shown - commands
 
 

@@ -173,7 +173,7 @@ def test_a_relayed_call_is_stored_as_a_direct_one_is(flows, connection, serializ
         {name: value for name, value in outbox.effect(key).items() if name not in own}
         for key in ("acme|#task|direct", "acme|#task|relayed", "zeta|#task|relayed")
     )
-    assert relayed == [direct, direct]
+    assert relayed == [{**direct, "keeps_id": True}] * 2
 
 
 def test_the_first_of_two_calls_with_one_id_runs_and_a_chord_with_the_second_fails(flows, connection):

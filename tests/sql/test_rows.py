@@ -41,6 +41,7 @@ NOT_CARRIED = {
     "follows",  # A follow-on is stored with an outcome, in MongoDB.
     "origin",  # So is a subscription's call.
     "new_arguments",  # So is a retry.
+    "is_occurrence",  # So is a periodic call.
     "revoked",  # Only a follow-on has these two.
     "continues",
     "chunks",  # They have rows of their own.

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.controls import Controls
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
@@ -23,7 +24,7 @@ from outbox_core.worker.pool import Duties
 from tests.stores.mongo.test_query_plans import profiled
 
 LEASE = timedelta(minutes=1)
-TASK = SimpleNamespace(flow=NO_FLOW, transactional=False, run=lambda _: Delivered())
+TASK = SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, transactional=False, run=lambda _: Delivered())
 
 
 def call(tenant, task_id="t", **options):

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
 from outbox_core.effects.model import DueEffect, NewTask
@@ -31,7 +32,7 @@ from tests.harness.examples import subscription
 from tests.harness.workers import report
 from tests.simulation.play import append
 
-TASK = SimpleNamespace(flow=NO_FLOW, transactional=False, run=lambda _: Delivered())
+TASK = SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, transactional=False, run=lambda _: Delivered())
 SECOND = timedelta(seconds=1)
 
 

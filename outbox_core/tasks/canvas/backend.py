@@ -18,7 +18,6 @@ from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_ca
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue, large_queue
 from outbox_core.effects.running import current_tenant
-from outbox_core.effects.workers import CODE_FIELDS, RECORD_INTERVAL, Worker
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.api import current_batch
 from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
@@ -48,6 +47,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import ChordWrite, Shape
     from outbox_core.effects.chunks import Encoded
     from outbox_core.effects.model import NewTask
+    from outbox_core.effects.workers import Worker
 
 EXACT_ERROR = "outbox_error"
 """The key of a failed part that keeps the exception's class and attributes, which Celery's form can lose."""
@@ -55,6 +55,7 @@ EXACT_ERROR = "outbox_error"
 SHARED_HEADERS = "outbox_shared_headers"
 """The field of a stored body with the headers in which all members agree."""
 
+_WORKERS_CACHED_S = 5
 _logger = logging.getLogger("outbox.run")
 
 
@@ -243,14 +244,14 @@ class DurableBackend(FailureHooks):
         body = attempt.task.request.chord
         if not body or None in (task_of(self.app, one) for one in walk(body)):  # This worker could not call it.
             return mark.queue
-        workers = _live_workers(
-            self.app.outbox, attempt.run.runtime.clock.monotonic() // RECORD_INTERVAL.total_seconds()
-        )
+        workers = _live_workers(self.app.outbox, attempt.run.runtime.clock.monotonic() // _WORKERS_CACHED_S)
         return own if workers and not any(one.consumes(broker_queue(mark.queue)) for one in workers) else mark.queue
 
 
 @lru_cache(maxsize=1)
 def _live_workers(outbox: Any, _interval: float) -> list[Worker]:
+    from outbox_core.effects.workers import CODE_FIELDS  # noqa: PLC0415 - only a worker needs it
+
     with suppress(TransientError):
         return [worker for worker in outbox.store.workers.all(without=CODE_FIELDS) if worker.alive]
     return []

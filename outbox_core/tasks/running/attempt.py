@@ -84,8 +84,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
+    from outbox_core.tasks.running.app_tasks import AppTasks
     from outbox_core.tasks.running.claimed import ClaimedTask
-    from outbox_core.tasks.running.handler import AppTasks
     from outbox_core.tasks.task import DurableTask
 
 

@@ -1,11 +1,9 @@
-"""Find the durable task of a claimed call, and build its request."""
+"""Build the request of a claimed call, and run its task."""
 
 from __future__ import annotations
 
 import json
 import logging
-import mmap
-import socket
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
@@ -35,14 +33,13 @@ from outbox_core.tasks.internals import default_options
 from outbox_core.tasks.running.attempt import Attempt
 from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
 from outbox_core.tasks.running.claimed import drop_reason, has_expired
-from outbox_core.tasks.running.lifespan import Lifespan
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.sending.calls import build_call, rank_of
 from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
 from outbox_core.tasks.sending.routing import usual_route
-from outbox_core.tasks.sending.selection import can_run_stored, patterns_of, stored_names, warn_once
+from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
-from outbox_core.tasks.task import is_durable, overrides
+from outbox_core.tasks.task import overrides
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -50,7 +47,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.events.subscriptions import Route
-    from outbox_core.tasks.periodic.stored import Definition
+    from outbox_core.tasks.running.app_tasks import AppTasks
     from outbox_core.tasks.running.claimed import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 
@@ -82,59 +79,6 @@ class _WithoutDeduplication:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._app, name)
-
-
-class AppTasks:
-    """The durable tasks of a Celery app. A worker sets `hostname` and its default `time_limits`."""
-
-    def __init__(self, app: Any) -> None:
-        self.app = app
-        self.hostname = socket.gethostname()
-        self.time_limits: tuple[float | None, float | None] = (None, None)
-        self.lifespan = Lifespan()
-        self.has_other_workers = False
-        self._handlers: dict[str, Handler] = {}
-        self._keys: tuple[object, list[str]] = (None, [])
-        self._leaving: mmap.mmap | None = None
-
-    def share_shutdown(self) -> None:
-        """Let the processes that this one forks from now on see `note_shutdown`."""
-        self._leaving = mmap.mmap(-1, 1)
-
-    def note_shutdown(self) -> None:
-        """Make running tasks leave the worker at their next step."""
-        if self._leaving is not None:
-            self._leaving[0] = 1
-
-    def is_leaving(self) -> bool:
-        """Return whether the worker is shutting down."""
-        return self._leaving is not None and self._leaving[0] == 1
-
-    def get(self, bot_id: str, /) -> Handler | None:
-        """Return the handler of the task with this bot id, or None. `durable=` decides only what is stored."""
-        if bot_id not in self._handlers:
-            for name, task in list(self.app.tasks.items()):
-                if task_bot_id(name) == bot_id and can_run_stored(task):
-                    self._handlers[bot_id] = Handler(task, self)
-        return self._handlers.get(bot_id)
-
-    def keys(self) -> list[str]:
-        """Return the bot ids of the application's tasks that have stored calls."""
-        counts = (len(self.app.tasks), len(self._handlers), len(patterns_of(self.app)))
-        if self._keys[0] != counts:
-            self._keys = (counts, list(map(task_bot_id, stored_names(self.app))))
-        return self._keys[1]
-
-    @property
-    def ordinary(self) -> set[str]:
-        """The bot ids that the app's other tasks would have."""
-        return {task_bot_id(name) for name, task in self.app.tasks.items() if not is_durable(task)}
-
-    def define_schedule(self, name: str, signature: Any, **options: Any) -> Definition:
-        """Return what `Outbox.schedule_task` stores. `Outbox` itself cannot import Celery."""
-        from outbox_core.tasks.periodic.defining import define  # noqa: PLC0415 - it loads cronsim
-
-        return define(self.app, name, signature, **options)
 
 
 class Handler:

@@ -24,7 +24,7 @@ from outbox_core.handlers import import_from_here, load_bots, observers, registr
 from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
 from outbox_core.tasks.internals import after_purge, default_app, extend_flower, on_finalize
-from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.misspelt import warn_of_task_options
 from outbox_core.tasks.sending.selection import (
     durable_names,

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.outbox import Outbox
-    from outbox_core.tasks.running.handler import AppTasks, Handler
+    from outbox_core.tasks.running.app_tasks import AppTasks
+    from outbox_core.tasks.running.handler import Handler
     from outbox_core.worker.celery.host import RequestHost
     from outbox_core.worker.celery.pool_process import PoolCall
 

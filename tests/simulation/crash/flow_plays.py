@@ -9,7 +9,7 @@ from outbox_core import DurableTask, Limit, Outbox
 from outbox_core.effects.flow import Flow
 from outbox_core.events.schedules import Schedule
 from outbox_core.events.scheduling import fire_schedules
-from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.wiring import ProcessResources
 from tests.effects.world import first_letter, run_queues

@@ -13,6 +13,7 @@ from celery import Celery, group
 
 from outbox_core import DurableTask, StepTimeoutError
 from outbox_core.boards.model import Card
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
 from outbox_core.effects.running import assigned
@@ -20,7 +21,7 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.builtins import register_builtins
-from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.sql.waiting_rows import WaitingRows
 from outbox_core.tasks.steps.signalling import SignalMethods
@@ -57,7 +58,7 @@ def _tasks(actor):
         with assigned(_actor, actor):
             return _TASKS.get(claimed.effect.bot_id).run(claimed)
 
-    return dict.fromkeys(app.tasks, SimpleNamespace(flow=NO_FLOW, run=run, transactional=False))
+    return dict.fromkeys(app.tasks, SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=False))
 
 
 # What the tasks record

@@ -8,13 +8,14 @@ from celery import Celery, chord
 
 from outbox_core import DurableTask, Outbox
 from outbox_core.boards.model import Card
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.chords import CHECK, END
 from outbox_core.effects.flow import NO_FLOW, large_queue
 from outbox_core.effects.running import acting_for, assigned
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.current import Canvas, current_canvas
-from outbox_core.tasks.running.handler import AppTasks
+from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.worker.slice import run_slice
@@ -68,7 +69,9 @@ def _tasks(actor):
             return _TASKS.get(claimed.effect.bot_id).run(claimed)
 
     names = ("step", "atomic", "errback", "become", CHECK, END, "outbox.accumulate")
-    return {name: SimpleNamespace(flow=NO_FLOW, run=run, transactional=name == "atomic") for name in names}
+    return {
+        name: SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=name == "atomic") for name in names
+    }
 
 
 def _call(scene, task=step, kwargs=None, **options):

@@ -1,0 +1,69 @@
+"""Find the task of a stored call in a Celery app."""
+
+from __future__ import annotations
+
+import mmap
+import socket
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import task_bot_id
+from outbox_core.tasks.running.handler import Handler
+from outbox_core.tasks.running.lifespan import Lifespan
+from outbox_core.tasks.sending.selection import can_run_stored, patterns_of, stored_names
+from outbox_core.tasks.task import is_durable
+
+if TYPE_CHECKING:
+    from outbox_core.tasks.periodic.stored import Definition
+
+
+class AppTasks:
+    """The durable tasks of a Celery app. A worker sets `hostname` and its default `time_limits`."""
+
+    def __init__(self, app: Any) -> None:
+        self.app = app
+        self.hostname = socket.gethostname()
+        self.time_limits: tuple[float | None, float | None] = (None, None)
+        self.lifespan = Lifespan()
+        self.has_other_workers = False
+        self._handlers: dict[str, Handler] = {}
+        self._keys: tuple[object, list[str]] = (None, [])
+        self._leaving: mmap.mmap | None = None
+
+    def share_shutdown(self) -> None:
+        """Let the processes that this one forks from now on see `note_shutdown`."""
+        self._leaving = mmap.mmap(-1, 1)
+
+    def note_shutdown(self) -> None:
+        """Make running tasks leave the worker at their next step."""
+        if self._leaving is not None:
+            self._leaving[0] = 1
+
+    def is_leaving(self) -> bool:
+        """Return whether the worker is shutting down."""
+        return self._leaving is not None and self._leaving[0] == 1
+
+    def get(self, bot_id: str, /) -> Handler | None:
+        """Return the handler of the task with this bot id, or None. `durable=` decides only what is stored."""
+        if bot_id not in self._handlers:
+            for name, task in list(self.app.tasks.items()):
+                if task_bot_id(name) == bot_id and can_run_stored(task):
+                    self._handlers[bot_id] = Handler(task, self)
+        return self._handlers.get(bot_id)
+
+    def keys(self) -> list[str]:
+        """Return the bot ids of the application's tasks that have stored calls."""
+        counts = (len(self.app.tasks), len(self._handlers), len(patterns_of(self.app)))
+        if self._keys[0] != counts:
+            self._keys = (counts, list(map(task_bot_id, stored_names(self.app))))
+        return self._keys[1]
+
+    @property
+    def ordinary(self) -> set[str]:
+        """The bot ids that the app's other tasks would have."""
+        return {task_bot_id(name) for name, task in self.app.tasks.items() if not is_durable(task)}
+
+    def define_schedule(self, name: str, signature: Any, **options: Any) -> Definition:
+        """Return what `Outbox.schedule_task` stores. `Outbox` itself cannot import Celery."""
+        from outbox_core.tasks.periodic.defining import define  # noqa: PLC0415 - it loads cronsim
+
+        return define(self.app, name, signature, **options)
