@@ -36,6 +36,7 @@ class _ActorOutbox(TaskMethods, SignalMethods):
 
     store = property(lambda _: _actor.get().faulty)
     runtime = property(lambda _: _actor.get().runtime)
+    settings = SimpleNamespace(task_retention=DONE_TTL)
     _has_store = True
     _waiting_rows = WaitingRows()
     _in_thread = _sql_calls = None

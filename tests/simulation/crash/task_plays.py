@@ -106,6 +106,8 @@ def _chord(scene, members=(step, atomic), kwargs=None):
     canvas = Canvas(app, "", subscribes=False)
     with acting_for(scene.tenant), assigned(current_canvas, canvas):
         chord(header, body, app=app).apply_async(task_id="body")
+    for one in canvas.chords.values():
+        one.store()
     return canvas.calls
 
 
