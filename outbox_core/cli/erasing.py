@@ -20,8 +20,11 @@ from outbox_core.operations.erasure import TenantErasure
 @by_or_login_option
 @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
 @click.option("--dry-run", is_flag=True, help="Only count.")
+@click.option("--abandon-chords", is_flag=True, help="Go ahead although a chord waits for a lost task.")
 @json_option
-def erase_tenant(*, tenant: str, why: str, by: str, yes: bool, dry_run: bool, as_json: bool) -> None:
+def erase_tenant(
+    *, tenant: str, why: str, by: str, yes: bool, dry_run: bool, abandon_chords: bool, as_json: bool
+) -> None:
     """Delete a tenant's tasks, events, schedules and all its other data from MongoDB and PostgreSQL.
 
     Stop making calls for the tenant first. The command refuses a tenant with unfinished work, and leaves one audit
@@ -34,7 +37,7 @@ def erase_tenant(*, tenant: str, why: str, by: str, yes: bool, dry_run: bool, as
         require_why(why)
     with opened() as outbox:
         request = operator_request(by, why or "count", outbox.runtime.entropy.token())
-        erasure = TenantErasure(outbox, tenant)
+        erasure = TenantErasure(outbox, tenant, abandon_chords=abandon_chords)
         counts = erasure.counts()
         total = sum(counts.values())
         what = f"{counted(total, 'record')} of tenant {tenant}"

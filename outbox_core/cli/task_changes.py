@@ -118,6 +118,8 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             report = counts = query.change(action, **options, dry_run=True)
             if to and not any(worker.alive and worker.consumes(to) for worker in outbox.workers()):
                 say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
+            if action is TaskAction.ERASE and filters.search:
+                say("warning: --search does not find hidden or large arguments, results, or the rest of a workflow")
             if not counts.seen:
                 filters.report_unknown(outbox)
             if counts.settled and not dry_run:

@@ -39,7 +39,7 @@ def wanted_processes(store: MongoStore, runtime: Runtime, now: datetime) -> Coun
         quota = controls.applied(quotas.get(name) or Quota(name), demand.tenant_id)
         key = quota.limiter_key(demand.tenant_id)
         size, wait_s = batches.get(name, (1, 0.0))
-        running = math.ceil(demand.running / size)
+        running = demand.running
         due = math.ceil(demand.due / size) if (now - demand.since).total_seconds() >= wait_s else demand.due // size
         bounds = [due if controls.hold(quota, demand.tenant_id).until <= now else 0]
         if quota.concurrency:

@@ -23,7 +23,8 @@ _AUDIT_CODE = "tenant:erased"
 class TenantErasure:
     """Its methods raise InvalidInputError if the tenant has unfinished work, and can be repeated after any error."""
 
-    def __init__(self, outbox: Wiring, tenant_id: str) -> None:
+    def __init__(self, outbox: Wiring, tenant_id: str, *, abandon_chords: bool = False) -> None:
+        self._abandon_chords = abandon_chords
         self._outbox = outbox
         self._tenant = require_id(tenant_id, "tenant")
         self._mongo = self._postgres = None
@@ -52,6 +53,11 @@ class TenantErasure:
                 f"tenant {self._tenant} has unfinished work ({count:,}); pause its schedules, "
                 f"and cancel its tasks with {cancel} "
                 "and its other work with `outbox effects cancel`"
+            )
+        if self._mongo and not self._abandon_chords and self._mongo.has_open_chord():
+            raise InvalidInputError(
+                f"tenant {self._tenant} has a chord whose members have not all ended; "
+                "let a worker end them or, if they were lost, add --abandon-chords"
             )
 
     def erase(self, request: OperatorRequest) -> Iterator[int]:

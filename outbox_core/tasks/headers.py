@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 RESULTS_OF = "outbox_results"
 """The field of a stored call that names the chord whose results are its first argument."""
 
+NEW_KEYWORDS = "outbox_new_keywords"
+"""The option of a call with the keyword arguments that Celery's check of the signature must not see."""
+
 MEMBER = "outbox_member"
 """The field of a chord's check and end with the id and name of the member whose headers they carry."""
 

@@ -21,7 +21,7 @@ from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.exceptions import EncodeError
 
 from outbox_core.common.ids import as_id, join_key, require_id
-from outbox_core.common.limits import DONE_TTL, MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
+from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
 from outbox_core.effects.chunks import is_large, split
 from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.flow import broker_queue
@@ -155,7 +155,8 @@ class OutboxBackend(KeyValueHooks):
         attempt.stored_result = text
         if not attempt.is_ending:
             key = self.get_key_for_task(meta["task_id"])
-            self._store.put(key, attempt.stored_result, DONE_TTL, join_key(run.effect.tenant_id, run.claim_id))
+            keep = attempt.task.outbox_keep or self.app.outbox.settings.task_retention
+            self._store.put(key, attempt.stored_result, keep, join_key(run.effect.tenant_id, run.claim_id))
 
     def current_task_children(self, request: Any = None) -> Any:
         """Return the calls that a task has made, unless there are so many that its result could not be stored."""

@@ -15,7 +15,7 @@ from celery import Task
 from celery.app.task import Context
 
 from outbox_core.common.ids import is_built_in, task_bot_id
-from outbox_core.common.user_code import is_async, positional_parameters
+from outbox_core.common.user_code import is_async, positional_parameters, signature_of
 from outbox_core.effects.batches import Batch
 from outbox_core.effects.cancellation import current_check
 from outbox_core.effects.coroutines import run_coroutine
@@ -31,6 +31,7 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.awaiting import apply_in_thread, replies_by_message
 from outbox_core.tasks.batched import for_batches, instead_of_function, running_batch
 from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.headers import NEW_KEYWORDS
 from outbox_core.tasks.internals import TIME_LIMITS, body_name, is_decorator_option, pydantic_cell, thread_request
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.misspelt import warn_of_task_options
@@ -193,6 +194,9 @@ class DurableTask(Task):
             outbox_of(self)
         if is_durable(self):  # The task's own limits are read when it runs.
             options = {**dict.fromkeys(TIME_LIMITS), **options}
+            if new := _new_keywords(self, *args):
+                args = (args[0], {name: value for name, value in args[1].items() if name not in new}, *args[2:])
+                options[NEW_KEYWORDS] = new
         if (tenant := options.get("tenant")) is None:
             return super().apply_async(*args, **options)
         with acting_for(str(tenant)):  # For an eager run.
@@ -298,6 +302,17 @@ def _default_rates(app: Any) -> list[object]:
 
 class _UnavailableError(ConfigurationError, AttributeError):
     """Also an AttributeError, so that tools can inspect a task's attributes."""
+
+
+def _new_keywords(task: DurableTask, _args: Any = None, kwargs: Any = None, *_others: Any) -> dict[str, Any]:
+    """Return the keywords of a follow-on call that this worker's code lacks. They must not fail the task before it."""
+    attempt = current_attempt.get()
+    if not (attempt and attempt.is_ending and kwargs and task.typing) or attempt.is_replacing:
+        return {}
+    parameters = signature_of(task.run).parameters
+    if any(one.kind is one.VAR_KEYWORD for one in parameters.values()):
+        return {}
+    return {name: value for name, value in kwargs.items() if name not in parameters}
 
 
 def _on_commit(task: DurableTask, call: Callable[[], object]) -> None:

@@ -5,7 +5,7 @@ import zlib
 from types import SimpleNamespace
 
 import pytest
-from celery import chord, group
+from celery import Task, chord, group
 from click.testing import CliRunner
 
 from outbox_core import Batch, Match
@@ -179,3 +179,34 @@ def test_unfinished_work_is_refused(site, connection):
     assert "workflow needs it" in site.cli("tasks", "erase", result.parent[0].id, *YES, code=1)
     assert "needs task ids, or a filter" in site.cli("tasks", "erase", "--all", *YES, code=2)
     assert site.holding("kept") == before
+
+
+def test_erasure_leaves_other_tasks_their_retries_and_results(site):
+    echo, fail = site.tasks["echo"], site.tasks["fail"]
+    members = [echo.s("ada").set(task_id="ada"), fail.s("bob").set(task_id="bob", ordering_key="bobs-key")]
+    chord(members, echo.s(), app=site.app).delay()
+    last = (echo.s().set(task_id="first") | fail.s() | echo.s()).delay()
+    site.work("default")
+    assert "workflow needs it" in site.cli("tasks", "erase", "ada", *YES, code=1)
+    assert "3 tasks erased" in site.cli("tasks", "erase", "ada", "bob", "first", *YES)
+    site.work("default")
+    assert (last.state, site.holding("bobs-key")) == ("FAILURE", {})
+
+
+def test_a_chord_that_waits_for_an_ordinary_task_is_unfinished_work(site):
+    @site.app.task(name="ordinary", base=Task, shared=False)
+    def ordinary(): ...
+
+    echo = site.tasks["echo"]
+    chord([echo.s(), ordinary.s()], echo.s(), app=site.app).delay()
+    site.work("default")
+    assert "--abandon-chords" in site.cli("erase-tenant", "default", *YES, code=2)
+    site.cli("erase-tenant", "default", "--abandon-chords", *YES)
+
+
+def test_a_failure_that_is_reported_after_its_erasure_is_not_kept(site):
+    result = site.tasks["fail"].delay("erased-marker")
+    site.outbox.run_slice("default")
+    site.outbox.find_tasks(result.id).change("erase", **WHO)
+    site.outbox.flush_meters()
+    assert site.holding("erased-marker") == {}

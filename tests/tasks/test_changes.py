@@ -1,7 +1,7 @@
 """Moving calls, restarting workflows, tests without servers, and the demand of a queue."""
 
 import pytest
-from celery import Celery
+from celery import Celery, chain, chord
 
 from outbox_core import Batch, Limit, install
 from outbox_core.settings import Settings
@@ -92,3 +92,29 @@ def test_running_work_is_wanted_and_held_work_is_not(app, kit):
     first, _ = task.delay(), task.delay()
     kit.drain_and_run_all()
     assert (first.get(), kit.outbox.overview().wanted) == ({"": 1}, {"": 0})
+
+
+def test_each_running_batch_wants_a_process(app, kit):
+    seen = []
+
+    @app.task(name="work", batch=Batch(size=100, wait=0))
+    def work(calls):
+        if len(calls) == 3:
+            work.delay()
+            kit.drain_and_run_all()
+        seen.append(kit.outbox.overview().wanted)
+
+    for _ in range(3):
+        work.delay()
+    kit.drain_and_run_all()
+    assert seen == [{"": 2}, {"": 1}]
+
+
+@pytest.mark.parametrize("canvas", [chain, lambda first, second: chord([first], second)])
+def test_a_new_keyword_of_a_later_task_does_not_fail_the_earlier_one(app, kit, canvas):
+    charge = app.task(name="charge")(lambda: "paid")
+    mail = app.task(name="mail", ordering_key=lambda _result: "ada")(lambda _result: None)
+    canvas(charge.s(), mail.s(language="de")).delay()
+    kit.run_to_the_end()
+    (failed,) = app.outbox.find_tasks(state="failed")
+    assert (failed.name, 'language="de"' in failed.arguments) == ("mail", True)

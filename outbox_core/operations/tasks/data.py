@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 _REVIEWED_ROWS = 1_000
 _DISCARDED_ROWS = 100
 _IDLE_S = 60.0
-_NEEDED = "an unfinished workflow needs it; end that first with `outbox tasks cancel`"
+_NEEDED = "an unfinished or failed workflow needs it; find that with `outbox tasks show`, and retry or cancel it"
 
 
 def stored_queue(store: Store, name: object) -> str:
@@ -73,7 +73,7 @@ class DataChanger:
 
     def _erase(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
         """Copies go first, because a repeated command finds only the tasks that have not been erased."""
-        needed = self._data.needed(rows, UNFINISHED)
+        needed = self._data.needed(rows, UNFINISHED) | self._data.awaiting_retry(rows)
         report = SettleReport(failed=len(needed), failures=dict.fromkeys(needed, _NEEDED))
         rows = [row for row in rows if row["_id"] not in needed]
         if not rows:

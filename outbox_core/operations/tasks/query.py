@@ -184,7 +184,9 @@ class TaskQuery:
         changer: TaskChanger | DataChanger = TaskChanger(self._store, runtime, wanted, request)
         if wanted in {TaskAction.MOVE, TaskAction.ERASE}:
             changer = DataChanger(self._store, runtime, request, queue)
-        for rows in self._pages(scan, min(_CHANGED_ROWS, rate)):
+        # Failed tasks are erased first, because their chords need the other members until then.
+        scans = [replace(scan, states=(state,)) for state in scan.states] if wanted is TaskAction.ERASE else [scan]
+        for rows in (page for one in scans for page in self._pages(one, min(_CHANGED_ROWS, rate))):
             if not limiter.wait(len(rows)):
                 return replace(report, ended=False)
             report += changer.change(rows)
@@ -265,6 +267,7 @@ class TaskQuery:
     def _by_id(self, scan: TaskScan) -> _Read:
         rows = [marked(row, scan.started) for row in rows_by_id(self._store, self._ids)]
         found = [row for row in rows if task_state(row, scan.now) in scan.states or _stops_replacement(scan, row)]
+        found = [row for row in found if scan.with_erased or not row.get("erased")]
         if scan.delayed:
             found = [row for row in found if (stored_task(row, scan.now).due_at or scan.now) > scan.now]
         return _Read(found, len(rows), None)

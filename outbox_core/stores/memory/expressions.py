@@ -210,6 +210,7 @@ _EAGER: dict[str, Callable[..., Any]] = {
     "$lte": _compared(operator.le),
     "$max": lambda *values: max(_items(values), key=order, default=None),
     "$min": lambda *values: min(_items(values), key=order, default=None),
+    "$divide": _unless_null(lambda first, second: _number(first) / _number(second)),
     "$multiply": _unless_null(lambda *values: reduce(operator.mul, map(_number, values))),
     "$ne": _compared(operator.ne),
     "$not": lambda value: not is_true(value),

@@ -34,13 +34,14 @@ from outbox_core.stores.codec.metrics import (
 )
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_increments, total_increments, totals_of
-from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE, NOW
+from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.lifecycle.documents import before_now
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.stores.mongo.task_counts import TaskCounter
+from outbox_core.stores.mongo.task_data import MongoTaskData
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST
 from outbox_core.telemetry.metrics import (
     ACTIVITY_TTL,
@@ -108,6 +109,11 @@ class MongoMetricsStore:
             "$push": {"failures": {"$each": failures, "$slice": -FAILURES_PER_MINUTE}},
         }
         _write(self._of("activity"), [UpdateOne({"_id": minute.isoformat()}, update, upsert=True)])
+        if ids := {failure.effect_id for failure in failures}:  # A task may have been erased since it failed.
+            with translated():
+                ids -= set(self._of("trigger_effects").distinct("_id", {"_id": {"$in": list(ids)}, "erased": None}))
+        if ids:
+            MongoTaskData(self._database).forget_failures({"$in": list(ids)})
 
     def activity(self) -> Sequence[Activity]:
         now = server_now(self._database)
@@ -229,24 +235,26 @@ class MongoMetricsStore:
         return due
 
     def demand(self, now: datetime) -> list[Demand]:
-        """Count the running and due effects of each stored queue and tenant, from the keys of an index."""
-        waits = {"$lte": ["$not_before", now]}
-        group = {
-            "_id": {"queue": "$queue", "tenant_id": "$tenant_id"},
-            "running": {"$sum": {"$cond": [waits, 0, 1]}},
-            "due": {"$sum": {"$cond": [waits, 1, 0]}},
-            "since": {"$min": "$not_before"},
-        }
+        """Count the busy processes and the due effects of each stored queue and tenant."""
+        is_due = {"$lte": ["$not_before", now]}
+        share = {"$divide": [1, {"$max": ["$batch_size", 1]}]}
+        claimed = {"running": {"$sum": {"$cond": [is_due, 0, share]}}, "due": {"$sum": {"$cond": [is_due, 1, 0]}}}
+        reads: list[tuple[str, State, dict[str, Any], dict[str, Any]]] = [
+            ("due", State.CLAIMED, {"not_before": {"$gte": FIRST_DATE}}, claimed),
+            ("due", State.PENDING, {"not_before": {"$gte": FIRST_DATE, "$lte": now}}, {"due": {"$sum": 1}}),
+            # Only a worker finds out which of these can take their ordering keys.
+            ("key_changed", State.BLOCKED, {"key_changed": True, "not_before": {"$lte": now}}, {"due": {"$max": 1}}),
+        ]
+        group = {"_id": {"queue": "$queue", "tenant_id": "$tenant_id"}, "since": {"$min": "$not_before"}}
         demands = []
         with translated(), pymongo.timeout(_READ_S):
             paused = set(paused_tenants(list(self._of(PAUSES).find({"lifted_at": None}))))
-            for state, last in ((State.CLAIMED, LAST_DATE), (State.PENDING, now)):
-                query = {"state": state.value, "not_before": {"$gte": FIRST_DATE, "$lte": last}}
-                for one in self._of("trigger_effects").aggregate([{"$match": query}, {"$group": group}], hint="due"):
+            for index, state, query, sums in reads:
+                pipeline = [{"$match": {"state": state.value, **query}}, {"$group": {**group, **sums}}]
+                for one in self._of("trigger_effects").aggregate(pipeline, hint=index):
                     queue, tenant_id = (stored_text(one["_id"], field) for field in ("queue", "tenant_id"))
-                    demands.append(
-                        Demand(queue, tenant_id, one["running"], 0 if tenant_id in paused else one["due"], one["since"])
-                    )
+                    due = 0 if tenant_id in paused else one["due"]
+                    demands.append(Demand(queue, tenant_id, round(one.get("running", 0)), due, one["since"]))
         return demands
 
     def _was_unknown(self, queue: str, due: dict[str, Any]) -> bool:

@@ -16,7 +16,7 @@ from outbox_core.effects.chunks import CHUNK_CHECK
 from outbox_core.effects.ending import is_continued, stored_ids
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import TASK
-from outbox_core.effects.outcomes import DISCARDED, TransitionValues
+from outbox_core.effects.outcomes import DELIVERED, DISCARDED, TransitionValues
 from outbox_core.effects.places import Place, root_key, stored_place
 from outbox_core.effects.states import DISCARD, UNFINISHED, State
 from outbox_core.stores.codec.chords import CHORDS, chord_key
@@ -110,6 +110,24 @@ class MongoTaskData:
             or row.get("debounce_key") in debounced
         }
 
+    def awaiting_retry(self, rows: Sequence[Row]) -> set[str]:
+        """Return the ids of the done ones whose chord could still finish if a failed member or body were retried."""
+        tenant_id = rows[0]["tenant_id"]
+        done = [row for row in rows if row["state"] == _DONE and row.get("members")]
+        failed = {"tenant_id": tenant_id, "state": State.FAILED.value}
+        with translated():
+            query = {"tenant_id": tenant_id, "chord_id": {"$in": list(_chord_ids(done))}}
+            query["$or"] = [{"error": {"$gt": ""}}, {"related": {"$exists": True}}]
+            parts = self._chords.find(query, ["chord_id", "task_id", "related"], hint="by_chord") if done else ()
+            chords = {
+                key: part["chord_id"]
+                for part in parts
+                for one in stored_ids([part.get("task_id"), *stored_ids(part.get("related"))])
+                for key in (one, task_key(tenant_id, one))
+            }
+            found = self._values("_id", chords, failed) | self._values("related", chords, failed, **{"$exists": True})
+        return {row["_id"] for row in done if _chord_ids([row]) & {chords.get(key) for key in found}}
+
     def _values(self, field: str, values: Iterable[str], query: Row, **bounds: object) -> set[str]:
         listed = list(values)
         return set(self._effects.distinct(field, {**query, field: {"$in": listed, **bounds}})) if listed else set()
@@ -174,7 +192,8 @@ class MongoTaskData:
             self._effects.update_many(query, [{"$set": _ERASE}], hint=BY_ID, session=session)
             holders = [*ended, *self._delete_chords(ended, transaction)]
             task_ids = [row["event_id"] for row in ended]
-            later = {one for row in holders for one in stored_ids(row.get("related"))}
+            unsuccessful = [row for row in holders if not row.get("succeeded") and row.get("outcome") != DELIVERED]
+            later = {one for row in unsuccessful for one in stored_ids(row.get("related"))}
             # The failure of a task is also stored as the result of those that would have followed it.
             own = {
                 "_id": {"$in": list(map(result_key, [*task_ids, *later]))},
@@ -201,7 +220,9 @@ class MongoTaskData:
             return []
         query = {**tenant, "chord_id": {"$in": list(ids)}}
         referring = {**query, "$or": [{field: {"$exists": True}} for field in (CHUNKS, "related")]}
-        found: list[Row] = list(self._chords.find(referring, [CHUNKS, "related"], hint="by_chord", session=session))
+        found: list[Row] = list(
+            self._chords.find(referring, [CHUNKS, "related", "succeeded"], hint="by_chord", session=session)
+        )
         self._chords.delete_many(query, hint="by_chord", session=session)
         return found
 

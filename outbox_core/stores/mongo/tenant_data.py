@@ -75,6 +75,11 @@ class MongoTenantData:
         with translated(), pymongo.timeout(SCAN_S):
             return sum(count({**query, "state": state.value}, hint=STATE_INDEX[state]) for state in UNFINISHED)
 
+    def has_open_chord(self) -> bool:
+        with translated():
+            query = {"tenant_id": self._tenant, "waiting": True}
+            return self._database[CHORDS].find_one(query, ["_id"], hint="waiting") is not None
+
     def counts(self) -> dict[str, int]:
         with translated(), pymongo.timeout(SCAN_S):
             return {name: self._database[name].count_documents(query) for name, query in self._filters.items()}

@@ -19,7 +19,7 @@ from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import chord_members, held_keys, require_mappable, task_of, walk
 from outbox_core.tasks.current import current_canvas
 from outbox_core.tasks.display import PARAMETERS
-from outbox_core.tasks.headers import INTERNAL_FIELDS, RESERVED_HEADERS, RESULTS_OF
+from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HEADERS, RESULTS_OF
 from outbox_core.tasks.sending.misspelt import warn_of_call_options
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, expected_route, routed
@@ -106,6 +106,7 @@ def _build(
         raise InvalidInputError("args must be a list or tuple, and kwargs a dict")
     require_shallow(args, kwargs, given.get("headers"))
     options = routed(task, args, kwargs, given)
+    new_keywords = options.pop(NEW_KEYWORDS, None)
     _check(task, tenant_id, options)
     task_id = as_id(options["task_id"]) if "task_id" in options else uuid()
     due = _due(options)
@@ -116,6 +117,7 @@ def _build(
     key = _ordering_key(task, args, kwargs, options)
     if key and key.name in held_keys(options):
         raise InvalidInputError("a task that waits for this call holds this ordering key, so the call could never run")
+    kwargs = {**kwargs, **new_keywords} if new_keywords else kwargs
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
     scope = f"{task.name}|{request[SCHEMA_HEADER]}" if SCHEMA_HEADER in request else task.name
     unique = merging.unique(scope, args, kwargs, key) if merging else None

@@ -53,7 +53,7 @@ class Ordering(EffectCollections):
         # The session keeps each read at least as recent as the first, across a failover.
         with translated(), self._database.client.start_session(causal_consistency=True) as session:
             query = {**named, "tenant_id": self._tenants, "key_changed": True}
-            found = effects.find(query, ["tenant_id", "ordering_key", "state", "claims"], session=session)
+            found = effects.find(query, ["tenant_id", "ordering_key", "state", "claims", "erased"], session=session)
             changed = list(found.hint("_id_" if named else "key_changed").limit(limit).batch_size(limit))
             heads = self._next_of_free_keys(changed, session)
         locked = self._locked(heads)
@@ -92,12 +92,13 @@ class Ordering(EffectCollections):
         """Clear the flags that were read. An effect that has moved on since then has set its flag again."""
         groups: dict[str, list[Mapping[str, Any]]] = defaultdict(list)
         for effect in changed:
-            groups[repr((effect.get("state"), effect.get("claims")))].append(effect)
+            groups[repr((effect.get("state"), effect.get("claims"), effect.get("erased")))].append(effect)
         writes = []
         for group in groups.values():
             unchanged = {name: {"$eq": group[0].get(name)} for name in ("state", "claims")}
             query = {"_id": {"$in": ids_of(group)}, "tenant_id": self._tenants, **unchanged}
-            writes.append(UpdateMany(query, {"$unset": {"key_changed": ""}}, hint=_BY_ID))
+            fields = ["key_changed", "ordering_key"] if group[0].get("erased") else ["key_changed"]
+            writes.append(UpdateMany(query, {"$unset": dict.fromkeys(fields, "")}, hint=_BY_ID))
         if writes:
             with translated():
                 self._effects.bulk_write(writes, ordered=False)
