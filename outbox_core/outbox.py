@@ -12,7 +12,6 @@ from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.events.api import EventMethods
 from outbox_core.events.append import append_events
 from outbox_core.lifecycle.listeners import ProcessListeners
-from outbox_core.operations.api import OperatorMethods
 from outbox_core.operations.limits.api import LimitMethods
 from outbox_core.operations.pausing import PauseMethods
 from outbox_core.operations.schedules.api import ScheduleOperatorMethods
@@ -46,7 +45,6 @@ class Outbox(
     TaskMethods,
     SignalMethods,
     ScheduleMethods,
-    OperatorMethods,
     TaskOperatorMethods,
     ScheduleOperatorMethods,
     LimitMethods,

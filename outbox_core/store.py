@@ -251,9 +251,6 @@ class Search(Protocol):
     def error_classes(self, scan: TaskScan) -> Sequence[str]:
         """Return the exception classes of the matching tasks that have failed, or that wait after an error."""
 
-    def count_failed_bots(self, tenant_id: str | None) -> int:
-        """Count the dead letters of bots and projectors."""
-
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         """Return the heads of one tenant's listings, or of all, within an inclusive time range."""
 

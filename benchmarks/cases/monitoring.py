@@ -40,7 +40,9 @@ PAGES = (
     "/effect?id=tenant-7|%23task|7", "/dead", "/dead?bot=absent", "/dead?error_class=Absent", "/action?do=replay-all",
     "/subscriptions", "/consumers", "/pauses", "/errors", "/errors?name=task-3&since=1d", "/tasks?error=KeyError",
     "/tasks?error=OSError&error_at=shop.py:1", "/action?do=retry-tasks&error=OSError", "/workflows",
-    "/workflows?state=succeeded", "/action?do=pause&name=absent",
+    "/workflows?state=succeeded", "/action?do=pause&name=absent", "/tasks?kind=projection",
+    "/tasks?subscription=absent", "/tasks?event=absent", "/errors?subscription=sync", "/events?tenant=tenant-7",
+    "/event?tenant=tenant-7&seq=1", "?tenant=tenant-7", "/limits",
 )  # fmt: skip
 COMMANDS = (
     "tasks", "tasks list", "tasks list --state retrying", "tasks list --name absent", "tasks list --search absent",
@@ -59,7 +61,7 @@ def pages(bench: Bench) -> Outcome:
     """Time Flower's pages and the commands over 1,000 effects and over a million.
 
     A page's time is that of its HTML response, including the first one, which may say "Counting…". Half the effects are
-    done, 30% are pending, and 10% each are failed and paused.
+    done, 30% are pending, and 10% each are failed and paused. A third are those of bots.
     """
     rows, times = bench.size(1_000_000, 10_000), list[dict[str, list[float]]]()
     for count in (1_000, rows):
@@ -101,15 +103,20 @@ def _command_ms(stage: OutboxStage, words: str) -> float:
 
 
 def _fill(stage: OutboxStage, count: int) -> None:
-    """Generate task rows on the server, with a subscription and a consumer for each tenant."""
+    """Generate rows on the server, with a subscription and a consumer for each tenant."""
     stage.subscribe(TENANTS)
     for index in range(TENANTS):
+        stage.outbox.publish("placed", tenant=f"tenant-{index}")
         stage.outbox.consumers(f"tenant-{index}").register("cache", start="beginning")
     tenant = {"$concat": ["tenant-", {"$toString": {"$mod": ["$n", TENANTS]}}]}
+    is_task = {"$mod": ["$n", 3]}
+    key = {"$toString": "$n"}
     row = {
-        "_id": {"$concat": [tenant, "|#task|", {"$toString": "$n"}]},
+        "_id": {"$cond": [is_task, {"$concat": [tenant, "|#task|", key]}, {"$concat": [tenant, "|", key, "|sync"]}]},
+        "kind": {"$cond": [is_task, "task", "launch"]},
+        "sub_id": {"$cond": [is_task, "#task", "sync"]},
         "tenant_id": tenant,
-        "event_id": {"$toString": "$n"},
+        "event_id": key,
         "state": {"$arrayElemAt": [STATES, {"$mod": [{"$floor": {"$divide": ["$n", TENANTS]}}, len(STATES)]}]},
         "bot_id": {"$concat": ["task-", {"$toString": {"$mod": ["$n", 7]}}]},
         "error_class": {"$cond": [{"$eq": [{"$mod": ["$n", 1_001]}, 0]}, "KeyError", "OSError"]},
@@ -117,7 +124,7 @@ def _fill(stage: OutboxStage, count: int) -> None:
         "steps": {"$cond": [{"$eq": [{"$mod": ["$n", 11]}, 0]}, {"$literal": {}}, "$$REMOVE"]},
         **dict.fromkeys(("not_before", "created_at", "updated_at", "done_at"), {"$subtract": ["$$NOW", "$n"]}),  # noqa: RUF024 - never changed
     }
-    fixed = {"kind": "task", "sub_id": "#task", "message": f'{{"args": ["{"x" * 200}"]}}'}
+    fixed = {"message": f'{{"args": ["{"x" * 200}"]}}'}
     has_failed = {"$eq": ["$state", "failed"]}
     pipeline: list[dict[str, Any]] = [
         {"$documents": [{"n": start} for start in range(0, count, 1_000)]},

@@ -55,14 +55,14 @@ required_audit_options = stacked(
 )
 
 
-def page_options(cursor: str = "CURSOR") -> Decorator:
+def page_options(cursor: str = "CURSOR", limit: int = 100) -> Decorator:
     """Return --after and --limit. `cursor` is the placeholder for the value of --after."""
     return stacked(
         click.option(
             "--after", default="", metavar=cursor, help="Continue after the previous page, which prints this value."
         ),
         click.option(
-            "--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Maximum results."
+            "--limit", type=click.IntRange(1, 10_000), default=limit, show_default=True, help="Maximum results."
         ),
     )
 

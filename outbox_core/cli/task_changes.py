@@ -108,6 +108,8 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
     ) -> None:
         filters = TaskFilter(**terms)
         _require_selection(action, task_ids, filters, every=every)
+        if action is TaskAction.MOVE:  # The event of a subscribed task waits in that task's queue.
+            filters = replace(filters, kind=filters.kind or "all")
         if not dry_run:
             require_why(why)
         options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate)}
@@ -120,6 +122,8 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
                 say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
             if action is TaskAction.ERASE and filters.search:
                 say("warning: --search does not find hidden or large arguments, results, or the rest of a workflow")
+            if not task_ids and action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:
+                filters.report_left_out(outbox)
             if not counts.seen:
                 filters.report_unknown(outbox)
             if counts.settled and not dry_run:

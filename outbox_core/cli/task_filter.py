@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, astuple, dataclass
+from dataclasses import asdict, astuple, dataclass, replace
 from typing import TYPE_CHECKING
 
 import click
@@ -10,6 +10,7 @@ import click
 from outbox_core.cli.options import parse_time, stacked
 from outbox_core.common.terminal import say
 from outbox_core.operations.tasks.names import unknown_terms
+from outbox_core.tasks.scan import KINDS
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -17,23 +18,22 @@ if TYPE_CHECKING:
     from outbox_core.outbox import Outbox
 
 tenant_option = click.option("--tenant", metavar="TENANT", help="Only this tenant's tasks.")
-error_options = stacked(
-    click.option("--error", metavar="CLASS", help="The exception of a failed or retrying task, such as KeyError."),
-    click.option("--error-at", metavar="FILE:LINE", help="Where it was raised, as `outbox tasks errors` shows it."),
-)
-filter_options = stacked(
+common_filter_options = stacked(
     click.option("--name", metavar="NAME", help="The task's name."),
-    click.option(
-        "--state",
-        type=click.Choice([state.value for state in TaskState]),
-        metavar="STATE",
-        help=f"One of {', '.join(TaskState)}.",
-    ),
     click.option("--queue", metavar="QUEUE", help="The queue's name."),
     click.option("--since", metavar="TIME", help="Called, run or changed since: ISO 8601, or an age such as 2h."),
-    click.option("--search", metavar="TEXT", help="A task id, or words in the arguments such as order_id=17."),
-    error_options,
+    click.option("--error", metavar="CLASS", help="The exception of a failed or retrying task, such as KeyError."),
+    click.option("--error-at", metavar="FILE:LINE", help="Where it was raised, as `outbox tasks errors` shows it."),
+    click.option("--kind", type=click.Choice(list(KINDS)), help="The kind of work.  [default: task]"),
+    click.option("--subscription", metavar="ID", help="Its work, of all kinds."),
+    click.option("--event", metavar="ID", help="Its work, of all kinds."),
     tenant_option,
+)
+_STATES = click.Choice([state.value for state in TaskState])
+filter_options = stacked(
+    click.option("--state", type=_STATES, metavar="STATE", help=f"One of {', '.join(TaskState)}."),
+    click.option("--search", metavar="TEXT", help="A task id, or words in the arguments such as order_id=17."),
+    common_filter_options,
 )
 
 
@@ -49,6 +49,9 @@ class TaskFilter:
     error: str | None = None
     error_at: str | None = None
     tenant: str | None = None
+    kind: str | None = None
+    subscription: str | None = None
+    event: str | None = None
 
     @property
     def given(self) -> bool:
@@ -58,17 +61,14 @@ class TaskFilter:
     def query(self, outbox: Outbox, *task_ids: str) -> TaskQuery:
         """Return the matching tasks."""
         since = parse_time("--since", self.since, outbox.store.maintenance.now())
-        return outbox.find_tasks(
-            *task_ids,
-            tenant=self.tenant,
-            name=self.name,
-            state=self.state,
-            queue=self.queue,
-            since=since,
-            search=self.search,
-            error=self.error,
-            error_at=self.error_at,
-        )
+        return outbox.find_tasks(*task_ids, **{**asdict(self), "since": since})
+
+    def report_left_out(self, outbox: Outbox) -> None:
+        """Say so if other kinds of work would match too."""
+        if self.kind or self.subscription or self.event:
+            return
+        if any(replace(self, kind=kind).query(outbox).page(limit=1).tasks for kind in ("bot", "projection")):
+            say("matching bots or projections are left out; add --kind all to include them")
 
     def report_unknown(self, outbox: Outbox) -> None:
         """Say which terms match nothing that is known, and what may have been meant."""

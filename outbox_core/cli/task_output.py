@@ -16,7 +16,7 @@ from outbox_core.cli.output import counted, echo, print_table
 from outbox_core.cli.workflow import workflow_lines
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.terminal import say
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.effects.model import DEFAULT_TENANT, TASK
 from outbox_core.effects.workers import node_name
 from outbox_core.operations.explain.history import run_end, span, task_action
 from outbox_core.tasks.scan import UNKNOWN_PLACE
@@ -99,7 +99,7 @@ def _chart(periods: Sequence[tuple[int, int]]) -> str:
 def print_tasks(tasks: Sequence[StoredTask], now: datetime, workers: Sequence[Worker]) -> None:
     """Print a list of tasks. A column that no task needs is left out."""
     columns: dict[str, Sequence[object]] = {
-        "id": [task.task_id for task in tasks],
+        "id": [task.task_id if task.kind == TASK else task.effect_id for task in tasks],
         "state": [task.state.value for task in tasks],
         "when": [_when(task, now) for task in tasks],
         "retries": [task.retries or "" for task in tasks],
@@ -166,6 +166,8 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         ("progress", task.progress),
         ("result", detail.result),
         ("batch", task.batch),
+        ("event", task.event_id),
+        ("subscription", task.subscription),
         ("queue", task.queue or default_queue),
         ("tenant", "" if task.tenant_id == DEFAULT_TENANT else task.tenant_id),
         ("called", _moment(task.created_at, detail.now)),

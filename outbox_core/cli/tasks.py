@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.options import json_option, options_text, parse_time
+from outbox_core.cli.options import json_option, options_text, page_options, parse_time
 from outbox_core.cli.output import echo, print_json, relay_fields
 from outbox_core.cli.signal import signal
 from outbox_core.cli.task_changes import change_commands
-from outbox_core.cli.task_filter import TaskFilter, error_options, filter_options, tenant_option
+from outbox_core.cli.task_filter import TaskFilter, common_filter_options, filter_options, tenant_option
 from outbox_core.cli.task_output import print_detail, print_errors, print_summary, print_tasks, print_workflow
 from outbox_core.cli.task_pauses import pause, pause_text, paused, resume, task_pauses
 from outbox_core.common.terminal import say
@@ -33,12 +33,11 @@ _MAX_MINUTES = 24 * 60
 @click.option("--name", metavar="NAME", help="Show only this task.")
 @click.option("--queue", metavar="QUEUE", help="Show only this queue.")
 @click.option("--since", default="1h", metavar="TIME", show_default=True, help="The period, at most a day.")
+@click.option("--kind", type=click.Choice(["task", "all"]), help="The kind of work.  [default: task]")
 @tenant_option
 @json_option
 @click.pass_context
-def tasks(
-    ctx: click.Context, /, *, name: str | None, queue: str | None, since: str, tenant: str | None, as_json: bool
-) -> None:
+def tasks(ctx: click.Context, /, *, since: str, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
     """Without a command, show which tasks and queues are failing, slow or backed up.
 
     \b
@@ -52,14 +51,16 @@ def tasks(
     if ctx.invoked_subcommand is not None:
         _refuse_options(ctx)
         return
+    filters = TaskFilter(**terms)
     with opened() as outbox:
-        summary = outbox.task_summary(minutes=_minutes(outbox, since), tenant=tenant)
+        summary = outbox.task_summary(_minutes(outbox, since), filters.tenant, all_work=filters.kind == "all")
         default_queue = outbox.default_queue()
-        if name is not None or queue is not None:
-            by_name = [one for one in summary.by_name if one.key == name]
-            by_queue = [one for one in summary.by_queue if (one.key or default_queue) == queue]
+        if filters.name is not None or filters.queue is not None:
+            by_name = [one for one in summary.by_name if one.key == filters.name]
+            by_queue = [one for one in summary.by_queue if (one.key or default_queue) == filters.queue]
             summary = dataclasses.replace(summary, by_name=by_name, by_queue=by_queue)
-        TaskFilter(name=name, queue=queue, tenant=tenant).report_unknown(outbox)
+        filters.report_unknown(outbox)
+        filters.report_left_out(outbox)
         pauses = task_pauses(outbox)
         workers = outbox.workers()
         backlog = outbox.relay_backlog()
@@ -90,10 +91,7 @@ def _minutes(outbox: Outbox, since: str) -> int:
 
 @tasks.command("list")
 @filter_options
-@click.option(
-    "--after", default="", metavar="CURSOR", help="Continue after the previous page, which prints this value."
-)
-@click.option("--limit", type=click.IntRange(1, 10_000), default=20, show_default=True, help="Maximum results.")
+@page_options(limit=20)
 @json_option
 def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
     """List tasks with their arguments, the latest change first.
@@ -105,7 +103,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
       "state", "arguments", "retries", "error", "worker", "progress",
       "created_at", "due_at", "started_at", "finished_at", "run_time",
       "error_class", "error_at", "waits_for", "root_id", "batch_id",
-      "batch_size"}],
+      "batch_size", "kind", "subscription", "event_id"}],
       "next_after": CURSOR or null, "looked": N, "stopped_early": BOOL}
     "run_time" is in seconds, and "queue" is "" for the default queue.
     """  # noqa: D301 - click's no-wrap marker
@@ -114,6 +112,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
         page = filters.query(outbox).page(after=after, limit=limit)
         if not page.tasks:
             filters.report_unknown(outbox)
+        filters.report_left_out(outbox)
         workers = outbox.store.workers.all()
     if as_json:
         document = {"tasks": [dataclasses.asdict(task) for task in page.tasks], "next_after": page.next_after or None}
@@ -132,12 +131,8 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
 
 
 @tasks.command("errors")
-@click.option("--name", metavar="NAME", help="The task's name.")
 @click.option("--state", type=click.Choice(["failed", "retrying"]), help="Only the tasks in this state.")
-@click.option("--queue", metavar="QUEUE", help="The queue's name.")
-@click.option("--since", metavar="TIME", help="Failed since: ISO 8601, or an age such as 2h.")
-@error_options
-@tenant_option
+@common_filter_options
 @click.option("--limit", type=click.IntRange(1, 1_000), default=20, show_default=True, help="Maximum groups.")
 @json_option
 def errors(*, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
@@ -155,6 +150,7 @@ def errors(*, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 
         found = filters.query(outbox).errors(limit=limit)
         if not found.groups:
             filters.report_unknown(outbox)
+        dataclasses.replace(filters, state=filters.state or "failed").report_left_out(outbox)
     if as_json:
         groups = [{**dataclasses.asdict(group), "count": group.count} for group in found.groups]
         print_json({"groups": groups, "more": found.more, "now": found.now})

@@ -36,6 +36,7 @@ AUDIT_REMATCHED = "dead-letter:rematched"
 
 AUDIT_CANCELLED = "effect:cancelled"
 AUDIT_SIGNALLED = "effect:signalled"
+AUDIT_CALLED_AGAIN = "effect:called-again"
 AUDIT_MADE_DUE = "effect:made-due"
 AUDIT_TERMINATED = "effect:terminated"
 

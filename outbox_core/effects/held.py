@@ -387,9 +387,7 @@ def _held(job: Job) -> Held:
 
 
 def _timing(job: Job, result: Result, settled: Settlement) -> Timing | None:
-    """Return the times of a task's run, or None if no task ran."""
-    if job.effect.call is None:
-        return None
+    """Return the times of a run, or None if nothing ran."""
     if result.ran is not None:
         started = result.ran_from
         seconds = result.ran[1]

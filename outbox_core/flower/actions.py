@@ -6,12 +6,20 @@ import secrets
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
 
-from outbox_core.common.ids import TASKS, split_key
+from tornado.web import RequestHandler
+
 from outbox_core.common.limits import DEFAULT_RATE, as_duration
 from outbox_core.effects.controls import OVERRIDABLE
-from outbox_core.effects.dead_letters import SettleReport, delivery_of, operator_request, require_rate
+from outbox_core.effects.dead_letters import (
+    AUDIT_CALLED_AGAIN,
+    SettleReport,
+    delivery_of,
+    operator_request,
+    require_rate,
+)
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
@@ -23,66 +31,17 @@ from outbox_core.operations.limits.api import parse_values
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
-from outbox_core.tasks.display import is_suspended
+from outbox_core.tasks.sending.again import call_again
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
-    from outbox_core.operations.explain.model import StepSummary
 
 _PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
-_CONSEQUENCES = {
-    "replay": "Replayed work runs again, with a fresh set of attempts. A task keeps its finished steps.",
-    "discard": "Discarded work never runs. This cannot be undone.",
-    "cancel": "It will never run, and neither will the rest of its chain. This cannot be undone.",
-    "run": "It becomes due at once, but still waits for any pause that applies to it.",
-    "pause": "Running work finishes. Other work is kept until you resume.",
-    "signal": "The task's next wait for this name takes the signal, and continues with its value.",
-    "resume": "Waiting work continues, unless another pause applies to it.",
-}
-
-
-class _TaskChange(NamedTuple):
-    caption: str
-    done: str
-    consequence: str
-
-
-_TASK_CHANGES = {
-    "retry": _TaskChange("Retry", "retried", "Failed tasks run again, with their retries reset."),
-    "run": _TaskChange(
-        "Run now", "made due", "Scheduled and retrying tasks become due. Pauses and limits still apply."
-    ),
-    "cancel": _TaskChange(
-        "Cancel",
-        "cancelled",
-        "They never run again, and neither does the rest of their chains. Running tasks are left alone, and so are "
-        "failed ones unless they were selected by id or state. This cannot be undone.",
-    ),
-    "terminate": _TaskChange(
-        "Terminate",
-        "terminated",
-        "Running tasks are interrupted, and unfinished ones never run again. This cannot be undone.",
-    ),
-}
-
-
-_SCHEDULE_CHANGES = {
-    "pause": _TaskChange(
-        "Pause", "Paused.", "Its occurrences are skipped until you resume it. Stored calls still run."
-    ),
-    "resume": _TaskChange("Resume", "Resumed.", "It continues with its next occurrence."),
-    "run": _TaskChange("Run now", "The task will be called now.", "Its next occurrence does not change."),
-}
-
-
-_LIMIT_CHANGES = {
-    "set": _TaskChange("Change", "Changed.", "The new values win over the code until you reset the limit."),
-    "hold": _TaskChange("Hold", "Held.", "Nothing starts under it for that time. Running calls finish."),
-    "release": _TaskChange("Release", "Released.", "Its holds end, including those from hold_limit()."),
-    "reset": _TaskChange("Reset", "Reset.", "The values in the code apply again, and its holds end."),
-}
+_TASKS_DONE = {"retry": "retried", "run": "made due", "cancel": "cancelled", "terminate": "terminated"}
+_SCHEDULE_DONE = {"pause": "Paused.", "resume": "Resumed.", "run": "The task will be called now."}
+_LIMIT_DONE = {"set": "Changed.", "hold": "Held.", "release": "Released.", "reset": "Reset."}
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,54 +70,31 @@ class ActionPage(Page):
         action = self._action()
         verb, _, scope = self.given("do").partition("-")
         preview = self.count(("preview", self.request.query), action.preview) if action.preview else None
-        if scope == "tasks":
-            caption, _, consequence = _TASK_CHANGES[verb]
-            caption = "Cancel the task" + "s" * ("id" not in action.target) if verb == "cancel" else caption
-            about = self._about_task(action.target)
+        about: dict[str, object] = {}
+        detail = None
+        if "id" in action.target and not delivery_of(action.target["id"]):
+            detail = self.outbox.task(action.target["id"], action.target.get("tenant"))
+            about = {detail.task.kind: f"{detail.task.name}({detail.task.arguments})", "state": detail.task.state}
         elif scope == "schedule":
-            caption, _, consequence = _SCHEDULE_CHANGES[verb]
             schedule = self.outbox.task_schedule(action.target["schedule"])
             about = {"call": f"{schedule.task}({schedule.arguments})", "when": schedule.when, "state": schedule.state}
         elif scope == "limit":
-            caption, _, consequence = _LIMIT_CHANGES[verb]
             limit = self.outbox.limit(action.target["name"], action.target.get("tenant"))
             about = {"allows": limit.setting.text, "tasks": ", ".join(task.name for task in limit.tasks)}
-        else:
-            caption = {"cancel": "Cancel the effect", "signal": "Send the signal"}.get(verb, verb.title())
-            consequence = _CONSEQUENCES[verb]
-            about = self._about_task(action.target) if verb == "signal" else self._about(action)
+        elif action.paused is not None:
+            loaded = [name for name, task in self.capp.tasks.items() if is_durable(task)]
+            about["warning"] = unknown_scope(
+                self.outbox.store, action.paused, [*loaded, *(bot.bot_id for bot in registry)]
+            )
         return {
             "action": action,
             "verb": verb,
-            "caption": caption,
-            "consequence": consequence,
             "about": about,
             "preview": preview,
-            "steps": self._steps(action.target) if verb == "retry" else (),
+            "steps": detail.explanation.steps if detail and verb == "retry" else (),
             "rate": DEFAULT_RATE,
             "refresh": int(action.preview is not None and preview is None),
         }
-
-    def _about_task(self, target: dict[str, Any]) -> dict[str, object]:
-        if "id" not in target:
-            return {}
-        task = self.outbox.task(target["id"], target.get("tenant")).task
-        return {"task": f"{task.name}({task.arguments})", "state": task.state}
-
-    def _steps(self, target: dict[str, Any]) -> Sequence[StepSummary]:
-        return self.outbox.task(target["id"], target.get("tenant")).explanation.steps if "id" in target else ()
-
-    def _about(self, action: _Action) -> dict[str, object]:
-        """Describe the target, so that the operator can check that it is the intended one."""
-        target = action.target
-        if action.paused is not None:
-            loaded = [name for name, task in self.capp.tasks.items() if is_durable(task)]
-            problem = unknown_scope(self.outbox.store, action.paused, [*loaded, *(bot.bot_id for bot in registry)])
-            return {"warning": problem} if problem else {}
-        if "id" in target and not delivery_of(target["id"]):
-            for effect in self.outbox.find_effects(target["id"]):
-                return {"bot or task": effect.get("bot_id") or effect.get("kind"), "state": effect.get("state")}
-        return {}
 
     async def post(self) -> None:
         """Start the action and show its progress."""
@@ -169,9 +105,9 @@ class ActionPage(Page):
         self.find_events()
         action = self._action()
         request = operator_request(self.operator, self.given("why"), secrets.token_hex(8))
-        if action.bound and not self.filters(action.bound):
+        if action.bound and "id" not in action.target and not self.filters(action.bound):
             raise InvalidInputError(f"{action.bound}: is required, so that work after the preview is left alone")
-        job = ActionRun(action.title, action.back, self._number("total", 0))
+        job = ActionRun(action.title, action.back, self.number("total", 0))
         self.background.start(request.operation, job, partial(action.run, job, by=request.by, why=request.why))
         return request.operation
 
@@ -179,13 +115,12 @@ class ActionPage(Page):
         match verb := self.given("do"):
             case "replay-all" | "discard-all":
                 return self._settle_all(verb.removesuffix("-all"))
-            case "retry-tasks" | "run-tasks" | "cancel-tasks" | "terminate-tasks":
+            case "retry-tasks" | "run-tasks" | "cancel-tasks" | "terminate-tasks" | "cancel" | "run":
                 return self._change_tasks(verb.removesuffix("-tasks"))
-            case "replay" | "discard" | "cancel" | "run":
-                item = self.given("id")
-                back = self.link("delivery" if delivery_of(item) else "effect", id=item)
-                noun = {"cancel": "an effect", "run": "an effect now"}.get(verb, "a dead letter")
-                return _Action(f"{verb.title()} {noun}", {"id": item}, back, partial(self._change_one, verb, item))
+            case "replay" | "discard":
+                return self._settle_one(verb)
+            case "again":
+                return self._call_again()
             case "pause" | "resume":
                 return self._change_pause(verb)
             case "pause-schedule" | "resume-schedule" | "run-schedule":
@@ -223,7 +158,7 @@ class ActionPage(Page):
         change = getattr(self.outbox, f"{verb}_schedule")
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
-            return _SCHEDULE_CHANGES[verb].done if change(schedule.schedule_id, by=by, why=why) else "Unchanged."
+            return _SCHEDULE_DONE[verb] if change(schedule.schedule_id, by=by, why=why) else "Unchanged."
 
         back = self.link("schedule", name=schedule.schedule_id)
         return _Action(f"{verb.title()} the schedule {schedule.name}", {"schedule": schedule.schedule_id}, back, run)
@@ -236,9 +171,9 @@ class ActionPage(Page):
         change = partial(getattr(self.outbox, f"{verb}_limit"), **target, **options)
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
-            return "Unchanged." if change(by=by, why=why) is False else _LIMIT_CHANGES[verb].done
+            return "Unchanged." if change(by=by, why=why) is False else _LIMIT_DONE[verb]
 
-        title = f"{_LIMIT_CHANGES[verb].caption} the limit {target['name']}"
+        title = f"{'Change' if verb == 'set' else verb.title()} the limit {target['name']}"
         return _Action(title, target, self.link("limit", **target), run)
 
     def _signal(self) -> _Action:
@@ -259,7 +194,7 @@ class ActionPage(Page):
 
     def _settle_all(self, verb: str) -> _Action:
         filters = self.filters(*DEAD_FILTERS)
-        rate = require_rate(self._number("rate", DEFAULT_RATE))
+        rate = require_rate(self.number("rate", DEFAULT_RATE))
         letters = self.outbox.dead_letters(**filters)
         settle = getattr(letters, verb)
 
@@ -272,45 +207,46 @@ class ActionPage(Page):
 
     def _change_tasks(self, verb: str) -> _Action:
         filters = self.filters("id", *TASK_FILTERS)
+        if rows := RequestHandler.get_arguments(self, "row"):
+            filters["row"] = " ".join(rows).strip()
+        if not filters.get("row", True) or (verb == self.given("do") and "id" not in filters):
+            raise InvalidInputError("nothing is selected")
         change: Callable[..., SettleReport] = partial(self.find_tasks(filters).change, verb)
-        options = {"rate": require_rate(self._number("rate", DEFAULT_RATE)), **self.filters("as_of")}
+        options = {"rate": require_rate(self.number("rate", DEFAULT_RATE)), **self.filters("as_of")}
         if verb == "retry":
             options |= {"from_start": bool(self.given("from_start")), "from_step": self.given("from_step") or None}
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = change(**request, **options, progress=partial(setattr, job, "report"), stopping=job.stopping)
             reserved = ", or reserved by a worker" if verb == "cancel" else ""
-            return _summary(_TASK_CHANGES[verb].done, job.report, taken=f"no longer in that state{reserved}")
+            return _summary(_TASKS_DONE[verb], job.report, taken=f"no longer in that state{reserved}")
 
         noun = "a task" if "id" in filters else "tasks"
         title = f"{verb.title()} {noun}{' now' if verb == 'run' else ''}"
-        back = self.link("task" if "id" in filters else "tasks", **filters)
+        back = self.link("task" if "id" in filters else "tasks", **{**filters, "row": ""})
         return _Action(title, filters, back, run, partial(change, **_PREVIEW), "as_of")
 
-    def _change_one(self, verb: str, item: str, job: ActionRun, **request: str) -> str:
-        if verb == "run":
-            return self._run_now(item, **request)
-        if verb == "cancel":
-            if not self.outbox.cancel(item, **request):
-                return "Unchanged: it has already started or finished."
-            if split_key(item)[1] == TASKS:  # A caller may be waiting for its result.
-                self.capp.backend.mark_as_revoked(split_key(item)[2], "cancelled")
-            return "Cancelled."
-        job.report = getattr(self.outbox, f"{verb}_letters")(item, **request)
-        return _summary(f"{verb}ed", job.report)
+    def _settle_one(self, verb: str) -> _Action:
+        item = self.given("id")
 
-    def _run_now(self, item: str, **request: str) -> str:
-        if self.outbox.run_now(item, **request):
-            return "It is due now."
-        if is_suspended(self.outbox.effect(item)):
-            return "Unchanged: the task is suspended, and resumes when its sleep, wait or call ends."
-        return "Unchanged: it is no longer delayed."
+        def run(job: ActionRun, **request: str) -> str:
+            job.report = getattr(self.outbox, f"{verb}_letters")(item, **request)
+            return _summary(f"{verb}ed", job.report)
 
-    def _number(self, name: str, default: int) -> int:
-        try:
-            return int(self.given(name)[:12] or default)
-        except ValueError:
-            raise InvalidInputError(f"{name}: {self.given(name)!r:.40} must be a whole number") from None
+        back = self.link("delivery" if delivery_of(item) else "effect", id=item)
+        return _Action(f"{verb.title()} a dead letter", {"id": item}, back, run)
+
+    def _call_again(self) -> _Action:
+        target = self.filters("id", "tenant")
+        task = self.outbox.task(self.given("id"), target.get("tenant")).task
+        new_id = self.given("new_id") or str(uuid4())  # With its id in the form, a second click calls nothing more.
+
+        def run(_job: ActionRun, *, by: str, why: str) -> str:
+            send = partial(call_again, self.capp, self.outbox.effect(task.effect_id), new_id)
+            send_audited(self.outbox, task, send, operator_request(by, why, new_id), AUDIT_CALLED_AGAIN)
+            return "The new call is stored."
+
+        return _Action("Run a task again", {**target, "new_id": new_id}, self.task_url(new_id, task.tenant_id), run)
 
 
 def _summary(done: str, report: SettleReport, taken: str = "already settled") -> str:

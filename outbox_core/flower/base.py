@@ -25,6 +25,7 @@ from tornado.web import HTTPError, RequestHandler, authenticated
 from outbox_core.common.limits import parse_duration
 from outbox_core.common.terminal import login
 from outbox_core.effects.dead_letters import SettleReport
+from outbox_core.effects.model import DEFAULT_TENANT, TASK
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError
 from outbox_core.flower import display
@@ -33,11 +34,15 @@ from outbox_core.operations.doctor import uses_events
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
+    from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.outbox import Outbox
 
 
 ROWS = 50
+
+_DETAILS = frozenset({"task", "effect", "event", "delivery", "schedule", "limit", "action", "progress"})
+"""The pages whose `tenant` is that of one item. They keep the tenant filter in the parameter `scope`."""
 
 _MENU_WAIT_S = 3
 _WAIT_S = 0.5
@@ -143,8 +148,8 @@ class Page(BaseHandler):
     """A page whose `_variables` runs in a thread and returns the variables of its template."""
 
     template = section = ""
-    has_events = False
-    """Whether the deployment has subscriptions or consumers."""
+    has_events = has_tenants = False
+    """Whether the deployment has subscriptions or consumers, and any tenant but the default one."""
 
     @property
     def outbox(self) -> Outbox:
@@ -217,12 +222,14 @@ class Page(BaseHandler):
         return self._variables()
 
     def find_events(self) -> None:
-        """Set `has_events`."""
-        self.has_events = not self.outbox.settings.uses_mongo
+        """Set `has_events` and `has_tenants`."""
+        self.has_events = self.has_tenants = not self.outbox.settings.uses_mongo
         with suppress(OutboxError):  # A page that needs the database reports the error itself.
             # The menu is not refreshed, so it waits for this longer than a page waits for its counts.
             find = partial(uses_events, self.outbox)
             self.has_events = self.has_events or bool(self.background.count("events", find, _MENU_WAIT_S))
+            others = self.count("tenants", lambda: set(islice(self.outbox.tenants(), 2)) - {DEFAULT_TENANT})
+            self.has_tenants = bool(others or self.scope or self.has_events)
 
     async def in_thread(self, function: Callable[[], Any]) -> Any:
         """Return the function's result, or render its error and return None."""
@@ -246,11 +253,22 @@ class Page(BaseHandler):
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the helpers of the tab's templates. `refresh` is in seconds."""
         helpers = {"link": self.link, "given": self.given, "show": display, "as_text": display.as_text, "refresh": 0}
-        helpers |= {"when": display.when, "task_url": self.task_url}
+        helpers |= {"when": display.when, "task_url": self.task_url, "work_url": self.work_url, "tenant": self.scope}
         return {**super().get_template_namespace(), **helpers}
 
+    @property
+    def is_detail(self) -> bool:
+        """Whether the page is about one item."""
+        return self.template in _DETAILS
+
+    @property
+    def scope(self) -> str:
+        """The tenant that the filter at the top selects, or ""."""
+        return self.given("scope" if self.is_detail else "tenant")
+
     def link(self, page: str = "", /, **query: object) -> str:
-        """Return the URL of a page of the tab, without the empty parameters."""
+        """Return the URL of a page of the tab, with the tenant filter and without the empty parameters."""
+        query.setdefault("scope" if page in _DETAILS else "tenant", self.scope)
         encoded = urlencode({name: value for name, value in query.items() if value}, errors="replace")
         path = f"outbox/{page}" if page else "outbox"
         url = f"{self.reverse_url('main')}{path}"
@@ -259,6 +277,12 @@ class Page(BaseHandler):
     def task_url(self, task_id: str, tenant_id: str) -> str:
         """Return the URL of a task's page."""
         return self.link("task", id=task_id, tenant=tenant_id)
+
+    def work_url(self, work: StoredTask) -> str:
+        """Return the URL of the page of a task, a bot's run or a projection."""
+        return (
+            self.task_url(work.task_id, work.tenant_id) if work.kind == TASK else self.link("effect", id=work.effect_id)
+        )
 
     def queue_name(self, queue: str) -> str:
         """Return Celery's name for a stored queue."""
@@ -272,7 +296,7 @@ class Page(BaseHandler):
     def find_tasks(self, filters: Mapping[str, Any]) -> TaskQuery:
         """Select tasks by a page's parameters, in which the default queue has its name."""
         terms = dict(filters)
-        task_ids = [terms.pop("id")] if "id" in terms else []
+        task_ids = [terms.pop("id")] if "id" in terms else terms.pop("row", "").split()
         # The outbox knows that name only after a worker has reported it.
         if terms.get("queue") == self.queue_name("") and terms["queue"] != self.outbox.default_queue():
             terms["queue"] = ""
@@ -281,6 +305,13 @@ class Page(BaseHandler):
     def given(self, name: str) -> str:
         """Return a parameter, or "". Flower's `get_argument` would escape it."""
         return str(RequestHandler.get_argument(self, name, ""))
+
+    def number(self, name: str, default: int) -> int:
+        """Return a parameter that is a whole number."""
+        try:
+            return int(self.given(name)[:12] or default)
+        except ValueError:
+            raise InvalidInputError(f"{name}: {self.given(name)!r:.40} must be a whole number") from None
 
     def filters(self, *names: str) -> dict[str, Any]:
         """Return the parameters that are not empty, with `since`, `until` and `as_of` as times."""

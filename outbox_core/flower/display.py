@@ -3,47 +3,33 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from tornado.escape import xhtml_escape
 
 from outbox_core.common.ids import effect_label as effect_label  # noqa: PLC0414 - for the templates
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.common.terminal import printable
-from outbox_core.effects.states import LIVE, State
 from outbox_core.operations.explain.history import run_end as run_end  # noqa: PLC0414 - for the templates
 from outbox_core.operations.explain.history import span
 from outbox_core.operations.explain.history import task_action as task_action  # noqa: PLC0414 - for the templates
-from outbox_core.store import FINISHED_AT
-from outbox_core.tasks.display import is_suspended, waits_forever
 from outbox_core.tasks.states import TaskState
-from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.tasks.model import StoredTask
-    from outbox_core.telemetry.metrics import Overview
 
+COUNTED = ("waiting", "scheduled", "running", "retrying", "suspended", "paused", "failed")
 _MAX_PAYLOAD_CHARS = 20_000
-_BUSIEST = 10
 _PRECISE_BELOW = 10
 _COLORS = {
-    "active": "success",
-    "overdue": "danger",
-    "failing": "danger",
-    "broken": "danger",
-    "done": "success",
-    "failed": "danger",
-    "claimed": "info",
-    "paused": "warning",
-    "blocked": "warning",
+    **dict.fromkeys(("active", "succeeded"), "success"),
+    **dict.fromkeys(("overdue", "failing", "broken", "failed"), "danger"),
+    **dict.fromkeys(("paused", "retrying"), "warning"),
+    "running": "info",
 }
-_COLORS |= {"succeeded": "success", "running": "info", "retrying": "warning"}
 
 
 def as_text(value: bytes) -> str:
@@ -76,17 +62,6 @@ def when(value: object) -> str:
     text = f"in {age(distance)}" if distance > timedelta(0) else f"{age(-distance)} ago"
     text = "now" if abs(distance) < timedelta(seconds=1) else text
     return f'<time datetime="{moment.isoformat(timespec="seconds")}" title="{time(moment)} UTC">{text}</time>'
-
-
-def listed_time(effect: Mapping[str, Any]) -> str:
-    """Return the markup of the time at which an effect finished, or is due."""
-    field = next((field for state, field in FINISHED_AT.items() if state == effect.get("state")), "not_before")
-    return "no timeout" if field == "not_before" and waits_forever(effect) else when(effect.get(field))
-
-
-def waits_for(effect: Mapping[str, Any]) -> str:
-    """Return what a suspended task waits for, or "" for any other effect."""
-    return short(effect["waits_for"], 40) if is_suspended(effect) else ""
 
 
 def age(value: timedelta | None) -> str:
@@ -132,12 +107,3 @@ def terms(subscription: Subscription) -> str:
     """Summarize which events a subscription matches."""
     given = {**asdict(subscription.match), "repo": [subscription.repo] * bool(subscription.repo)}
     return short("; ".join(f"{name}: {', '.join(values)}" for name, values in given.items() if values) or "all events")
-
-
-def busiest_tenants(overview: Overview) -> list[str]:
-    """Return the tenants with the most unfinished work."""
-    backlog = Counter[str](overview.undrained)
-    for (state, tenant), count in overview.rows.items():
-        backlog[tenant] += count if state in (*LIVE, State.BLOCKED) else 0
-    backlog.pop(REST, None)
-    return [tenant for tenant, _ in backlog.most_common(_BUSIEST)]

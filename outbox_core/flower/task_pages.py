@@ -3,32 +3,37 @@
 from __future__ import annotations
 
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import is_event_id
-from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.common.ids import TASKS, is_event_id, split_key
+from outbox_core.effects.model import TASK
 from outbox_core.effects.workers import current_workers, node_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page
+from outbox_core.flower.display import COUNTED
 from outbox_core.flower.timeline import Timeline
 from outbox_core.operations.explain.obstacles import Fault
+from outbox_core.operations.explain.steps import describe_steps
 from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
+from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import TaskState
 from outbox_core.tasks.task import is_durable
 from outbox_core.telemetry.meters import REST, Alarm
+from outbox_core.telemetry.task_runs import By, RecentRuns, Series
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+    from datetime import datetime
 
     from outbox_core.effects.workers import Worker
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
 
-TASK_FILTERS = ("tenant", "name", "state", "queue", "since", "until", "search", "error", "error_at")
-COUNTED = ("waiting", "scheduled", "running", "retrying", "suspended", "paused", "failed")
+_ERROR_FILTERS = ("tenant", "name", "queue", "since", "error", "error_at", "kind", "subscription", "event")
+TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search")
 _COLUMNS = (*COUNTED, "runs", "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
+_STORED_STATES = {"pending": "waiting", "blocked": "waiting", "claimed": "running", "done": "succeeded"}
 _TOP = 6
 _STEPS = 200
 
@@ -45,11 +50,15 @@ class _TaskViewPage(Page):
         """Return Celery's name of the worker that made a claim, or its id if it is no longer listed."""
         return node_name(self._workers, worker_id)
 
-    def summary(self, hours: int = 1) -> TaskSummary | None:
+    @property
+    def hours(self) -> int:
+        """The period of the charts."""
+        return 24 if self.given("hours") == "24" else 1
+
+    def summary(self) -> TaskSummary | None:
         """Return the figures of the chosen tenant or of all, or None while they are counted."""
-        tenant = self.given("tenant") or None
-        read = partial(self.outbox.task_summary, minutes=60 * hours, tenant=tenant)
-        summary: TaskSummary | None = self.count(("summary", hours, tenant), read)
+        read = partial(self.outbox.task_summary, minutes=60 * self.hours, tenant=self.scope or None, all_work=True)
+        summary: TaskSummary | None = self.count(("summary", self.hours, self.scope), read)
         return summary
 
     def unknown(self, filters: Mapping[str, Any]) -> Sequence[str]:
@@ -63,11 +72,6 @@ class _TaskViewPage(Page):
             ("unknown", *terms.items()), partial(unknown_terms, self.outbox.store, terms)
         )
         return found or ()
-
-    def has_tenants(self) -> bool:
-        """Return whether any tenant but the default one is in use."""
-        found = self.count("tenants", lambda: set(islice(self.outbox.tenants(), 2)) - {DEFAULT_TENANT})
-        return bool(found or self.given("tenant"))
 
 
 class SummaryPage(_TaskViewPage):
@@ -83,13 +87,11 @@ class SummaryPage(_TaskViewPage):
             self.redirect(self.link("consumers"))
 
     def _variables(self) -> dict[str, Any]:
-        hours = 24 if self.given("hours") == "24" else 1
-        tenant = self.given("tenant") or None
-        tasks = partial(self.outbox.find_tasks, tenant=tenant)
+        tasks = partial(self.outbox.find_tasks, tenant=self.scope or None, kind="all")
         workers = [worker for worker in self.read_workers() if worker.alive]
         running = tasks(state=TaskState.RUNNING).page(limit=ROWS).tasks
         failed = tasks(state=TaskState.FAILED).page(limit=_TOP).tasks
-        summary = self.summary(hours)
+        summary = self.summary()
         if summary is None:
             return {"summary": None, "refresh": 1}
         waiting = [queue for queue in summary.by_queue if queue.waiting and queue.key != REST]
@@ -100,17 +102,12 @@ class SummaryPage(_TaskViewPage):
         backlog = self.count("relay", self.outbox.relay_backlog)
         return {
             "summary": summary,
-            "hours": hours,
-            "rest": REST,
-            "counted": COUNTED,
-            "tables": {"name": self._sorted(summary.by_name), "queue": self._sorted(summary.by_queue)},
+            "tables": {by: self._sorted(getattr(summary, f"by_{by}")) for by in ("name", "queue", "tenant")},
             "shown": None if self.given("all") else ROWS,
             "workers": workers,
             "unserved": unserved,
             "running": sorted(running, key=lambda task: task.started_at or summary.now)[:_TOP],
             "failed": failed,
-            "has_tenants": self.has_tenants(),
-            "failed_bots": self.count(("bots", tenant), partial(self.outbox.store.search.count_failed_bots, tenant)),
             "pauses": self.outbox.paused(),
             "overview": overview,
             "relay": backlog and backlog_notice(backlog),
@@ -133,7 +130,7 @@ class TasksPage(_TaskViewPage):
 
     def _variables(self) -> dict[str, Any]:
         filters = self.filters(*TASK_FILTERS)
-        page = self.find_tasks(filters).page(after=self.given("after"), limit=ROWS)
+        page = self.find_tasks({"kind": "all", **filters}).page(after=self.given("after"), limit=ROWS)
         search = self.given("search")
         is_id = is_event_id(search) and not self.given("after") and self._is_task_id(search, thorough=not page.tasks)
         if is_id and filters.keys() <= {"search", "tenant"} and all(task.task_id == search for task in page.tasks):
@@ -144,17 +141,19 @@ class TasksPage(_TaskViewPage):
         return {
             "filters": filters,
             "page": page,
-            "states": list(TaskState),
-            "counted": COUNTED,
             "is_id": is_id,
+            "runs": self._runs(filters["name"], page.now) if "name" in filters else None,
             "counts": self._counts(summary, filters),
             "names": sorted(names),
             "queues": sorted(self.queue_name(row.key) for row in summary.by_queue) if summary else [],
             "suggestions": [] if page.tasks else self._suggestions(names),
             "unknown": [] if page.tasks else self.unknown(filters),
-            "has_tenants": self.has_tenants(),
             "refresh": 0 if search or self.given("after") else self.auto_refresh,
         }
+
+    def _runs(self, name: str, now: datetime) -> RecentRuns | None:
+        recent = self.count(("runs", self.hours), partial(self.outbox.store.metrics.recent_runs, now, 60 * self.hours))
+        return recent.get(Series(By.NAME, name)) or recent.get(Series(By.BOT, name)) if recent else None
 
     def _is_task_id(self, text: str, *, thorough: bool) -> bool:
         """Return whether a stored task has this id or, if `thorough`, a workflow has it."""
@@ -186,20 +185,40 @@ class TasksPage(_TaskViewPage):
         return similar_names(name, names)
 
 
+class EffectsPage(TasksPage):
+    """The same list under the parameters of an earlier release."""
+
+    def _variables(self) -> dict[str, Any]:
+        wanted = self.given("id")
+        state = self.given("state")
+        terms = {"name": self.given("bot"), "state": _STORED_STATES.get(state, state)}
+        if wanted:
+            first, *_ = self.outbox.find_effects(wanted, self.scope or None) or [{"event_id": wanted}]
+            terms = {"search" if first.get("kind") == TASK else "event": first["event_id"], "state": ""}
+        arguments = {name: [text.encode()] for name, text in terms.items()}
+        self.request.arguments.update(arguments)
+        self.request.query_arguments.update(arguments)
+        return super()._variables()
+
+    def _is_task_id(self, _text: str, **_options: bool) -> bool:
+        return False
+
+
 class ErrorsPage(_TaskViewPage):
     """The failed and retrying tasks, grouped by their cause."""
 
     template = section = "errors"
 
     def _variables(self) -> dict[str, Any]:
-        filters = self.filters("tenant", "name", "queue", "since", "error", "error_at")
+        filters = self.filters(*_ERROR_FILTERS)
         query = {name: self.given(name) for name in filters}
-        found = self.count(("errors", *query.items()), partial(self.find_tasks(filters).errors, limit=ROWS))
+        found = self.count(
+            ("errors", *query.items()), partial(self.find_tasks({"kind": "all", **filters}).errors, limit=ROWS)
+        )
         return {
             "found": found,
             "query": query,
             "unknown": self.unknown(filters) if found and not found.groups else (),
-            "has_tenants": self.has_tenants(),
             "refresh": 1 if found is None else self.auto_refresh,
         }
 
@@ -211,12 +230,7 @@ class WorkflowsPage(_TaskViewPage):
 
     def _variables(self) -> dict[str, Any]:
         page = self.outbox.find_workflows(**self.filters("state", "tenant"), after=self.given("after"), limit=ROWS)
-        return {
-            "page": page,
-            "states": list(TaskState),
-            "has_tenants": self.has_tenants(),
-            "refresh": 0 if self.given("after") else self.auto_refresh,
-        }
+        return {"page": page, "refresh": 0 if self.given("after") else self.auto_refresh}
 
 
 class TaskDetailPage(_TaskViewPage):
@@ -226,24 +240,35 @@ class TaskDetailPage(_TaskViewPage):
     section = "tasks"
 
     def _variables(self) -> dict[str, Any]:
-        return self.task_variables(self.given("id"), self.given("tenant") or None)
-
-    def task_variables(self, task_id: str, tenant: str | None) -> dict[str, Any]:
-        """Return the variables of the task template. Raises EffectNotFoundError if nothing has this id."""
+        task_id = self.given("id")
+        tenant = self.given("tenant") or None
+        match split_key(task_id):
+            case [owner, kind, own_id] if kind == TASKS:
+                tenant = owner
+                task_id = own_id
         workflow = self.outbox.workflow(task_id, tenant)
         try:
             detail = self.outbox.task(task_id, tenant)
         except EffectNotFoundError as error:
+            if not is_event_id(task_id):  # The record of a bot's run outlasts its effect.
+                tenant, event_id, *_ = split_key(task_id)
+                self.outbox.explain(tenant, effect=task_id)
+                return {"redirect": self.link("event", id=event_id, tenant=tenant)}
             if workflow is None:
                 hint = unknown_task_hint(self.count("relay", self.outbox.relay_backlog))
                 raise EffectNotFoundError(f"{error}{hint}") from None
             detail = None
         self.read_workers()
-        states = {node.state for node in workflow.nodes} if workflow else set()
-        states |= {detail.task.state} if detail else set()
-        unfinished = states & {*COUNTED} - {TaskState.FAILED}
-        timeline = workflow and Timeline([node.task for node in workflow.nodes if node.task], workflow.now)
+        tasks = [node.task for node in workflow.nodes if node.task] if workflow else []
+        tasks += [detail.task] if detail else []
+        unfinished = {task.state for task in (*tasks, *(workflow.nodes if workflow else ()))} & {*COUNTED} - {
+            TaskState.FAILED
+        }
+        now = self.outbox.store.maintenance.now()
+        rows = {row["_id"]: row for row in rows_by_id(self.outbox.store, {task.effect_id for task in tasks})}
+        timeline = Timeline(tasks, now, {key: describe_steps(row, now) for key, row in rows.items()})
         variables: dict[str, Any] = {"task_id": task_id, "detail": detail, "workflow": workflow, "timeline": timeline}
+        variables["run"] = self.outbox.effect(task_id).get("run") if detail and detail.task.kind != TASK else None
         variables["is_fault"] = detail is not None and any(isinstance(reason, Fault) for reason in detail.reasons)
         return {**variables, "shown": _STEPS, "refresh": 2 if unfinished else 0}
 
@@ -255,5 +280,6 @@ class WorkersPage(_TaskViewPage):
 
     def _variables(self) -> dict[str, Any]:
         workers = sorted(self.read_workers(), key=lambda worker: (not worker.alive, worker.name))
-        running = self.outbox.find_tasks(state=TaskState.RUNNING).page(after=self.given("after"), limit=ROWS)
-        return {"workers": workers, "page": running, "refresh": self.auto_refresh}
+        running = self.outbox.find_tasks(state=TaskState.RUNNING, tenant=self.scope or None, kind="all")
+        page = running.page(after=self.given("after"), limit=ROWS)
+        return {"workers": workers, "page": page, "refresh": self.auto_refresh}

@@ -126,7 +126,7 @@ class OperatorMethods(Wiring):
             raise InvalidInputError("since: must not be later than until")
         if limit not in range(1, _MAX_PAGE + 1):
             raise InvalidInputError(f"limit: {limit!r:.40} must be a whole number from 1 to {_MAX_PAGE}")
-        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        tenant_id = self._tenant_id(tenant)
         return StateRange(self.store, State(state), valid.since, valid.until).page(tenant_id, bot, str(after), limit)
 
     def find_effects(self, any_id: Id, tenant: Id | None = None) -> Sequence[Mapping[str, Any]]:
@@ -174,6 +174,9 @@ class OperatorMethods(Wiring):
             return False
         changer = TaskChanger(self.store, self.runtime, TaskAction.CANCEL if cancel else TaskAction.RUN, request)
         return changer.change_unfinished(store, [effect]).settled == 1
+
+    def _tenant_id(self, tenant: Id | None) -> str | None:
+        return None if tenant is None else self.tenant(tenant).tenant_id
 
     def _store_of(self, effect_id: object) -> TenantStore:
         if not isinstance(effect_id, str) or not is_text(effect_id) or len(split_key(effect_id)) == 1:

@@ -466,8 +466,7 @@ def dead_filter(
             require_id(text, name)
     if consumer and (bot or subscription):
         raise InvalidInputError("consumer: cannot be combined with bot or subscription; use one or the other")
-    if error_class is not None:
-        _require_line("error_class", error_class)
+    require_line("error_class", error_class)
     criteria = DeadFilter(
         kinds=kinds,
         bot_id=bot or "",
@@ -498,8 +497,9 @@ def require_limit(limit: object) -> None:
         raise InvalidInputError(f"limit: {limit!r:.40} must be a whole number from 1 to {_MAX_LISTED}")
 
 
-def _require_line(name: str, text: object) -> None:
-    if not isinstance(text, str) or not text or not text.isprintable():
+def require_line(name: str, text: object) -> None:
+    """Raise InvalidInputError unless a term is None or a line of text."""
+    if text is not None and not (isinstance(text, str) and text and text.isprintable()):
         raise InvalidInputError(f"{name}: {text!r:.80} must be text on one line")
 
 

@@ -10,6 +10,7 @@ from outbox_core.common.redaction import redact_arguments, redact_text, redact_v
 from outbox_core.effects.steps import DELIVER
 from outbox_core.tasks.display import (
     EMBEDDED,
+    EVENT_FIELDS,
     hidden_in_task,
     hides_arguments,
     json_text,
@@ -65,6 +66,10 @@ def _with_period(stored: Mapping[str, Any]) -> dict[str, Any]:
 def call_for_display(effect: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `args` and `kwargs` of a stored call without secrets, and its other fields as they are."""
     call = read_message(effect.get("message"))
+    if "message" not in effect and isinstance(about := effect.get("attributes"), dict):
+        call["kwargs"] = {name: about[name] for name in EVENT_FIELDS if about.get(name)} | {
+            "event": effect.get("event_id")
+        }
     args = call.get("args")
     if isinstance(args, list) and effect.get("bot_id") == DELIVER:
         # The last argument is a signal's value, and this call does not say whether its recipient hides values.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64decode
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
@@ -27,6 +28,9 @@ EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
 PARAMETERS = "outbox_parameters"
 """The field of a stored call that names the parameters of its positional arguments."""
 
+EVENT_FIELDS = ("type", "action", "subject")
+"""The attributes of an event that are shown as the arguments of its bots."""
+
 NEVER_DUE = timedelta(days=90 * 365)
 """A wait without a timeout is stored as due in 100 years. A due time further ahead than this is not shown."""
 
@@ -44,12 +48,21 @@ def read_message(message: object) -> dict[str, Any]:
     except (ValueError, TypeError, KeyError, RecursionError):
         return {}
     encoded = request.pop(ENCODED, None)
+    if isinstance(encoded, list) and encoded:
+        request |= _encoded_arguments(encoded)
     for name in ("args", "kwargs"):
         if f"{name}repr" in request:
             request[name] = request[f"{name}repr"]
-        elif isinstance(encoded, list) and encoded:
-            request[name] = f"(encoded as {encoded[0]})"
     return request
+
+
+def _encoded_arguments(encoded: list[Any]) -> dict[str, Any]:
+    """Return the arguments that another serializer has written if they are JSON, and otherwise placeholders."""
+    with suppress(ValueError, TypeError, IndexError, RecursionError):
+        match json.loads(b64decode(encoded[2]), object_hook=_plain_value):
+            case [list(args), dict(kwargs), _]:
+                return {"args": args, "kwargs": kwargs}
+    return dict.fromkeys(("args", "kwargs"), f"(encoded as {encoded[0]})")
 
 
 def _plain_value(value: dict[str, Any]) -> object:
@@ -133,6 +146,13 @@ def run_period(stored: Mapping[str, Any]) -> tuple[datetime, timedelta] | None:
         case [datetime() as started_at, int(milliseconds)] if claimed_at and started_at >= claimed_at:
             return started_at, timedelta(milliseconds=min(milliseconds, _MAX_RUN_MS))
     return None
+
+
+def first_step_time(effect: Mapping[str, Any]) -> datetime | None:
+    """Return when the earliest of a task's steps began, or None if it has none."""
+    steps = effect.get("steps")
+    readable = [step for step in steps.values() if isinstance(step, dict)] if isinstance(steps, dict) else []
+    return min(filter(None, (stored_time(step, "began") or stored_time(step, "at") for step in readable)), default=None)
 
 
 def is_suspended(effect: Mapping[str, Any]) -> bool:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from datetime import datetime
 
+
+KINDS = {"task": (TASK,), "bot": (LAUNCH,), "projection": (PROJECTION,), "all": (TASK, LAUNCH, PROJECTION)}
+"""The stored kinds that each value of the filter `kind` selects."""
 
 WITH_ERRORS = (TaskState.FAILED, TaskState.RETRYING)
 UNKNOWN_PLACE = "unknown"
@@ -32,6 +36,8 @@ class TaskScan:
 
     Claimed tasks are running if they are among the `started` ones, or if that is None. `error` is an exception's class
     and `error_at` its place. With `workflows`, only tasks that have steps or relatives match.
+
+    `kinds` can add the runs of bots and projections. `among` are the only effect ids that can match.
     """
 
     now: datetime
@@ -52,6 +58,15 @@ class TaskScan:
     workflows: bool = False
     with_own: bool = False
     with_erased: bool = True
+    kinds: tuple[str, ...] = (TASK,)
+    subscription: str | None = None
+    among: tuple[str, ...] | None = None
+
+    def parts(self) -> list[TaskScan]:
+        """Return a scan of its tasks and one of its other work, because each has indexes of its own."""
+        tasks = tuple(kind for kind in self.kinds if kind == TASK)
+        others = tuple(kind for kind in self.kinds if kind != TASK)
+        return [replace(self, kinds=kinds) for kinds in (tasks, others) if kinds]
 
     @property
     def is_by_error(self) -> bool:

@@ -156,6 +156,13 @@ def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
     return {**request, **{name: embedded.get(name) for name in EMBEDDED}, "args": args, "kwargs": kwargs}
 
 
+def serializer_name(text: str, app: Any, usual: str) -> str:
+    """Return the serializer of a stored call. Several may share a content type, so the `usual` one comes first."""
+    registry = serialization.registry
+    content_type = read_fields(text, app).get(ENCODED, [_JSON])[0]
+    return usual if registry.name_to_type.get(usual) == content_type else str(registry.type_to_name[content_type])
+
+
 class MissingChunkError(DefinitiveError):
     """A chunk of a large call or result is not stored."""
 

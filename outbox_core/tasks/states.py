@@ -6,7 +6,7 @@ from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, RAISED
+from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, RAISED, DropReason
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
@@ -41,6 +41,10 @@ class TaskState(StrEnum):
 RESERVED = "reserved"
 """The key that a reader adds to a claimed task which waits for a free process, or whose lease has expired."""
 
+_DROPPED = {reason.value for reason in DropReason} - {DropReason.IGNORED.value, DropReason.REPLACED.value}
+NEVER_FINISHED = sorted({*CANCELLED_OUTCOMES, *_DROPPED})
+"""The outcomes that count as cancelled. They include a launch whose subscription or card has gone."""
+
 STORED_STATES = {
     TaskState.WAITING: (State.PENDING, State.BLOCKED, State.CLAIMED),
     TaskState.SCHEDULED: (State.PENDING,),
@@ -68,7 +72,7 @@ def task_state(effect: Mapping[str, Any], now: datetime) -> TaskState:
     if stored == State.DONE:
         if effect.get("outcome") == RAISED:
             return TaskState.RAISED
-        return TaskState.CANCELLED if effect.get("outcome") in CANCELLED_OUTCOMES else TaskState.SUCCEEDED
+        return TaskState.CANCELLED if effect.get("outcome") in NEVER_FINISHED else TaskState.SUCCEEDED
     if stored != State.PENDING:
         return TaskState.WAITING if effect.get(RESERVED) else _BY_STORED_STATE.get(str(stored), TaskState.WAITING)
     if effect.get("waits_for"):

@@ -188,7 +188,7 @@ class MetricsStore(Protocol):
     def total_runs(self) -> Mapping[Series, Runs]:
         """Return all runs so far, in the order in which their names and queues were first recorded."""
 
-    def task_counts(self, tenant_id: str | None, budget: int) -> TaskCounts:
+    def task_counts(self, tenant_id: str | None, budget: int, *, all_work: bool = False) -> TaskCounts:
         """Count the unfinished and failed tasks of one or all tenants. Beyond `budget` tasks, it may stop early."""
 
     def raised(self, conditions: Iterable[Raised]) -> None:

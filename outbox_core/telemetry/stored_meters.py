@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.outcomes import DropReason, bounded
+from outbox_core.effects.outcomes import ENQUEUED, DropReason, bounded
 from outbox_core.effects.states import DONE
 from outbox_core.errors import OutboxError, UnreachableError
 from outbox_core.telemetry.context import LogThrottle
@@ -57,7 +57,7 @@ class StoredMeters(Meters):
         self._alarms: dict[tuple[str, str], Raised] = {}
         self._done = self._failed = 0
         self._failures: deque[Failure] = deque(maxlen=FAILURES_PER_MINUTE)
-        self._runs: dict[tuple[str, str], Runs] = defaultdict(Runs)
+        self._runs: dict[tuple[Series, Series], Runs] = defaultdict(Runs)
         self._series: dict[By, set[str]] = {by: set() for by in By}
         self._alarm_throttle = LogThrottle(_ALARM_INTERVAL)
         self._closed = threading.Event()
@@ -80,7 +80,7 @@ class StoredMeters(Meters):
         self.count(Count.SETTLED, 1, edge.name)
         failed = edge.remembered and bool(settlement.error)
         with self._lock:
-            if effect.call is not None and (timing or failed):
+            if failed or (timing and settlement.outcome != ENQUEUED):
                 self._count_run(effect, settlement, timing, failed=failed)
             if edge is DONE:
                 self._done += 1
@@ -89,13 +89,12 @@ class StoredMeters(Meters):
                 self._failures.append(Failure(effect.effect_id, effect.bot_id or effect.kind, settlement.error[:200]))
 
     def _count_run(self, effect: Effect, settlement: Settlement, timing: Timing | None, *, failed: bool) -> None:
-        """Count a task's run. A built-in task counts only if it fails, because it is no work of the application."""
+        """Count a run. A built-in task counts only if it fails, because it is no work of the application."""
         if not failed and is_built_in(effect.bot_id):
             return
-        runs = self._runs.get((effect.bot_id, effect.queue))
-        if runs is None:
-            name = effect.bot_id if is_built_in(effect.bot_id) else self._label(By.NAME, effect.bot_id)
-            runs = self._runs[name, self._label(By.QUEUE, broker_queue(effect.queue))]
+        by_name, by_queue = (By.NAME, By.QUEUE) if effect.call else (By.BOT, By.BOT_QUEUE)
+        name = effect.bot_id if is_built_in(effect.bot_id) else self._label(by_name, effect.bot_id or effect.kind)
+        runs = self._runs[Series(by_name, name), Series(by_queue, self._label(by_queue, broker_queue(effect.queue)))]
         if failed:
             runs.errors += 1
         elif settlement.edge is DONE or settlement.outcome in _ENDED_BY_TASK:
@@ -173,8 +172,8 @@ class StoredMeters(Meters):
             self._runs = defaultdict(Runs)
         runs: dict[Series, Runs] = defaultdict(Runs)
         for (name, queue), ended in buffered.items():
-            runs[Series(By.NAME, name)].add(ended)
-            runs[Series(By.QUEUE, queue)].add(ended)
+            runs[name].add(ended)
+            runs[queue].add(ended)
         if runs:
             self._store.add_runs(runs)
 

@@ -30,6 +30,13 @@ class By(StrEnum):
 
     NAME = "name"
     QUEUE = "queue"
+    TENANT = "tenant"
+    BOT = "bot"
+    BOT_QUEUE = "bot_queue"
+
+
+OF_BOTS = {By.BOT: By.NAME, By.BOT_QUEUE: By.QUEUE}
+"""The runs of bots and projections are stored apart, because the metrics and the JSON of tasks leave them out."""
 
 
 class Series(NamedTuple):
@@ -126,6 +133,7 @@ class TaskCount(NamedTuple):
     state: str
     tasks: int
     exact: bool = True
+    tenant_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -202,7 +202,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     }
     assert port_methods(Search) == (  # Reads only.
         *("stretch", "tasks", "count_tasks", "tasks_with_id", "started", "count_errors", "error_classes"),
-        *("count_failed_bots", "heads", "locate", "owners"),
+        *("heads", "locate", "owners"),
     )
     # Celery finds a result by its task's id alone.
     assert port_methods(ResultStore) == ("tasks", "forget", "values", "put", "delete")

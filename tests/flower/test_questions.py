@@ -150,14 +150,15 @@ def open_the_example_of_a_timeout(page):
 def test_errors_workflows_signals_and_pauses_can_be_operated(page, stack):  # noqa: F811
     def visit(tab):
         page.goto("/outbox")
-        page.get_by_role("navigation", name="Outbox").get_by_role("link", name=tab).click()
+        for name in {"Workflows": ["Work", tab], "Workers": ["Workers 1"]}.get(tab, [tab]):
+            page.locator(".outbox").get_by_role("link", name=name, exact=True).click()
 
     def look(name):
         assert not EVENT_WORDS.findall(page.locator(".outbox").inner_text()), name
         if folder := os.environ.get("OUTBOX_TEST_SCREENSHOTS"):
             page.screenshot(path=f"{folder}/{name}.png", full_page=True)
 
-    for tab in ("Overview", "Tasks", "Workflows", "Workers", "Schedules", "Errors"):
+    for tab in ("Overview", "Work", "Workflows", "Workers", "Schedules", "Errors"):
         visit(tab)
         expect(page.locator("table").first).to_be_visible()
         look(tab)

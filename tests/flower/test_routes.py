@@ -30,7 +30,15 @@ pytestmark = pytest.mark.promise("O13")
 EVENT_PAGES = ["/events", "/effects", "/dead", "/subscriptions", "/consumers"]
 LISTS = ["", "/tasks", "/errors", "/workflows", "/workers", "/schedules", "/limits", "/pauses", *EVENT_PAGES]
 PAGES = [*LISTS, "/progress", "/action?do=replay-all", "/action?do=retry-tasks"]
-ROUTES = [*PAGES, "/task?id=a", "/effect?id=a|b|c", "/delivery?id=a|b|c", "/static/outbox.css", "/static/outbox.js"]
+ROUTES = [
+    *PAGES,
+    "/task?id=a",
+    "/event?id=a",
+    "/effect?id=a|b|c",
+    "/delivery?id=a|b|c",
+    "/static/outbox.css",
+    "/static/outbox.js",
+]
 PAUSE = {"do": "pause", "kind": "tenant", "tenant": "acme", "why": "a <b> & c"}
 BASIC = {"basic_auth": ["ann:pass:word"]}
 TOKEN = "a" * 32
@@ -119,6 +127,7 @@ def loaded(client, url):
 
 def shape(url):
     """Return a link without what only sorts or filters the pages of tasks, which have hundreds of combinations."""
+    url = re.sub(r"[?&]scope=\w+", "", url)
     return re.sub(r"(/outbox(?:/tasks)?)\?.*|(do=\w+-tasks)&(?!id=).*", r"\1\2", url)
 
 
@@ -155,7 +164,7 @@ def test_every_link_keeps_the_prefix_and_every_value_is_redacted_text(flower, ap
         by_shape = {shape(link): link for link in sorted(links)}
         waiting |= {by_shape[new] for new in by_shape.keys() - map(shape, [*seen, *waiting])}
     assert {url.split("?")[0] for url in seen} == {
-        f"/ops/flower/outbox{r.split('?')[0]}" for r in ROUTES if r != "/progress"
+        f"/ops/flower/outbox{r.split('?')[0]}" for r in ROUTES if r not in {"/progress", "/effects"}
     }
     assert [url for url, text in seen.items() if MARKUP in text or "hunter2" in text] == []
     assert any(html.escape(MARKUP) in text and "in bot" in text for text in seen.values())
@@ -233,8 +242,10 @@ def test_a_bulk_action_shows_progress_and_can_be_stopped(flower, fail, mongo_har
 def test_a_waiting_task_can_be_run_or_cancelled(flower, app):
     client = flower(**BASIC)
     app.outbox.enqueue(NewTask(tenant_id="acme", task_id="waits", bot_id="task", message="{}", due=timedelta(days=1)))
-    for verb, result in (("run", "due now"), ("cancel", "Cancelled."), ("cancel", "Unchanged")):
-        assert result in submit(client, form_of(client, f"/outbox/action?do={verb}&id=acme|%23task|waits"))
+    for verb, result in (("run", "1 made due."), ("cancel", "1 cancelled."), ("cancel", "0 cancelled.")):
+        assert post(client, {"do": verb, "why": "no id", "as_of": "2099-01-01"}).status_code == 400
+        assert result in submit(client, {"do": verb, "id": "acme|#task|waits", "why": "test"})
+    app.outbox.run_slice("acme")
     assert app.AsyncResult("waits").state == "REVOKED"
 
 
@@ -276,7 +287,7 @@ def test_without_mongodb_the_tab_says_so_and_flower_works():
 def test_a_confirmation_names_the_bot_and_warns_about_an_unknown_one(app, flower, fail):
     fail("acme")
     client, (letter,) = flower(**BASIC), app.outbox.dead_letters()
-    assert "<dd>mail</dd>" in loaded(client, f"/outbox/action?do=discard&id={letter.letter_id}")
+    assert "<dt>bot</dt><dd>mail(" in loaded(client, f"/outbox/action?do=discard&id={letter.letter_id}")
     pages = [loaded(client, f"/outbox/action?do=pause&kind=bot&name={name}") for name in ("typo", "outbox.prune")]
     assert ["is known" in page for page in pages] == [True, False]
 
@@ -287,3 +298,15 @@ def test_a_deeply_nested_call_of_an_earlier_release_has_a_page(app, depth):
     app.outbox.enqueue(NewTask(tenant_id="acme", task_id="deep", bot_id="echo", message=message))
     with serving(app) as client:
         assert "echo" in loaded(client, "/outbox/effect?id=acme|%23task|deep")
+
+
+def test_counts_of_bots_agree_with_their_lists_and_an_empty_selection_changes_nothing(flower, fail):
+    fail("acme", 3)
+    fail("other", 2)
+    client = flower(**BASIC)
+    for page, expected in {"": [5, 5, 3, 2], "?tenant=other": [2, 2], "/errors": [5]}.items():
+        counts = re.findall(r'aria-label="(\d+) \w+"\s+href="([^"]+)"', loaded(client, f"/outbox{page}"))
+        listed = [loaded(client, html.unescape(url)).count('class="outbox-id"') for _, url in counts]
+        assert [int(count) for count, _ in counts] == listed == expected
+    assert loaded(client, "/outbox/effects?state=failed&bot=mail&tenant=acme").count('class="outbox-id"') == 3
+    assert post(client, {"do": "retry-tasks", "row": "", "as_of": "2099-01-01", "why": "test"}).status_code == 400

@@ -82,7 +82,7 @@ def test_the_event_pages_are_in_the_menu_only_with_a_subscription_or_consumer(cl
         text = re.sub(r"<[^>]+>", " ", loaded(client, f"/outbox{page}"))
         assert re.findall(r"(?i)\b(?:effect|bot|claim|dead.letter)\w*", text) == [], page
     outbox.subscribe("acme", "s", "mail")
-    wait_until(lambda: menu() == EVENT_PAGES)
+    wait_until(lambda: menu() == ["/events"])
 
 
 def test_each_count_opens_the_tasks_that_it_counts(client, send):

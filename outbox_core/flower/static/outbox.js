@@ -1,4 +1,8 @@
 document.addEventListener("click", (event) => event.target.id === "outbox-back" && history.back());
+document.addEventListener("change", ({ target }) => {
+  if (target.id !== "outbox-select") return;
+  for (const box of target.form.querySelectorAll("[type=checkbox]")) box.checked = target.checked;
+});
 
 // Reloads the tab's content every `data-refresh` seconds, keeping the focus and scroll positions.
 (async function () {
@@ -7,7 +11,9 @@ document.addEventListener("click", (event) => event.target.id === "outbox-back" 
   const focusable = "a, button, [tabindex]";
   const busy = () =>
     String(getSelection()) ||
-    all("input").some((input) => input === document.activeElement || input.value !== input.defaultValue);
+    all("input:checked, select:focus").length ||
+    all("option").some((option) => option.selected !== option.defaultSelected && option.index) ||
+    all("input:not([type=checkbox])").some((input) => input === document.activeElement || input.value !== input.defaultValue);
 
   while (Number(content().dataset.refresh)) {
     await new Promise((resolve) => setTimeout(resolve, 1000 * content().dataset.refresh));

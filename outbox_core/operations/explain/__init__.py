@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_event_id, launch_key, split_key, task_key
 from outbox_core.effects.dead_letters import (
+    AUDIT_CALLED_AGAIN,
     AUDIT_CANCELLED,
     AUDIT_DISCARDED,
     AUDIT_MADE_DUE,
@@ -69,6 +70,7 @@ _AUDITED = {
     AUDIT_MADE_DUE: "made due",
     AUDIT_TERMINATED: "terminated",
     AUDIT_SIGNALLED: "signalled",
+    AUDIT_CALLED_AGAIN: "called again",
     REPAIRED: "made again",
 }
 _RESTARTED = "replayed from the"

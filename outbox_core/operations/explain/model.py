@@ -56,7 +56,7 @@ class SubscriptionMatch:
     """The match result for one subscription.
 
     `version` is the version evaluated, or "" if unknown. `since` lists later changes to the subscription. `row`
-    describes its effect if that is missing.
+    describes its effect if that is missing. A one-shot `consumes` labels.
     """
 
     sub_id: str
@@ -67,6 +67,7 @@ class SubscriptionMatch:
     version: str = ""
     since: tuple[str, ...] = ()
     row: str = ""
+    consumes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -357,6 +358,7 @@ def describe_match(subscription: Subscription, event: Event, *, drained: bool) -
         text=text,
         term=term_name,
         version=subscription.version,
+        consumes=subscription.consume_labels,
     )
 
 

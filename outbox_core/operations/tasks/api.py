@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import Id, as_id, is_event_id, task_bot_id
-from outbox_core.errors import InvalidInputError
-from outbox_core.wiring import Wiring
+from outbox_core.errors import EventNotFoundError, InvalidInputError
+from outbox_core.operations.api import OperatorMethods
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
     from datetime import datetime
 
     from outbox_core.effects.workers import Worker
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.states import TaskState
 
 
-class TaskOperatorMethods(Wiring):
+class TaskOperatorMethods(OperatorMethods):
     """They need only the database: no broker, and no Celery app."""
 
     def find_tasks(  # noqa: PLR0913 - the terms of a filter
@@ -36,28 +37,34 @@ class TaskOperatorMethods(Wiring):
         search: str | None = None,
         error: str | None = None,
         error_at: str | None = None,
+        kind: str | None = None,
+        subscription: Id | None = None,
+        event: Id | None = None,
     ) -> TaskQuery:
         """Select tasks by id, or by the terms of a filter. Iterate over it, or call `page`, `errors` or `change`.
 
         `since` and `until` bound the time of a task's last change, inclusively. `search` is words that its
         arguments contain, or its id. `error` and `error_at` select failed and retrying tasks by their exception's class
         and place. Raises InvalidInputError for an invalid term, and EffectNotFoundError for an unknown id.
+
+        `kind` is "task", "bot", "projection" or "all". With ids, a `subscription` or an `event`, the default is "all".
         """
-        from outbox_core.operations.dead_letters import dead_filter
+        from outbox_core.operations.dead_letters import dead_filter, require_line
         from outbox_core.operations.tasks.lookup import find_task
         from outbox_core.operations.tasks.query import TaskQuery
         from outbox_core.operations.tasks.searching import ArgumentSearch
-        from outbox_core.tasks.scan import TaskScan
+        from outbox_core.tasks.scan import KINDS, TaskScan
 
-        if task_ids and any(term is not None for term in (name, queue, since, until, search, error, error_at)):
+        subscription, event = as_id(subscription), as_id(event)
+        lines = {"name": name, "error": error, "error_at": error_at, "subscription": subscription, "event": event}
+        if task_ids and any(term is not None for term in (queue, since, until, search, *lines.values())):
             raise InvalidInputError("give either task ids or a filter, not both")
-        states = _states(state, with_error=error is not None or error_at is not None)
-        lines = {"name": name, "queue": queue or None, "error": error, "error_at": error_at}
-        for term, text in lines.items():
-            if text is not None and not _is_line(text):
-                raise InvalidInputError(f"{term}: {text!r:.80} must be one line of text")
+        if kind not in (None, *KINDS):
+            raise InvalidInputError(f"kind: {kind!r:.40} must be one of {', '.join(KINDS)}")
+        for term, text in {**lines, "queue": queue or None}.items():
+            require_line(term, text)
         times = dead_filter(since=since, until=until)
-        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        tenant_id = self._tenant_id(tenant)
         words = None if search is None else ArgumentSearch(search)
         ids = [find_task(self.store, as_id(task_id), tenant_id)["_id"] for task_id in task_ids]
         queues: tuple[str, ...] = () if queue is None else (queue,)
@@ -65,7 +72,7 @@ class TaskOperatorMethods(Wiring):
             queues = ("", queue)
         scan = TaskScan(
             now=self.store.maintenance.now(),
-            states=states,
+            states=_states(state, with_error=error is not None or error_at is not None),
             since=times.since,
             until=times.until,
             tenant_id=tenant_id,
@@ -74,8 +81,18 @@ class TaskOperatorMethods(Wiring):
             patterns=words.patterns if words else (),
             error=error,
             error_at=error_at,
+            kinds=KINDS[kind or ("all" if task_ids or subscription or event else "task")],
+            subscription=subscription,
+            among=None if event is None else tuple(self._work_of(event, tenant_id)),
         )
         return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)))
+
+    def _work_of(self, event_id: str, tenant_id: str | None) -> Iterator[str]:
+        """Yield the effect ids of an event's work, including a task into which its call was merged."""
+        for owner in self.store.search.locate([tenant_id] if tenant_id else list(self.tenants()), event_id):
+            with suppress(EventNotFoundError):  # It is the id of a task.
+                explanation: Any = self.explain(owner, event=event_id)
+                yield from (row.effect_id for row in explanation.rows)
 
     def task_names(self) -> Sequence[str]:
         """Return the names of the application's tasks that workers know, or that are unfinished or failed."""
@@ -89,14 +106,15 @@ class TaskOperatorMethods(Wiring):
 
         return default_queue(self.store.workers.all())
 
-    def task_summary(self, minutes: int = 60, tenant: Id | None = None) -> TaskSummary:
+    def task_summary(self, minutes: int = 60, tenant: Id | None = None, *, all_work: bool = False) -> TaskSummary:
         """Return the stored tasks, and the runs of the last `minutes` (at most a day), by name and by queue.
 
         `tenant` restricts the counts of stored tasks. The figures of runs always cover all tenants.
+        `all_work` adds bots, projections and the counts `by_tenant`.
         """
         from outbox_core.operations.tasks.summary import task_summary
 
-        return task_summary(self.store.metrics, minutes, None if tenant is None else self.tenant(tenant).tenant_id)
+        return task_summary(self.store.metrics, minutes, self._tenant_id(tenant), all_work=all_work)
 
     def task(self, task_id: Id, tenant: Id | None = None) -> TaskDetail:
         """Describe a task and why it has not run, given its task id or effect id.
@@ -105,8 +123,9 @@ class TaskOperatorMethods(Wiring):
         """
         from outbox_core.operations.tasks.detail import task_detail
 
-        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
-        return task_detail(self.store, self.runtime.limits, task_id, tenant_id, self.runtime.declared_quotas())
+        return task_detail(
+            self.store, self.runtime.limits, task_id, self._tenant_id(tenant), self.runtime.declared_quotas()
+        )
 
     def workflow(self, any_id: Id, tenant: Id | None = None) -> WorkflowView | None:
         """Return the chain, group, chord or calling task that an id belongs to, or None if it is in none.
@@ -117,9 +136,12 @@ class TaskOperatorMethods(Wiring):
         """
         from outbox_core.operations.tasks.workflow import view_workflow
 
-        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         wanted = as_id(any_id)
-        return view_workflow(self.store, self.runtime.limits, wanted, tenant_id) if is_event_id(wanted) else None
+        return (
+            view_workflow(self.store, self.runtime.limits, wanted, self._tenant_id(tenant))
+            if is_event_id(wanted)
+            else None
+        )
 
     def find_workflows(
         self, *, state: str | None = None, tenant: Id | None = None, after: str = "", limit: int = 50
@@ -130,9 +152,8 @@ class TaskOperatorMethods(Wiring):
         """
         from outbox_core.operations.tasks.workflow.listing import OPEN_STATES, workflow_page
 
-        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         states = OPEN_STATES if state is None else _states(state, with_error=False)
-        return workflow_page(self.store, self.runtime, states, tenant_id, after=after, limit=limit)
+        return workflow_page(self.store, self.runtime, states, self._tenant_id(tenant), after=after, limit=limit)
 
     def workers(self) -> Sequence[Worker]:
         """Return the workers that have reported in the last day, by name.
@@ -157,7 +178,3 @@ def _states(state: str | None, *, with_error: bool) -> tuple[TaskState, ...]:
         condition = " to select by error" if with_error else ""
         raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(allowed)}{condition}")
     return (TaskState(state),)
-
-
-def _is_line(text: object) -> bool:
-    return isinstance(text, str) and bool(text) and text.isprintable()

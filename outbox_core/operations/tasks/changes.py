@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import replace
 from enum import StrEnum
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.ids import split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import SettleReport, Settling, letter_of_effect
 from outbox_core.effects.ending import (
@@ -29,6 +27,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.explain.steps import describe_steps, positions_from
 from outbox_core.operations.replay import PageSettler, with_retries
+from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.running.stopping import revoke_tasks
 from outbox_core.tasks.states import TaskState
@@ -115,12 +114,9 @@ class TaskChanger:
 
     def change(self, rows: Sequence[Row]) -> SettleReport:
         """Change the tasks that are still in a state that allows it."""
-        by_tenant = defaultdict(list)
-        for row in rows:
-            if row["_id"] not in self._terminated:  # A scan finds it again until its worker has stopped it.
-                by_tenant[split_key(row["_id"])[0]].append(row)
         report = SettleReport()
-        for tenant_id, of_tenant in by_tenant.items():
+        # A scan finds a terminated task again until its worker has stopped it.
+        for tenant_id, of_tenant in by_tenant(row for row in rows if row["_id"] not in self._terminated).items():
             tenant = self._store.tenant(tenant_id)
             report += self._settle(tenant, [row for row in of_tenant if row["state"] == State.FAILED])
             report += self.change_unfinished(tenant, [row for row in of_tenant if row["state"] != State.FAILED])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
@@ -16,12 +15,13 @@ from outbox_core.effects.workers import default_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.stores.mongo.task_data import MongoTaskData
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.effects.dead_letters import OperatorRequest
@@ -59,9 +59,7 @@ class DataChanger:
     def change(self, rows: Sequence[Row]) -> SettleReport:
         """Change a page of tasks."""
         change = self._erase if self._to is None else self._move
-        return sum(
-            (change(self._store.tenant(some[0]["tenant_id"]), some) for some in _by_tenant(rows)), SettleReport()
-        )
+        return sum((change(self._store.tenant(one), some) for one, some in by_tenant(rows).items()), SettleReport())
 
     def _move(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
         def write(opened: OutboxTransaction) -> int:
@@ -118,7 +116,7 @@ class Retention:
         """Handle a page of each kind, and return the seconds until the next."""
         now = self._store.maintenance.now()
         rows = self._data.to_review(now, _REVIEWED_ROWS)
-        for some in _by_tenant(rows):
+        for some in by_tenant(rows).values():
             self._review(some, now)
         if self._keep_failed:
             self._discard(now, now - self._keep_failed)
@@ -139,14 +137,7 @@ class Retention:
         rows = self._store.search.tasks(scan, _DISCARDED_ROWS)
         request = operator_request("outbox", "older than OUTBOX_FAILED_RETENTION", self._runtime.entropy.token())
         changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
-        for some in _by_tenant(rows):
+        for some in by_tenant(rows).values():
             needed = self._data.needed(some, UNFINISHED)
             changer.change([row for row in some if row["_id"] not in needed])
         self._after = TaskPosition(rows[-1]["updated_at"], rows[-1]["_id"]) if rows else None
-
-
-def _by_tenant(rows: Iterable[Row]) -> Iterable[Sequence[Row]]:
-    found = defaultdict(list)
-    for row in rows:
-        found[row["tenant_id"]].append(row)
-    return found.values()

@@ -58,12 +58,12 @@ def task_detail(
     context.own_quotas = own_quotas or {}
     if effect.get("state") == State.CLAIMED:
         effect = marked(effect, store.search.started(context.now))
-    explanation = explain_stored(context, effect["_id"], effect)
+    explanation = explain_stored(context, effect["_id"], effect, data=True)
     task = stored_task(effect, context.now, progress_of(store, [effect]).get(effect["_id"], ""))
     return TaskDetail(
         task=task,
         now=context.now,
-        status=explanation.status,
+        status=explanation.status or (explanation.row.text if explanation.row else ""),
         reasons=explanation.reasons,
         arguments=_printable(arguments_text(effect)),
         result=_printable(_result_text(effect)) if task.state is TaskState.SUCCEEDED else "",

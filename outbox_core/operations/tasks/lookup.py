@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import TASKS, is_event_id, is_id, split_key
+from outbox_core.common.ids import TASKS, is_event_id, is_id, is_text, split_key
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.sql.merged import followed
 
@@ -19,7 +19,15 @@ _MAX_TENANTS_NAMED = 5
 
 def find_task(store: Store, any_id: object, tenant_id: str | None) -> Mapping[str, Any]:
     """Return the effect with this task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
-    task_id, owner = _parse(any_id)
+    match split_key(any_id) if isinstance(any_id, str) and is_text(any_id) else None:
+        case [task_id] if is_event_id(task_id):
+            owner = ""
+        case [owner, kind, task_id] if kind == TASKS and is_id(owner) and is_event_id(task_id):
+            pass
+        case [owner, kind, _, *_] if kind != TASKS and is_id(owner):
+            return store.tenant(tenant_id or owner).effects.get(str(any_id))
+        case _:
+            raise InvalidInputError(f"{any_id!r:.80} is not a task id")
     found = store.results.tasks([task_id], owner or tenant_id)
     if not found and (merged := followed(store.results, task_id, owner or tenant_id)):
         found = store.results.tasks([merged.task_id], merged.tenant_id)
@@ -39,19 +47,14 @@ def find_task(store: Store, any_id: object, tenant_id: str | None) -> Mapping[st
 
 def rows_by_id(store: Store, effect_ids: Iterable[str]) -> list[Mapping[str, Any]]:
     """Return the stored effects with these ids, with one read for each tenant."""
-    by_tenant = defaultdict(list)
-    for effect_id in effect_ids:
-        by_tenant[split_key(effect_id)[0]].append(effect_id)
-    found = (store.tenant(tenant).effects.rows(ids) for tenant, ids in by_tenant.items() if is_id(tenant))
+    groups = by_tenant({"_id": one} for one in effect_ids).items()
+    found = (store.tenant(one).effects.rows([row["_id"] for row in some]) for one, some in groups if is_id(one))
     return [row for rows in found for row in rows.values()]
 
 
-def _parse(any_id: object) -> tuple[str, str]:
-    """Return the task id, and the tenant if this is an effect id."""
-    if isinstance(any_id, str):
-        if is_event_id(any_id):
-            return any_id, ""
-        match split_key(any_id):
-            case [tenant_id, kind, task_id] if kind == TASKS and is_id(tenant_id) and is_event_id(task_id):
-                return task_id, tenant_id
-    raise InvalidInputError(f"{any_id!r:.80} is not a task id")
+def by_tenant(rows: Iterable[Mapping[str, Any]]) -> Mapping[str, list[Mapping[str, Any]]]:
+    """Group stored effects by the tenant in their ids."""
+    found = defaultdict(list)
+    for row in rows:
+        found[split_key(row["_id"])[0]].append(row)
+    return found

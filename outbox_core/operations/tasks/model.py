@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.payload import stored_count, stored_text, stored_time
 from outbox_core.common.redaction import redact_text
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import LAUNCH, TASK
 from outbox_core.effects.states import UNFINISHED
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.masking import call_for_display
 from outbox_core.tasks.display import (
+    first_step_time,
     hidden_in,
     json_text,
     one_line,
@@ -37,7 +39,7 @@ _WAITS: Mapping[str, str] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredTask:
-    """One call. `arguments`, `error` and `progress` are short lines without secrets.
+    """A call, or the work of a bot or projection. `arguments`, `error` and `progress` are short lines without secrets.
 
     `queue` is "" for the default queue. `retries` counts the runs that failed or asked for a retry. `worker` and
     `started_at` belong to the latest run, and `run_time` is how long that run took or has taken so far. `due_at` is
@@ -45,6 +47,7 @@ class StoredTask:
 
     `error_class` and `error_at` are the cause of `error`. `waits_for` describes the wait of a suspended task, and
     `root_id` is shared by the tasks of one workflow. `batch_id` and `batch_size` describe the batch of its latest run.
+    The times of a task with steps cover all of them. `subscription` and `event_id` say what has caused it.
     """
 
     task_id: str
@@ -69,6 +72,9 @@ class StoredTask:
     root_id: str = ""
     batch_id: str = ""
     batch_size: int = 0
+    kind: str = TASK
+    subscription: str = ""
+    event_id: str = ""
 
     @property
     def batch(self) -> str:
@@ -103,6 +109,12 @@ def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") ->
     run_time = ended_at - started_at if started_at and ended_at else None
     if ran_to_end and (period := run_period(effect)):
         started_at, run_time = period
+    if began := first_step_time(effect):
+        started_at = min(began, started_at or began)
+        run_time = finished_at - started_at if finished_at else run_time
+    kind = stored_text(effect, "kind") or TASK
+    origin = effect.get("origin") if kind == TASK else effect
+    origin = origin if isinstance(origin, dict) else {}
     due_at = stored_time(effect, "due_at" if effect.get(RESERVED) else "not_before")
     call = call_for_display(effect)
     has_error = state in {TaskState.FAILED, TaskState.RAISED, TaskState.RETRYING}
@@ -110,7 +122,7 @@ def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") ->
         task_id=stored_text(effect, "event_id"),
         tenant_id=stored_text(effect, "tenant_id"),
         effect_id=str(effect.get("_id")),
-        name=stored_text(effect, "bot_id"),
+        name=stored_text(effect, "bot_id") or kind,
         queue=broker_queue(stored_text(effect, "queue")),
         state=state,
         arguments=one_line(call_text(call)),
@@ -130,6 +142,9 @@ def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") ->
         root_id=_root_id(effect, call),
         batch_id=stored_text(effect, "claim_id") if effect.get("batch_size") else "",
         batch_size=stored_count(effect, "batch_size"),
+        kind="bot" if kind == LAUNCH else kind,
+        subscription=stored_text(origin, "sub_id"),
+        event_id=stored_text(origin, "event_id"),
     )
 
 

@@ -12,7 +12,7 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.workers import default_queue
 from outbox_core.tasks.display import similar_names
-from outbox_core.tasks.scan import WITH_ERRORS, TaskScan
+from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskScan
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
@@ -47,7 +47,7 @@ def unknown_name(store: Store, name: str, others: Iterable[str] = ()) -> str:
 def unknown_queue(store: Store, queue: str) -> str:
     """Say that no worker or unfinished task has this queue, or return ""."""
     workers = store.workers.all()
-    stored = {broker_queue(one.queue) for one in store.metrics.task_counts(None, _BUDGET).counts}
+    stored = {broker_queue(one.queue) for one in store.metrics.task_counts(None, _BUDGET, all_work=True).counts}
     queues = {default_queue(workers), *stored, *(name for worker in workers for name in worker.queues)} - {""}
     return "" if queue in queues | {""} else f"no queue named {queue!r} is known{_near(queue, queues)}"
 
@@ -63,7 +63,7 @@ def unknown_tenant(store: Store, tenant_id: str) -> str:
 
 def unknown_error(store: Store, error: str | None, error_at: str | None) -> str:
     """Say that no failed or retrying task has this exception class or this place, or return ""."""
-    scan = TaskScan(now=store.maintenance.now(), states=WITH_ERRORS)
+    scan = TaskScan(now=store.maintenance.now(), states=WITH_ERRORS, kinds=KINDS["all"])
     errors = store.search.error_classes(scan)
     if error is not None and error not in errors:
         return f"no failed or retrying task has the error {error!r}{_near(error, errors)}"

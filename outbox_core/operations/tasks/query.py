@@ -13,6 +13,7 @@ from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import SettleReport, operator_request, require_rate
 from outbox_core.effects.ending import is_continued
+from outbox_core.effects.model import TASK
 from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
@@ -173,6 +174,10 @@ class TaskQuery:
         until = as_of or scan.now + _MILLISECOND
         report = SettleReport(until=until)
         queue = stored_queue(self._store, to) if wanted is TaskAction.MOVE else None
+        if wanted in {TaskAction.TERMINATE, TaskAction.ERASE}:
+            if TASK not in scan.kinds:
+                raise InvalidInputError(f"{wanted} applies only to tasks")
+            scan = replace(scan, kinds=(TASK,))
         if wanted is TaskAction.ERASE:
             self._require_erasable(scan)
         scan = self._scan_for(wanted, scan, until)
@@ -195,7 +200,9 @@ class TaskQuery:
         return report
 
     def _require_erasable(self, scan: TaskScan) -> None:
-        if not (self._ids or self._search) and self._scan == TaskScan(now=self._scan.now, states=tuple(TaskState)):
+        if not (self._ids or self._search) and scan == TaskScan(
+            now=scan.now, states=tuple(TaskState), started=scan.started
+        ):
             raise InvalidInputError("erase needs task ids or a filter")
         ended = states_for(TaskAction.ERASE, discard=True)
         if count := self._count(replace(scan, states=tuple(state for state in scan.states if state not in ended))):
@@ -259,13 +266,19 @@ class TaskQuery:
         rows = search.tasks(_ending_at(scan, stretch.last), most)
         found = rows
         if words := self._search:
-            found = [row for row in rows if words.matches(row) and row.get("event_id") != words.task_id]
+            found = [
+                row
+                for row in rows
+                if words.matches(row) and (row["kind"], row.get("event_id")) != (TASK, words.task_id)
+            ]
         if len(rows) == most:
             return _Read(found, len(rows), _position(rows[-1]))
         return _Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
 
     def _by_id(self, scan: TaskScan) -> _Read:
-        rows = [marked(row, scan.started) for row in rows_by_id(self._store, self._ids)]
+        rows = [
+            marked(row, scan.started) for row in rows_by_id(self._store, self._ids) if row.get("kind") in scan.kinds
+        ]
         found = [row for row in rows if task_state(row, scan.now) in scan.states or _stops_replacement(scan, row)]
         found = [row for row in found if scan.with_erased or not row.get("erased")]
         if scan.delayed:

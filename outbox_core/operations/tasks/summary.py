@@ -10,18 +10,19 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import PROJECTION
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.meters import REST
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
-from outbox_core.telemetry.task_runs import MAX_SERIES, By, Histogram, Runs, Series, TaskMetrics
+from outbox_core.telemetry.task_runs import MAX_SERIES, OF_BOTS, By, Histogram, Runs, Series, TaskMetrics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.telemetry.metrics import MetricsStore
-    from outbox_core.telemetry.task_runs import RecentRuns, TaskCounts
+    from outbox_core.telemetry.task_runs import RecentRuns, TaskCount
 
 SUMMARY_BUDGET = 25_000
 EXPORT_BUDGET = 1_000_000
@@ -78,27 +79,36 @@ class TaskSummary:
     by_queue: Sequence[TaskFigures]
     total: TaskFigures
     exact: bool
+    by_tenant: Sequence[TaskFigures] = ()
 
 
-def task_summary(store: MetricsStore, minutes: int, tenant_id: str | None) -> TaskSummary:
+def task_summary(store: MetricsStore, minutes: int, tenant_id: str | None, *, all_work: bool = False) -> TaskSummary:
     """Read the summary. Raises InvalidInputError if the period is not kept."""
     if type(minutes) is not int or not 1 <= minutes <= MAX_MINUTES:
         raise InvalidInputError(f"minutes: {minutes!r:.40} must be a whole number from 1 to {MAX_MINUTES}")
-    found = store.task_counts(tenant_id, SUMMARY_BUDGET)
-    recent = store.recent_runs(found.now, minutes)
-    stored = _by_series(found)
-    inexact = {one.name for one in found.counts if not one.exact}
+    found = store.task_counts(tenant_id, SUMMARY_BUDGET, all_work=all_work)
+    recent = defaultdict(list)
+    for series, ended in store.recent_runs(found.now, minutes).items():
+        if all_work or series.by not in OF_BOTS:
+            recent[Series(OF_BOTS.get(series.by, series.by), series.key)].append(ended)
+    listed = [one for one in found.counts if one.state == TaskState.FAILED or not is_built_in(one.name)]
+    stored = _by_series(listed if all_work else found.counts)
+    inexact = {one.name or PROJECTION for one in found.counts if not one.exact}
     exact = found.complete and not inexact
     rows: dict[By, list[TaskFigures]] = {by: [] for by in By}
     for series in sorted(stored.keys() | recent.keys(), key=_display_order):
-        runs = [recent[series]] if series in recent else []
         is_exact = found.complete and series.key not in inexact if series.by is By.NAME else exact
-        rows[series.by].append(_figures(series.key, stored.get(series, Counter()), runs, minutes, exact=is_exact))
+        rows[series.by].append(_figures(series.key, stored[series], recent[series], minutes, exact=is_exact))
     all_stored = sum((states for series, states in stored.items() if series.by is By.QUEUE), Counter[str]())
-    all_runs = [runs for series, runs in recent.items() if series.by is By.QUEUE]
-    total = _figures("", all_stored, all_runs, minutes, exact=exact)
+    all_runs = [runs for series in recent if series.by is By.QUEUE for runs in recent[series]]
     return TaskSummary(
-        now=found.now, minutes=minutes, by_name=rows[By.NAME], by_queue=rows[By.QUEUE], total=total, exact=exact
+        now=found.now,
+        minutes=minutes,
+        by_name=rows[By.NAME],
+        by_queue=rows[By.QUEUE],
+        by_tenant=rows[By.TENANT],
+        total=_figures("", all_stored, all_runs, minutes, exact=exact),
+        exact=exact,
     )
 
 
@@ -112,7 +122,7 @@ def task_metrics(store: MetricsStore) -> TaskMetrics:
     runs: dict[Series, Runs] = defaultdict(Runs)
     for series, label in _labels(totals).items():
         runs[label].add(totals[series])
-    counts = _by_series(store.task_counts(None, EXPORT_BUDGET))
+    counts = _by_series(store.task_counts(None, EXPORT_BUDGET).counts)
     largest = sorted(counts, key=lambda series: (-counts[series].total(), series))
     stored: dict[Series, Counter[str]] = defaultdict(Counter)
     for series, label in _labels(dict.fromkeys([*largest, *runs])).items():
@@ -130,12 +140,14 @@ def _labels(ordered: Iterable[Series]) -> dict[Series, Series]:
     return labels
 
 
-def _by_series(found: TaskCounts) -> dict[Series, Counter[str]]:
+def _by_series(counts: Iterable[TaskCount]) -> dict[Series, Counter[str]]:
     stored: dict[Series, Counter[str]] = defaultdict(Counter)
-    for one in found.counts:
-        stored[Series(By.NAME, one.name)][one.state] += one.tasks
+    for one in counts:
+        if one.tenant_id:
+            stored[Series(By.TENANT, one.tenant_id)][one.state] += one.tasks
+        stored[Series(By.NAME, one.name or PROJECTION)][one.state] += one.tasks
         stored[Series(By.QUEUE, broker_queue(one.queue))][one.state] += one.tasks
-    return dict(stored)
+    return stored
 
 
 def _display_order(series: Series) -> tuple[bool, bool, str]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote, unquote
 
 from outbox_core.telemetry.metrics import ACTIVITY_TTL, is_number, sequence_or_zero
-from outbox_core.telemetry.task_runs import BOUNDS, By, Histogram, RecentRuns, Runs, Series
+from outbox_core.telemetry.task_runs import BOUNDS, OF_BOTS, By, Histogram, RecentRuns, Runs, Series
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -57,6 +57,8 @@ def total_increments(now: datetime, runs: Mapping[Series, Runs]) -> list[Increme
     """Return the writes to `counters`."""
     increments = []
     for series, ended in sorted(runs.items()):
+        if series.by in OF_BOTS:
+            continue
         amounts: dict[str, float] = {name: getattr(ended, name) for name in _OUTCOMES}
         for name in _HISTOGRAMS:
             histogram = getattr(ended, name)

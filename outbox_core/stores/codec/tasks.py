@@ -5,20 +5,23 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import OWN_TASKS, TASKS, task_key
+from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
 from outbox_core.effects.flow import queue_prefixes
-from outbox_core.effects.model import TASK
-from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, RAISED
+from outbox_core.effects.model import PROJECTION, TASK
+from outbox_core.effects.outcomes import ENQUEUED, RAISED
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
+from outbox_core.tasks.display import ENCODED, EVENT_FIELDS
 from outbox_core.tasks.scan import UNKNOWN_PLACE
-from outbox_core.tasks.states import STORED_STATES, TaskState
+from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
 
 if TYPE_CHECKING:
     from outbox_core.tasks.scan import TaskScan
 
-ERROR_INDEX = "tasks_by_error"
+_ENCODED_LIST = rf'"{ENCODED}":\["[^"]*","[^"]*","W'
+"""A body that begins with "[" once its Base64 is decoded. Only the reader can search it."""
+
 _WORKFLOW_FIELDS = ("related", "members", "steps")
 
 _NOT_SUSPENDED = {"waits_for": {"$not": {"$gt": ""}}}
@@ -50,24 +53,30 @@ def _range(scan: TaskScan) -> dict[str, Any]:
     elif scan.after is not None:
         times = {"$gte": first, "$lte" if scan.after.effect_id else "$lt": scan.after.at}
     stored = sorted({one.value for state in scan.states for one in STORED_STATES[state]})
-    query = {"kind": TASK, "state": {"$in": stored}, "updated_at": times}
+    kind = TASK if TASK in scan.kinds else {"$in": list(scan.kinds)}
+    query: dict[str, Any] = {"kind": kind, "state": {"$in": stored}, "updated_at": times}
+    if scan.among is not None:
+        query["_id"] = {"$in": list(scan.among)}
     return {**query, "error_class": scan.error} if scan.is_by_error and scan.error else query
 
 
-def scan_index(scan: TaskScan) -> str:
-    """Return the index of a scan."""
-    if scan.is_by_error and scan.error:
-        return ERROR_INDEX
-    return "tasks_in_workflows" if scan.workflows else "tasks"
+def scan_index(scan: TaskScan, *, by_error: bool = False) -> str:
+    """Return the index of one of a scan's `parts`."""
+    name = "tasks" if TASK in scan.kinds else "bots"
+    if scan.among is not None:
+        return "_id_"
+    if by_error or (scan.is_by_error and scan.error):
+        return f"{name}_by_error"
+    return "tasks_in_workflows" if scan.workflows else name
 
 
 def error_filter(scan: TaskScan) -> dict[str, Any]:
-    """Return the keys of ERROR_INDEX that a scan of failed and retrying tasks reads."""
+    """Return the keys of the error index that a scan of failed and retrying tasks reads."""
     return {**_range(scan), "error_class": {"$gt": ""}, **_terms(scan)}
 
 
 def error_stages(scan: TaskScan) -> list[dict[str, Any]]:
-    """Return the stages that count tasks by their error, from one pass over the keys of ERROR_INDEX.
+    """Return the stages that count tasks by their error, from one pass over the keys of the error index.
 
     Alternatives in the first stage would each take a pass, so they are applied to the groups.
     """
@@ -90,9 +99,11 @@ def error_stages(scan: TaskScan) -> list[dict[str, Any]]:
 
 
 def _terms(scan: TaskScan) -> dict[str, Any]:
-    terms = {} if scan.tenant_id is None else prefix_range(task_key(scan.tenant_id, ""))
+    terms = prefix_range(join_key(scan.tenant_id, "")) if scan.tenant_id and scan.among is None else {}
+    name = {"$in": ["", PROJECTION]} if scan.name == PROJECTION else scan.name
     place = {"$not": {"$gt": ""}} if scan.error_at == UNKNOWN_PLACE else scan.error_at
-    given = {"bot_id": scan.name, "error_class": scan.error, "error_at": place}
+    given = {"bot_id": name, "error_class": scan.error, "error_at": place}
+    given["origin.sub_id" if TASK in scan.kinds else "sub_id"] = scan.subscription
     return terms | {field: value for field, value in given.items() if value is not None}
 
 
@@ -106,7 +117,9 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
     query |= _terms(scan)
     if not scan.with_erased:
         excluded.append({"erased": True})
-    if scan.name is None and not scan.with_own:
+    if TASK not in scan.kinds:
+        excluded.append({"state": State.DONE.value, "outcome": ENQUEUED})  # Its task is listed instead.
+    elif scan.name is None and not scan.with_own:
         excluded.append({"bot_id": {"$regex": OWN_TASKS.pattern}, "state": {"$ne": State.FAILED.value}})
     for state in TaskState:
         shares_stored_state = not {one.value for one in STORED_STATES[state]}.isdisjoint(query["state"]["$in"])
@@ -114,7 +127,7 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
             excluded.append(_in_state(state, scan))
     if scan.queues:
         excluded.append({"$nor": [clause for queue in scan.queues for clause in in_queue(queue)]})
-    excluded += [{"$nor": [{"message": {"$regex": f"(?i){pattern}"}}]} for pattern in scan.patterns]
+    excluded += [{"$nor": found} for pattern in scan.patterns if (found := _containing(pattern, scan))]
     if scan.called_before is not None:
         excluded.append({"created_at": {"$gte": scan.called_before}})
     if scan.delayed:
@@ -122,6 +135,16 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
     if excluded:
         query["$nor"] = excluded
     return _in_workflows(query) if scan.workflows else query
+
+
+def _containing(pattern: str, scan: TaskScan) -> list[dict[str, Any]]:
+    """Return the alternatives that match work whose displayed arguments may contain a pattern, or none if any may."""
+    contains = {"$regex": f"(?i){pattern}"}
+    if TASK in scan.kinds:
+        return [{"message": contains}, {"message": {"$regex": _ENCODED_LIST}}]
+    if pattern.lower() in ("event", *EVENT_FIELDS):
+        return []
+    return [{"event_id": contains}, *({f"attributes.{name}": contains} for name in EVENT_FIELDS)]
 
 
 def _in_state(state: TaskState, scan: TaskScan) -> dict[str, Any]:
@@ -141,9 +164,9 @@ def _in_state(state: TaskState, scan: TaskScan) -> dict[str, Any]:
         TaskState.SCHEDULED: {**new, "not_before": {"$gt": now}},
         TaskState.RETRYING: {**pending, **_NOT_SUSPENDED, "$or": _RETRIED},
         TaskState.SUSPENDED: {**pending, "waits_for": {"$gt": ""}},
-        TaskState.SUCCEEDED: {**done, "outcome": {"$nin": [*CANCELLED_OUTCOMES, RAISED]}},
+        TaskState.SUCCEEDED: {**done, "outcome": {"$nin": [*NEVER_FINISHED, RAISED]}},
         TaskState.RAISED: {**done, "outcome": RAISED},
-        TaskState.CANCELLED: {**done, "outcome": {"$in": list(CANCELLED_OUTCOMES)}},
+        TaskState.CANCELLED: {**done, "outcome": {"$in": NEVER_FINISHED}},
     }
     return filters[state]
 

@@ -137,8 +137,10 @@ class MongoMetricsStore:
         with translated():
             return totals_of(self._of("counters").find(prefix_range(TOTALS)).sort([("since", 1), ("_id", 1)]))
 
-    def task_counts(self, tenant_id: str | None, budget: int) -> TaskCounts:
-        counter = TaskCounter(self._of("trigger_effects"), tenant_id, server_now(self._database), budget)
+    def task_counts(self, tenant_id: str | None, budget: int, *, all_work: bool = False) -> TaskCounts:
+        counter = TaskCounter(
+            self._of("trigger_effects"), tenant_id, server_now(self._database), budget, all_work=all_work
+        )
         with translated(), pymongo.timeout(_READ_S):
             return counter.count()
 

@@ -19,7 +19,7 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.effects.limits import LIMITER_TTL
-from outbox_core.effects.model import BOARD, TASK
+from outbox_core.effects.model import BOARD, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.effects.workers import WORKER_TTL
 from outbox_core.lifecycle.consumers import LetterState
@@ -77,6 +77,30 @@ def _index(name: str, *fields: str, **options: Any) -> IndexModel:  # noqa: ANN4
 
 def _done_with(field: str) -> dict[str, Any]:
     return {"state": State.DONE.value, field: {"$exists": True}}
+
+
+def _by_change(name: str, kind: object) -> IndexModel:
+    """For lists and searches across tenants. The keys also cover the name and the tenant."""
+    return _index(name, "state", "updated_at", "_id", "bot_id", "kind", partialFilterExpression={"kind": kind})
+
+
+def _by_name(name: str, kind: object) -> IndexModel:
+    """For counts by state and name, from the keys alone. Retries precede a name's backlog."""
+    keys = [("state", ASCENDING), ("bot_id", ASCENDING), ("attempts", DESCENDING), ("retries", DESCENDING)]
+    keys += [(field, ASCENDING) for field in ("tenant_id", "waits_for", "not_before", "queue", "kind")]
+    states = [state.value for state in (State.PENDING, State.BLOCKED, State.PAUSED, State.FAILED)]
+    return IndexModel(keys, name=name, partialFilterExpression={"kind": kind, "state": {"$in": states}})
+
+
+def _by_error(name: str, kind: object) -> IndexModel:
+    """For lists of failed and retrying work with one error class. The keys also cover the groups of all errors."""
+    states = [State.PENDING.value, State.FAILED.value]
+    return _index(
+        name,
+        *("error_class", "state", "updated_at", "_id", "bot_id", "error_at"),
+        *("waits_for", "attempts", "retries", "queue", "kind"),
+        partialFilterExpression={"kind": kind, "error_class": {"$gt": ""}, "state": {"$in": states}},
+    )
 
 
 _LOG = (
@@ -393,8 +417,7 @@ _OPERATING = (
     Collection(
         name="trigger_effects",
         indexes=(
-            # Lists and searches of tasks across tenants. The keys also cover the name and the tenant.
-            _index("tasks", "state", "updated_at", "_id", "bot_id", "kind", partialFilterExpression={"kind": TASK}),
+            _by_change("tasks", TASK),
             # Dead letters of one bot or task, and of one error class. The keys also cover the other filters.
             _index(
                 "dead_by_name",
@@ -434,25 +457,7 @@ _OPERATING = (
 _TASK_STATISTICS = (
     Collection(
         name="trigger_effects",
-        indexes=(
-            # Counts of tasks by state and name, from the keys alone. Retrying tasks precede a name's backlog.
-            IndexModel(
-                [
-                    ("state", ASCENDING),
-                    ("bot_id", ASCENDING),
-                    ("attempts", DESCENDING),
-                    ("retries", DESCENDING),
-                    *((field, ASCENDING) for field in ("tenant_id", "waits_for", "not_before", "queue", "kind")),
-                ],
-                name="tasks_by_name",
-                partialFilterExpression={
-                    "kind": TASK,
-                    "state": {
-                        "$in": [state.value for state in (State.PENDING, State.BLOCKED, State.PAUSED, State.FAILED)]
-                    },
-                },
-            ),
-        ),
+        indexes=(_by_name("tasks_by_name", TASK),),
     ),
     Collection(
         name="activity",
@@ -499,17 +504,7 @@ _CAUSES = (
     Collection(
         name="trigger_effects",
         indexes=(
-            # Lists of the failed and retrying tasks with one error class. The keys also cover the groups of all errors.
-            _index(
-                "tasks_by_error",
-                *("error_class", "state", "updated_at", "_id", "bot_id", "error_at"),
-                *("waits_for", "attempts", "retries", "queue", "kind"),
-                partialFilterExpression={
-                    "kind": TASK,
-                    "error_class": {"$gt": ""},
-                    "state": {"$in": [State.PENDING.value, State.FAILED.value]},
-                },
-            ),
+            _by_error("tasks_by_error", TASK),
             # The list of workflows. Other tasks are not in it.
             _index(
                 "tasks_in_workflows",
@@ -558,6 +553,19 @@ _RETENTION = (
     ),
 )
 
+_OF_EVENTS = {"$in": [LAUNCH, PROJECTION]}
+_BOTS = (
+    Collection(
+        name="trigger_effects",
+        # Earlier releases name the indexes of tasks, so those cannot be replaced by wider ones.
+        indexes=(
+            _by_change("bots", _OF_EVENTS),
+            _by_name("bots_by_name", _OF_EVENTS),
+            _by_error("bots_by_error", _OF_EVENTS),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG),
     SchemaStep(number=2, name="drain", collections=_DRAIN),
@@ -580,6 +588,7 @@ STEPS = (
     SchemaStep(number=19, name="periodic", collections=_PERIODIC),
     SchemaStep(number=20, name="limits", collections=_LIMITS),
     SchemaStep(number=21, name="retention", collections=_RETENTION),
+    SchemaStep(number=22, name="bots", collections=_BOTS),
 )
 
 

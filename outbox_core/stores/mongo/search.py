@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.model import LAUNCH, PROJECTION
+from outbox_core.effects.model import PROJECTION, TASK
 from outbox_core.effects.states import State
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.tasks import (
-    ERROR_INDEX,
     error_filter,
     error_stages,
     scan_filter,
@@ -44,6 +43,12 @@ class MongoSearch:
         self._database = database.with_options(codec_options=TOLERANT)
 
     def stretch(self, scan: TaskScan, size: int) -> Stretch:
+        found = [self._stretch(part, size) for part in scan.parts()]
+        if ends := [one.last for one in found if one.last]:
+            return Stretch(size, min(ends) if scan.oldest_first else max(ends))
+        return Stretch(sum(one.size for one in found), None)
+
+    def _stretch(self, scan: TaskScan, size: int) -> Stretch:
         effects = self._database[EFFECTS]
         query = scan_range(scan)
         with translated():
@@ -53,38 +58,44 @@ class MongoSearch:
             return Stretch(effects.count_documents(query, hint=scan_index(scan)), None)
 
     def tasks(self, scan: TaskScan, limit: int) -> Sequence[Mapping[str, Any]]:
+        effects = raw(self._database[EFFECTS])
+        rows: list[Mapping[str, Any]] = []
         with translated():
-            found = raw(self._database[EFFECTS]).find(scan_filter(scan), sort=scan_order(scan), hint=scan_index(scan))
-            return [readable(document) for document in found.limit(limit).batch_size(limit)]
+            for part in scan.parts():
+                found = effects.find(scan_filter(part), sort=scan_order(part), hint=scan_index(part))
+                rows += map(readable, found.limit(limit).batch_size(limit))
+        rows.sort(key=lambda row: (row["updated_at"], str(row["_id"])), reverse=not scan.oldest_first)
+        return rows[:limit]
 
     def count_tasks(self, scan: TaskScan) -> int:
+        count = self._database[EFFECTS].count_documents
         with translated():
-            return self._database[EFFECTS].count_documents(scan_filter(scan), hint=scan_index(scan))
+            return sum(count(scan_filter(part), hint=scan_index(part)) for part in scan.parts())
 
     def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[Mapping[str, Any]]:
         with translated():
             found = raw(self._database[EFFECTS]).find({**scan_filter(scan), "event_id": task_id}, hint="by_task_id")
-            return [readable(document) for document in found]
+            return [readable(document) for document in found] if TASK in scan.kinds else []
 
     def started(self, now: datetime) -> frozenset[str] | None:
         return read_claimed(self._database, now).started
 
     def count_errors(self, scan: TaskScan) -> Sequence[ErrorCount]:
-        pipeline = [*error_stages(scan), {"$sort": {"tasks": -1}}, {"$limit": _MAX_ERROR_GROUPS}]
-        with translated():
-            found = list(self._database[EFFECTS].aggregate(pipeline, hint=ERROR_INDEX, batchSize=_MAX_ERROR_GROUPS))
-        return [_error_count(one) for one in found]
+        largest = [{"$sort": {"tasks": -1}}, {"$limit": _MAX_ERROR_GROUPS}]
+        return [
+            _error_count(one) for part in scan.parts() for one in self._by_error(part, *error_stages(part), *largest)
+        ]
 
     def error_classes(self, scan: TaskScan) -> Sequence[str]:
-        pipeline: list[dict[str, Any]] = [{"$match": error_filter(scan)}, {"$group": {"_id": "$error_class"}}]
-        with translated():
-            return [one["_id"] for one in self._database[EFFECTS].aggregate(pipeline, hint=ERROR_INDEX)]
+        group = {"$group": {"_id": "$error_class"}}
+        return [
+            one["_id"] for part in scan.parts() for one in self._by_error(part, {"$match": error_filter(part)}, group)
+        ]
 
-    def count_failed_bots(self, tenant_id: str | None) -> int:
-        kinds = [LAUNCH, PROJECTION]
-        query = {"tenant_id": tenant_id or {"$gt": ""}, "state": State.FAILED.value, "kind": {"$in": kinds}}
+    def _by_error(self, part: TaskScan, *stages: Any) -> list[dict[str, Any]]:  # noqa: ANN401 - of a pipeline
+        index = scan_index(part, by_error=True)
         with translated():
-            return self._database[EFFECTS].count_documents(query, hint=STATE_INDEX[State.FAILED])
+            return list(self._database[EFFECTS].aggregate(list(stages), hint=index, batchSize=_MAX_ERROR_GROUPS))
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         time = FINISHED_AT.get(state, "not_before")
@@ -130,7 +141,7 @@ class MongoSearch:
 def _error_count(group: Mapping[str, Any]) -> ErrorCount:
     key = group["_id"]
     return ErrorCount(
-        name=stored_text(key, "name"),
+        name=stored_text(key, "name") or PROJECTION,
         error=stored_text(key, "error"),
         error_at=stored_text(key, "at") or UNKNOWN_PLACE,
         failed=key["state"] == State.FAILED,

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import product
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text
 from outbox_core.common.system import SystemClock
-from outbox_core.effects.model import TASK
+from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import State
 from outbox_core.stores.mongo.claimed import Claimed, read_claimed
 from outbox_core.tasks.started import marked
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 _INDEXED_STATES = (State.PENDING, State.FAILED, State.BLOCKED, State.PAUSED)
 """The states in the index `tasks_by_name`. It omits running tasks, which halves the writes to it."""
 
+_INDEXES = {"tasks_by_name": TASK, "bots_by_name": {"$in": [LAUNCH, PROJECTION]}}
+_Part = tuple[State, str]
+
 PAGES_PER_BUDGET = 160
 MIN_PAGES = 20
 SECONDS_PER_KEY = 4e-6
@@ -32,9 +36,16 @@ _clock = SystemClock()
 
 
 class TaskCounter:
-    """One count. It reads only index keys, except for running tasks."""
+    """One count. It reads only index keys, except for running tasks.
 
-    def __init__(self, effects: Collection[dict[str, Any]], tenant_id: str | None, now: datetime, budget: int) -> None:
+    With `all_work`, it also counts bots and projections, and keeps the tenants apart.
+    """
+
+    def __init__(
+        self, effects: Collection[dict[str, Any]], tenant_id: str | None, now: datetime, budget: int, *, all_work: bool
+    ) -> None:
+        self._all_work = all_work
+        self._kinds = (TASK, LAUNCH, PROJECTION) if all_work else (TASK,)
         self._effects = effects
         self._tenant_id = tenant_id
         self._now = now
@@ -50,60 +61,74 @@ class TaskCounter:
         claimed = read_claimed(self._effects.database, self._now)
         counts = self._count_claimed(claimed)
         complete = claimed.started is not None
-        skipped: list[tuple[State, list[TaskCount]]] = []
-        for state in _INDEXED_STATES:
+        skipped: list[tuple[_Part, list[TaskCount]]] = []
+        for part in product(_INDEXED_STATES, _INDEXES if self._all_work else ["tasks_by_name"]):
             names = {"$gte": ""}
             deadline = _clock.monotonic() + SECONDS_PER_KEY * self._budget
             pages = 0
             while pages < MIN_PAGES or _clock.monotonic() < deadline:
                 pages += 1
-                page = self._count(state, names, self._page_keys)
+                page = self._count(part, names, self._page_keys)
                 if _total(page) < self._page_keys:
                     counts += page
                     break
                 last = max(one.name for one in page)
                 counts += [one for one in page if one.name != last]
-                skipped.append((state, [one for one in page if one.name == last]))
+                skipped.append((part, [one for one in page if one.name == last]))
                 names = {"$gt": last}
             else:
                 complete = False
         return TaskCounts(self._now, counts + self._count_again(skipped), complete)
 
     def _count_claimed(self, claimed: Claimed) -> list[TaskCount]:
-        counted: Counter[tuple[str, str, str]] = Counter()
+        counted: Counter[tuple[str, str, str, str]] = Counter()
         for row in claimed.rows:
-            if row.get("kind") == TASK and self._tenant_id in {None, stored_text(row, "tenant_id")}:
+            if row.get("kind") in self._kinds and self._tenant_id in {None, stored_text(row, "tenant_id")}:
                 state = task_state(marked({**row, "state": State.CLAIMED}, claimed.started), self._now)
-                counted[stored_text(row, "bot_id"), stored_text(row, "queue"), state.value] += 1
-        return [TaskCount(name, queue, state, tasks) for (name, queue, state), tasks in counted.items()]
+                tenant_id = stored_text(row, "tenant_id") if self._all_work else ""
+                counted[stored_text(row, "bot_id"), stored_text(row, "queue"), state.value, tenant_id] += 1
+        return [
+            TaskCount(name, queue, state, tasks, tenant_id=one) for (name, queue, state, one), tasks in counted.items()
+        ]
 
-    def _count_again(self, skipped: list[tuple[State, list[TaskCount]]]) -> list[TaskCount]:
+    def _count_again(self, skipped: list[tuple[_Part, list[TaskCount]]]) -> list[TaskCount]:
         """Count the names that filled less of their page first, because they may leave some of their share."""
         counts: list[TaskCount] = []
         keys = self._budget
-        for position, (state, seen) in enumerate(sorted(skipped, key=lambda item: _total(item[1]))):
+        for position, (part, seen) in enumerate(sorted(skipped, key=lambda item: _total(item[1]))):
             share = keys // (len(skipped) - position)
-            found = self._count(state, {"$eq": seen[0].name}, share) if share > _total(seen) else seen
+            found = self._count(part, {"$eq": seen[0].name}, share) if share > _total(seen) else seen
             keys -= min(share, _total(found))
             exact = _total(found) < share
             counts += [one._replace(exact=exact) for one in found]
         return counts
 
-    def _count(self, state: State, names: dict[str, str], limit: int) -> list[TaskCount]:
-        query: dict[str, Any] = {"state": state.value, "kind": TASK, "bot_id": names}
+    def _count(self, part: _Part, names: dict[str, str], limit: int) -> list[TaskCount]:
+        state, index = part
+        query: dict[str, Any] = {"state": state.value, "kind": _INDEXES[index], "bot_id": names}
         if self._tenant_id is not None:
             query["tenant_id"] = self._tenant_id
         pipeline: list[dict[str, Any]] = [{"$match": query}, {"$sort": {"bot_id": 1}}, {"$limit": limit}]
         group: dict[str, Any] = {"name": "$bot_id", "queue": "$queue"}
+        if self._all_work:
+            group["tenant"] = "$tenant_id"
         if state is State.PENDING:
             group["state"] = self._pending_state()
         pipeline.append({"$group": {"_id": group, "tasks": {"$sum": 1}}})
         default = task_state({"state": state.value}, self._now).value
         counts = []
-        for found in self._effects.aggregate(pipeline, hint="tasks_by_name", batchSize=_ONE_BATCH):
+        for found in self._effects.aggregate(pipeline, hint=index, batchSize=_ONE_BATCH):
             key = found["_id"]
             queue = str(key.get("queue") or "")
-            counts.append(TaskCount(str(key["name"]), queue, key.get("state", default), found["tasks"]))
+            counts.append(
+                TaskCount(
+                    str(key["name"]),
+                    queue,
+                    key.get("state", default),
+                    found["tasks"],
+                    tenant_id=stored_text(key, "tenant"),
+                )
+            )
         return counts
 
     def _pending_state(self) -> dict[str, Any]:

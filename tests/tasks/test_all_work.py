@@ -1,0 +1,97 @@
+"""Tasks, bots and projections in one list."""
+
+import json
+
+import pytest
+from kombu import serialization
+
+from outbox_core import DefinitiveError, InvalidInputError, Match
+from outbox_core.tasks.sending.again import call_again
+
+WHO = {"by": "ada", "why": "test"}
+
+
+def names(outbox, **terms):
+    return sorted(one.name for one in outbox.find_tasks(**terms))
+
+
+@pytest.fixture
+def mixed(app, kit):
+    def fail(*_):
+        raise DefinitiveError("down")
+
+    app.task(name="mail", on=Match(types=["placed"]), shared=False)(fail)
+    kit.bot("crm")(fail)
+    app.outbox.declare_subscriptions()
+    for tenant in ("acme", "beta"):
+        app.outbox.subscribe(tenant, "sync", "crm", types=["placed"])
+        for order in (17, 170):
+            app.outbox.publish("placed", tenant=tenant, event_id=f"e{order}", subject=str(order))
+    kit.drain_and_run_all()
+    return app.outbox
+
+
+def test_filters_select_by_kind_subscription_and_event(mixed):
+    assert names(mixed) == names(mixed, subscription="mail") == ["mail"] * 4
+    assert names(mixed, kind="bot") == names(mixed, subscription="sync") == ["crm"] * 4
+    assert names(mixed, event="e17", tenant="acme") == ["crm", "mail"]
+    assert names(mixed, kind="bot", search="subject=17") == names(mixed, kind="bot", search="e170") == ["crm"] * 2
+    assert names(mixed, event="absent") == []
+    groups = mixed.find_tasks(kind="all").errors().groups
+    assert [(one.name, one.failed) for one in groups] == [("crm", 4), ("mail", 4)]
+    assert [mixed.task_summary(all_work=every).total.failed for every in (False, True)] == [4, 8]
+
+
+def test_pages_have_each_kind_once(mixed):
+    query = mixed.find_tasks(kind="all")
+    pages = [query.page(limit=3)]
+    while pages[-1].next_after:
+        pages.append(query.page(limit=3, after=pages[-1].next_after))
+    assert [one for page in pages for one in page.tasks] == list(query)
+    assert len({one.effect_id for one in query}) == 8
+
+
+def test_commands_leave_bots_alone_unless_asked(mixed, cli):
+    said = cli("tasks", "retry", "--all", "--why=test", "-y")
+    assert ("4 tasks retried" in said, "--kind all" in said) == (True, True)
+    assert "2 tasks retried" in cli("tasks", "retry", "--event=e17", "--why=test", "-y")
+    assert "only to tasks" in cli("tasks", "terminate", "--kind=bot", "--why=test", "-y", code=2)
+    assert "or a filter" in cli("tasks", "erase", "--kind=all", "--why=test", "-y", code=2)
+    assert names(mixed, kind="all", state="failed") == ["crm"] * 2
+    assert "8 tasks moved" in cli("tasks", "move", "--queue=celery", "--to=new", "--why=test", "-y")
+
+
+def test_arguments_of_any_json_serializer_are_shown_and_found(app, kit):
+    serialization.register("own", json.dumps, json.loads, "application/x-own", "utf-8")
+    try:
+        task = app.task(name="ship")(lambda **_: None)
+        for serializer in ("own", "pickle"):
+            task.apply_async(kwargs={"order": 17, "token": "hunter2"}, serializer=serializer)
+    finally:
+        serialization.unregister("own")
+    assert [one.arguments for one in kit.outbox.find_tasks(search="order=17")] == ['order=17, token="***"']
+    assert names(kit.outbox, search="hunter2") == []
+
+
+def test_a_task_runs_again_once_and_without_its_chain(app, kit):
+    runs = []
+    task = app.task(name="note", bind=True)(
+        lambda self, text: runs.append((text, self.tenant, self.request.get("shop")))
+    )
+    first = task.si("first").set(task_id="first", headers={"shop": "north"}, argsrepr="(hidden)", ordering_key="key")
+    (first | task.si("second")).apply_async(tenant="acme")
+    with pytest.raises(InvalidInputError, match="has returned"):
+        call_again(app, app.outbox.effect("acme|#task|first"), "again", None)
+    kit.drain_and_run_all()
+    for _ in range(2):
+        call_again(app, app.outbox.effect("acme|#task|first"), "again", None)
+        kit.drain_and_run_all()
+    assert runs[2:] == [("first", "acme", "north")]
+    assert app.outbox.task("again").task.arguments == "hidden"
+    assert app.outbox.effect("acme|#task|again")["ordering_key"] == "#task|key"
+
+
+def test_a_workflows_time_covers_its_steps(app, kit):
+    result = app.task(name="slow", bind=True)(lambda self: self.step.sleep("wait", 300)).delay()
+    kit.run_to_the_end()
+    assert app.outbox.task(result.id).status.endswith("in 5 min")
