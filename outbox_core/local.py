@@ -175,10 +175,10 @@ class LocalOutbox(Outbox):
         self.flush_meters()
         return super().overview(top)
 
-    def task_summary(self, minutes: int = 60, tenant: Id | None = None) -> TaskSummary:
+    def task_summary(self, minutes: int = 60, tenant: Id | None = None, *, all_work: bool = False) -> TaskSummary:
         """Flush the metrics, then return `Outbox.task_summary`."""
         self.flush_meters()
-        return super().task_summary(minutes, tenant)
+        return super().task_summary(minutes, tenant, all_work=all_work)
 
 
 class _TurnState:

@@ -55,8 +55,8 @@ class TaskFilter:
 
     @property
     def given(self) -> bool:
-        """Whether any option was given."""
-        return any(value is not None for value in astuple(self))
+        """Whether any option but --kind was given."""
+        return any(value is not None for value in astuple(replace(self, kind=None)))
 
     def query(self, outbox: Outbox, *task_ids: str) -> TaskQuery:
         """Return the matching tasks."""

@@ -150,7 +150,7 @@ def errors(*, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 
         found = filters.query(outbox).errors(limit=limit)
         if not found.groups:
             filters.report_unknown(outbox)
-        dataclasses.replace(filters, state=filters.state or "failed").report_left_out(outbox)
+        dataclasses.replace(filters, state=filters.state or "failed,retrying").report_left_out(outbox)
     if as_json:
         groups = [{**dataclasses.asdict(group), "count": group.count} for group in found.groups]
         print_json({"groups": groups, "more": found.more, "now": found.now})

@@ -28,6 +28,7 @@ from outbox_core.flower.pages import DEAD_FILTERS
 from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
 from outbox_core.operations.limits.api import parse_values
+from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
@@ -211,6 +212,8 @@ class ActionPage(Page):
             filters["row"] = " ".join(rows).strip()
         if not filters.get("row", True) or (verb == self.given("do") and "id" not in filters):
             raise InvalidInputError("nothing is selected")
+        if self.given("do") == "cancel":  # Unlike "cancel-tasks", it never discards failed work.
+            filters["state"] = ",".join(states_for(TaskAction.CANCEL, discard=False))
         change: Callable[..., SettleReport] = partial(self.find_tasks(filters).change, verb)
         options = {"rate": require_rate(self.number("rate", DEFAULT_RATE)), **self.filters("as_of")}
         if verb == "retry":

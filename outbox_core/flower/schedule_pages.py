@@ -24,6 +24,7 @@ class SchedulesPage(PerTenantPage):
             "schedules": found[:ROWS],
             "after_schedule": found[ROWS - 1].schedule_id if len(found) > ROWS else "",
             "failing": failing or (),
+            "paused": [pause.scope for pause in self.outbox.paused()],
             "entries": beat_entries(self.capp),
         }
 

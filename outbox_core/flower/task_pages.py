@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, is_event_id, split_key
 from outbox_core.effects.model import TASK
+from outbox_core.effects.states import State
 from outbox_core.effects.workers import current_workers, node_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page
@@ -18,7 +19,7 @@ from outbox_core.operations.relay import backlog_notice, needs_attention, unknow
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.tasks.display import similar_names
-from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.states import STORED_STATES, TaskState
 from outbox_core.tasks.task import is_durable
 from outbox_core.telemetry.meters import REST, Alarm
 from outbox_core.telemetry.task_runs import By, RecentRuns, Series
@@ -31,9 +32,8 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
 
 _ERROR_FILTERS = ("tenant", "name", "queue", "since", "error", "error_at", "kind", "subscription", "event")
-TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search")
+TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search", "row")
 _COLUMNS = (*COUNTED, "runs", "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
-_STORED_STATES = {"pending": "waiting", "blocked": "waiting", "claimed": "running", "done": "succeeded"}
 _TOP = 6
 _STEPS = 200
 
@@ -189,19 +189,16 @@ class EffectsPage(TasksPage):
     """The same list under the parameters of an earlier release."""
 
     def _variables(self) -> dict[str, Any]:
-        wanted = self.given("id")
-        state = self.given("state")
-        terms = {"name": self.given("bot"), "state": _STORED_STATES.get(state, state)}
-        if wanted:
-            first, *_ = self.outbox.find_effects(wanted, self.scope or None) or [{"event_id": wanted}]
-            terms = {"search" if first.get("kind") == TASK else "event": first["event_id"], "state": ""}
+        stored = self.given("state") or State.PENDING
+        states = ["running"] if stored == State.CLAIMED else [one for one in TaskState if stored in STORED_STATES[one]]
+        terms = {"name": self.given("bot"), "state": ",".join(states) or stored}
+        if wanted := self.given("id"):
+            found = " ".join(row["_id"] for row in self.outbox.find_effects(wanted, self.scope or None))
+            terms = dict.fromkeys(("state", "since", "until"), "") | ({"row": found} if found else {"event": wanted})
         arguments = {name: [text.encode()] for name, text in terms.items()}
         self.request.arguments.update(arguments)
         self.request.query_arguments.update(arguments)
         return super()._variables()
-
-    def _is_task_id(self, _text: str, **_options: bool) -> bool:
-        return False
 
 
 class ErrorsPage(_TaskViewPage):
@@ -259,11 +256,10 @@ class TaskDetailPage(_TaskViewPage):
                 raise EffectNotFoundError(f"{error}{hint}") from None
             detail = None
         self.read_workers()
-        tasks = [node.task for node in workflow.nodes if node.task] if workflow else []
-        tasks += [detail.task] if detail else []
-        unfinished = {task.state for task in (*tasks, *(workflow.nodes if workflow else ()))} & {*COUNTED} - {
-            TaskState.FAILED
-        }
+        nodes = workflow.nodes if workflow else ()
+        tasks = [one.task for one in nodes if one.task] + ([detail.task] if detail else [])
+        states = {one.state for one in nodes} | {one.state for one in tasks}
+        unfinished = states & {*COUNTED} - {TaskState.FAILED}
         now = self.outbox.store.maintenance.now()
         rows = {row["_id"]: row for row in rows_by_id(self.outbox.store, {task.effect_id for task in tasks})}
         timeline = Timeline(tasks, now, {key: describe_steps(row, now) for key, row in rows.items()})

@@ -74,6 +74,8 @@ def call_for_display(effect: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(args, list) and effect.get("bot_id") == DELIVER:
         # The last argument is a signal's value, and this call does not say whether its recipient hides values.
         args = [*args[:-1], _HIDDEN]
+    if "origin" in effect and isinstance(args, list) and args and isinstance(args[0], dict) and "seq" in args[0]:
+        args[0] = {name: value for name, value in args[0].items() if value}  # Most fields of an event are empty.
     if args:
         call["args"] = redact_arguments(args, parameters_of(call)) if isinstance(args, list) else redact_value(args)
     if call.get("kwargs"):

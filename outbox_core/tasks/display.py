@@ -59,9 +59,9 @@ def read_message(message: object) -> dict[str, Any]:
 def _encoded_arguments(encoded: list[Any]) -> dict[str, Any]:
     """Return the arguments that another serializer has written if they are JSON, and otherwise placeholders."""
     with suppress(ValueError, TypeError, IndexError, RecursionError):
-        match json.loads(b64decode(encoded[2]), object_hook=_plain_value):
-            case [list(args), dict(kwargs), _]:
-                return {"args": args, "kwargs": kwargs}
+        args, kwargs, _ = json.loads(b64decode(encoded[2]), object_hook=_plain_value)
+        if isinstance(args, list) and isinstance(kwargs, dict):
+            return {"args": args, "kwargs": kwargs}
     return dict.fromkeys(("args", "kwargs"), f"(encoded as {encoded[0]})")
 
 

@@ -38,6 +38,7 @@ class TaskScan:
     and `error_at` its place. With `workflows`, only tasks that have steps or relatives match.
 
     `kinds` can add the runs of bots and projections. `among` are the only effect ids that can match.
+    Unless `with_merged`, those and a `subscription` leave out a task that also stands for the calls of others.
     """
 
     now: datetime
@@ -58,6 +59,7 @@ class TaskScan:
     workflows: bool = False
     with_own: bool = False
     with_erased: bool = True
+    with_merged: bool = True
     kinds: tuple[str, ...] = (TASK,)
     subscription: str | None = None
     among: tuple[str, ...] | None = None

@@ -310,3 +310,6 @@ def test_counts_of_bots_agree_with_their_lists_and_an_empty_selection_changes_no
         assert [int(count) for count, _ in counts] == listed == expected
     assert loaded(client, "/outbox/effects?state=failed&bot=mail&tenant=acme").count('class="outbox-id"') == 3
     assert post(client, {"do": "retry-tasks", "row": "", "as_of": "2099-01-01", "why": "test"}).status_code == 400
+    one = re.search(r'name="row" value="([^"]+)', loaded(client, "/outbox/tasks"))[1]
+    assert loaded(client, f"/outbox/effects?id={one}").count('class="outbox-id"') == 1
+    assert "0 cancelled." in submit(client, {"do": "cancel", "id": one, "why": "test"})

@@ -7,6 +7,7 @@ from kombu import serialization
 
 from outbox_core import DefinitiveError, InvalidInputError, Match
 from outbox_core.tasks.sending.again import call_again
+from outbox_core.testing import OutboxTest
 
 WHO = {"by": "ada", "why": "test"}
 
@@ -15,13 +16,19 @@ def names(outbox, **terms):
     return sorted(one.name for one in outbox.find_tasks(**terms))
 
 
+def fail(*_):
+    raise DefinitiveError("down")
+
+
+@pytest.fixture
+def kit(app):
+    with OutboxTest(app=app, bots={"crm": fail}) as test:
+        yield test
+
+
 @pytest.fixture
 def mixed(app, kit):
-    def fail(*_):
-        raise DefinitiveError("down")
-
     app.task(name="mail", on=Match(types=["placed"]), shared=False)(fail)
-    kit.bot("crm")(fail)
     app.outbox.declare_subscriptions()
     for tenant in ("acme", "beta"):
         app.outbox.subscribe(tenant, "sync", "crm", types=["placed"])
@@ -55,7 +62,7 @@ def test_commands_leave_bots_alone_unless_asked(mixed, cli):
     said = cli("tasks", "retry", "--all", "--why=test", "-y")
     assert ("4 tasks retried" in said, "--kind all" in said) == (True, True)
     assert "2 tasks retried" in cli("tasks", "retry", "--event=e17", "--why=test", "-y")
-    assert "only to tasks" in cli("tasks", "terminate", "--kind=bot", "--why=test", "-y", code=2)
+    assert "only to tasks" in cli("tasks", "terminate", "--all", "--kind=bot", "--why=test", "-y", code=2)
     assert "or a filter" in cli("tasks", "erase", "--kind=all", "--why=test", "-y", code=2)
     assert names(mixed, kind="all", state="failed") == ["crm"] * 2
     assert "8 tasks moved" in cli("tasks", "move", "--queue=celery", "--to=new", "--why=test", "-y")
@@ -95,3 +102,24 @@ def test_a_workflows_time_covers_its_steps(app, kit):
     result = app.task(name="slow", bind=True)(lambda self: self.step.sleep("wait", 300)).delay()
     kit.run_to_the_end()
     assert app.outbox.task(result.id).status.endswith("in 5 min")
+    first = app.tasks["slow"].si().set(task_id="first")
+    (first | app.tasks["slow"].si()).delay()
+    kit.run_to_the_end()
+    assert [node.task.run_time.seconds for node in app.outbox.workflow("first").nodes if node.task] == [300, 300]
+
+
+@pytest.mark.parametrize("action", ["retry", "cancel"])
+def test_a_selected_task_that_fails_after_the_count_is_left_alone(app, kit, action):
+    selected = app.outbox.find_tasks(app.task(name="fail", shared=False)(fail).apply_async(countdown=5).id)
+    counted = selected.change(action, **WHO, dry_run=True)
+    kit.run_to_the_end()
+    assert [selected.change(action, **WHO, as_of=at).settled for at in (counted.until, None)] == [0, 1]
+
+
+def test_cancelling_an_event_leaves_a_task_that_a_newer_event_needs(app, kit):
+    app.task(name="index", on=Match(types=["edited"]), debounce=60, shared=False)(lambda _event: None)
+    for event_id in ("old", "new"):
+        kit.publish("edited", event_id=event_id)
+        kit.drain_and_run_all()
+    assert names(app.outbox, event="old") == ["index"]
+    assert app.outbox.find_tasks(event="old").change("cancel", **WHO).settled == 0

@@ -55,8 +55,8 @@ class TaskOperatorMethods(OperatorMethods):
         from outbox_core.operations.tasks.searching import ArgumentSearch
         from outbox_core.tasks.scan import KINDS, TaskScan
 
-        subscription, event = as_id(subscription), as_id(event)
-        lines = {"name": name, "error": error, "error_at": error_at, "subscription": subscription, "event": event}
+        lines = {"name": name, "error": error, "error_at": error_at}
+        lines |= {"subscription": as_id(subscription), "event": as_id(event)}
         if task_ids and any(term is not None for term in (queue, since, until, search, *lines.values())):
             raise InvalidInputError("give either task ids or a filter, not both")
         if kind not in (None, *KINDS):
@@ -82,8 +82,8 @@ class TaskOperatorMethods(OperatorMethods):
             error=error,
             error_at=error_at,
             kinds=KINDS[kind or ("all" if task_ids or subscription or event else "task")],
-            subscription=subscription,
-            among=None if event is None else tuple(self._work_of(event, tenant_id)),
+            subscription=as_id(subscription),
+            among=None if event is None else tuple(self._work_of(as_id(event), tenant_id)),
         )
         return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)))
 
@@ -167,14 +167,14 @@ class TaskOperatorMethods(OperatorMethods):
 
 
 def _states(state: str | None, *, with_error: bool) -> tuple[TaskState, ...]:
-    """Return the states that a filter selects. Raises InvalidInputError."""
+    """Return the states that a filter names, separated by commas. Raises InvalidInputError."""
     from outbox_core.tasks.scan import WITH_ERRORS
     from outbox_core.tasks.states import TaskState
 
     if state is None:
         return WITH_ERRORS if with_error else tuple(TaskState)
     allowed = (*WITH_ERRORS, TaskState.RAISED) if with_error else tuple(TaskState)
-    if state not in allowed:
+    if not set(str(state).split(",")) <= set(allowed):
         condition = " to select by error" if with_error else ""
         raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(allowed)}{condition}")
-    return (TaskState(state),)
+    return tuple(map(TaskState, dict.fromkeys(state.split(","))))

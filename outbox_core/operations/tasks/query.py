@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import is_text
 from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.payload import stored_time
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import SettleReport, operator_request, require_rate
 from outbox_core.effects.ending import is_continued
 from outbox_core.effects.model import TASK
 from outbox_core.effects.order import EPOCH, in_ms
+from outbox_core.effects.states import State
 from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
@@ -217,6 +219,7 @@ class TaskQuery:
         states = tuple(state for state in states_for(action, discard=chosen) if state in scan.states)
         scan = replace(scan, states=states, oldest_first=True, delayed=action is TaskAction.RUN)
         scan = replace(scan, with_own=action is TaskAction.MOVE, with_erased=action is not TaskAction.ERASE)
+        scan = replace(scan, with_merged=action not in {TaskAction.CANCEL, TaskAction.TERMINATE})
         if action is TaskAction.RUN or states == (TaskState.FAILED,):
             # Otherwise a task that fails again would be found again.
             return replace(scan, until=min(scan.until or as_of, as_of - _MILLISECOND))
@@ -281,6 +284,10 @@ class TaskQuery:
         ]
         found = [row for row in rows if task_state(row, scan.now) in scan.states or _stops_replacement(scan, row)]
         found = [row for row in found if scan.with_erased or not row.get("erased")]
+        if last := scan.until or (scan.called_before and scan.called_before - _MILLISECOND):
+            found = [
+                row for row in found if row["state"] != State.FAILED or (stored_time(row, "updated_at") or last) <= last
+            ]
         if scan.delayed:
             found = [row for row in found if (stored_task(row, scan.now).due_at or scan.now) > scan.now]
         return _Read(found, len(rows), None)

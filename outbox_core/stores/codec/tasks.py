@@ -115,6 +115,10 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
         passed = {"$lte" if scan.oldest_first else "$gte": scan.after.effect_id}
         excluded.append({"updated_at": scan.after.at, "_id": passed})
     query |= _terms(scan)
+    if not scan.with_merged and scan.among is not None:
+        excluded.append({"merged_calls": {"$gt": 0}})
+    if not scan.with_merged and scan.subscription:
+        excluded.append({"origin.shared": True})
     if not scan.with_erased:
         excluded.append({"erased": True})
     if TASK not in scan.kinds:

@@ -250,7 +250,7 @@ class PostgresMetrics:
     def total_runs(self) -> Mapping[Series, Runs]:
         return {}
 
-    def task_counts(self, tenant_id: str | None, budget: int) -> TaskCounts:  # noqa: ARG002 - the port's
+    def task_counts(self, tenant_id: str | None, budget: int, *, all_work: bool = False) -> TaskCounts:  # noqa: ARG002 - the port's
         return TaskCounts(self._query("SELECT now()")[0]["now"], ())
 
     def raised(self, conditions: Iterable[Raised]) -> None:

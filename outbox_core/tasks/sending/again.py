@@ -38,7 +38,7 @@ def call_again(app: Any, effect: Mapping[str, Any], task_id: str, session: objec
     options = {
         "serializer": serializer_name(effect["message"], app, handler.task.serializer),
         "queue": broker_queue(stored_text(effect, "queue")) or app.conf.task_default_queue,
-        "ordering_key": stored_text(effect, "ordering_key").partition("|")[2] or None,
+        "ordering_key": stored_text(effect, "ordering_key").partition("|")[2],
         "priority": request.get("delivery_info", {}).get("priority"),
         "time_limit": hard,
         "soft_time_limit": soft,

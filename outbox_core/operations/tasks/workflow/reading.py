@@ -38,7 +38,7 @@ _SMALL_MESSAGE_CHARS = 10_000
 _OUTLINE = ("event_id", "bot_id", "state", "outcome", "waits_for", "attempts", "retries", "not_before", "place")
 _DETAIL = (
     *_OUTLINE, "_id", "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
-    "done_at", "ran", "error_class", "error_at",
+    "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at",
 )  # fmt: skip
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
