@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qsl
 from uuid import uuid4
 
 from tornado.web import RequestHandler
@@ -226,7 +227,9 @@ class ActionPage(Page):
 
         noun = "a task" if "id" in filters else "tasks"
         title = f"{verb.title()} {noun}{' now' if verb == 'run' else ''}"
-        back = self.link("task" if "id" in filters else "tasks", **{**filters, "row": ""})
+        back = self.link(
+            "task" if "id" in filters else "tasks", **(dict(parse_qsl(self.given("list"))) if rows else filters)
+        )
         return _Action(title, filters, back, run, partial(change, **_PREVIEW), "as_of")
 
     def _settle_one(self, verb: str) -> _Action:

@@ -152,7 +152,10 @@ def first_step_time(effect: Mapping[str, Any]) -> datetime | None:
     """Return when the earliest of a task's steps began, or None if it has none."""
     steps = effect.get("steps")
     readable = [step for step in steps.values() if isinstance(step, dict)] if isinstance(steps, dict) else []
-    return min(filter(None, (stored_time(step, "began") or stored_time(step, "at") for step in readable)), default=None)
+    times = [stored_time(step, "began") or stored_time(step, "at") for step in readable]
+    if not times and isinstance(history := effect.get("history"), list):  # A wait that has failed is not kept.
+        times = [stored_time(one, "at") for one in history if isinstance(one, dict) and one.get("edge") == "suspend"]
+    return min(filter(None, times), default=None)
 
 
 def is_suspended(effect: Mapping[str, Any]) -> bool:

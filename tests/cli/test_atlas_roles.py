@@ -38,7 +38,7 @@ def test_the_printed_commands_grant_what_the_roles_do(mongo_harness, schema, com
     created = [server.command("rolesInfo", name, showPrivileges=True)["roles"][0] for name in names]
     for name in names:
         server.command("dropRole", name)
-    assert len(created) == 3
+    assert len(created) == 4
     for role, line in zip(created, result.stdout.splitlines(), strict=True):
         *words, privileges = shlex.split(line)
         assert words == ["atlas", "customDbRoles", "create", role["role"], "--privilege"]
@@ -58,4 +58,4 @@ def test_a_missing_privilege_fails_the_command_except_on_an_atlas_host(mongo_har
         result = schema("--json")
     assert result.exit_code == 0
     document = json.loads(result.stdout)
-    assert (document["roles"], len(document["atlas_commands"])) == ([], 3)
+    assert (document["roles"], len(document["atlas_commands"])) == ([], 4)

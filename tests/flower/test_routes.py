@@ -313,3 +313,5 @@ def test_counts_of_bots_agree_with_their_lists_and_an_empty_selection_changes_no
     one = re.search(r'name="row" value="([^"]+)', loaded(client, "/outbox/tasks"))[1]
     assert loaded(client, f"/outbox/effects?id={one}").count('class="outbox-id"') == 1
     assert "0 cancelled." in submit(client, {"do": "cancel", "id": one, "why": "test"})
+    form = form_of(client, f"/outbox/action?do=retry-tasks&row={one}&list=name%3Dmail")
+    assert 'href="/outbox/tasks?name=mail" autofocus' in submit(client, form)

@@ -164,8 +164,19 @@ def test_misspelt_and_misplaced_options_are_reported_by_name(app, caplog):
 
 def test_the_help_lists_the_commands_for_tasks_first(cli):
     before, _, after = cli("--help").partition("Commands for events:")
-    listed = re.findall(r"^  (\w+)  ", before.partition("Commands:")[2], re.MULTILINE)
-    assert listed == ["tasks", "schedules", "limits", "dev", "schema", "doctor", "probe", "metrics", "restored"]
+    listed = re.findall(r"^  ([\w-]+)  ", before.partition("Commands:")[2], re.MULTILINE)
+    assert listed == [
+        "tasks",
+        "schedules",
+        "limits",
+        "dev",
+        "schema",
+        "doctor",
+        "probe",
+        "metrics",
+        "restored",
+        "erase-tenant",
+    ]
     assert not EVENT_WORDS.search(before)
     assert all(f"  {name} " in after for name in set(commands.list_commands(None)) - {*listed, "signal"})
 

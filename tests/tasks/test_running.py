@@ -3,8 +3,6 @@
 import asyncio
 import socket
 import sys
-import threading
-from concurrent import futures
 from dataclasses import replace
 from datetime import timedelta
 
@@ -16,12 +14,12 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from outbox_core import DurableTask, InvalidInputError, RetryLater
+from outbox_core.effects.event_loop import task_loop
 from outbox_core.events.bots import Bot
 from outbox_core.operations.listing import list_effects
 from outbox_core.telemetry.otel import OtelSpans
 from outbox_core.testing import OutboxTest
 from outbox_core.worker.slice import run_slice
-from tests.waiting import wait_until
 
 OPERATOR = {"by": "me", "why": "test"}
 
@@ -298,25 +296,17 @@ def test_a_base_class_may_override_call(app, kit, echo):
 
 @pytest.mark.promise("T07")
 def test_async_bots_and_tasks_share_a_loop_and_are_cancelled_at_their_limits(app, monkeypatch):
-    loops, cancelled, expired, blocked = set(), [], [], threading.Event()
-
-    def expire_when_blocked(pending, timeout=None):
-        """Let a limit expire when the coroutine blocks, instead of after real time."""
-        if timeout is None:
-            return futures.wait(pending)
-        wait_until(lambda: blocked.is_set() or all(one.done() for one in pending))
-        if blocked.is_set():
-            blocked.clear()
-            expired.append(timeout)
-        return futures.wait(pending, 0)
-
-    monkeypatch.setattr("outbox_core.effects.event_loop.wait", expire_when_blocked)
+    loops, cancelled, expired, timers = set(), [], [], []
+    call_later = task_loop().call_later
+    monkeypatch.setattr(task_loop(), "call_later", lambda *args: timers.append(args) or call_later(*args))
 
     async def wait(name):
         loops.add(asyncio.get_running_loop())
         try:
-            blocked.set()
-            await asyncio.sleep(60)
+            seconds, *expire = timers[-1]  # The limit expires now, instead of after real time.
+            expired.append(seconds)
+            task_loop().call_soon(*expire)
+            await asyncio.Event().wait()
         finally:
             cancelled.append(name)
 

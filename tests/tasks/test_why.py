@@ -202,7 +202,7 @@ def test_a_task_is_found_by_either_id_and_a_shared_id_needs_its_tenant(flows, ou
     for missing in (("order-18",), ("order-17", "other"), ("zeta|#task|order-17", "acme")):
         with pytest.raises(EffectNotFoundError):
             outbox.task(*missing)
-    for invalid in ("", "acme|event|subscription", None, "\ud800"):
+    for invalid in ("", "acme|event", None, "\ud800"):
         with pytest.raises(InvalidInputError):
             outbox.task(invalid)
 

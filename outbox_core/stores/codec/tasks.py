@@ -17,6 +17,8 @@ from outbox_core.tasks.scan import UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from outbox_core.tasks.scan import TaskScan
 
 _ENCODED_LIST = rf'"{ENCODED}":\["[^"]*","[^"]*","W'
@@ -115,16 +117,7 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
         passed = {"$lte" if scan.oldest_first else "$gte": scan.after.effect_id}
         excluded.append({"updated_at": scan.after.at, "_id": passed})
     query |= _terms(scan)
-    if not scan.with_merged and scan.among is not None:
-        excluded.append({"merged_calls": {"$gt": 0}})
-    if not scan.with_merged and scan.subscription:
-        excluded.append({"origin.shared": True})
-    if not scan.with_erased:
-        excluded.append({"erased": True})
-    if TASK not in scan.kinds:
-        excluded.append({"state": State.DONE.value, "outcome": ENQUEUED})  # Its task is listed instead.
-    elif scan.name is None and not scan.with_own:
-        excluded.append({"bot_id": {"$regex": OWN_TASKS.pattern}, "state": {"$ne": State.FAILED.value}})
+    excluded += _left_out(scan)
     for state in TaskState:
         shares_stored_state = not {one.value for one in STORED_STATES[state]}.isdisjoint(query["state"]["$in"])
         if shares_stored_state and state not in scan.states:
@@ -139,6 +132,19 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
     if excluded:
         query["$nor"] = excluded
     return _in_workflows(query) if scan.workflows else query
+
+
+def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
+    if not scan.with_merged and scan.among is not None:
+        yield {"merged_calls": {"$gt": 0}}
+    if not scan.with_merged and scan.subscription:
+        yield {"origin.shared": True}
+    if not scan.with_erased:
+        yield {"erased": True}
+    if TASK not in scan.kinds:
+        yield {"state": State.DONE.value, "outcome": ENQUEUED}  # Its task is listed instead.
+    elif scan.name is None and not scan.with_own:
+        yield {"bot_id": {"$regex": OWN_TASKS.pattern}, "state": {"$ne": State.FAILED.value}}
 
 
 def _containing(pattern: str, scan: TaskScan) -> list[dict[str, Any]]:

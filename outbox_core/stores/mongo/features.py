@@ -22,6 +22,9 @@ _UNSUPPORTED = re.compile(
     r"(?i)not (yet )?(support|implement)|unsupported|unrecognized|undefined variable|no such command"
 )
 _ADVICE = "use MongoDB 6.0 or newer, or Atlas; imitations such as DocumentDB and Cosmos DB are not supported"
+_NO_DATABASE = 26
+"""What a router answers before the first schema step."""
+
 _VERSIONS = "schema_versions"
 _STAGES: list[dict[str, Any]] = [
     {"$documents": [{"now": "$$NOW"}]},
@@ -61,5 +64,5 @@ def require_fit(database: Database[dict[str, Any]]) -> None:
             database.aggregate(_STAGES).close()
             database[_VERSIONS].update_one({"_id": {"$in": []}}, [{"$set": {"now": "$$NOW"}}])  # It matches nothing.
         except OperationFailure as error:
-            if error.code not in REFUSALS:  # Privileges are checked separately.
+            if error.code not in {*REFUSALS, _NO_DATABASE}:  # Privileges are checked separately.
                 raise

@@ -164,6 +164,7 @@ def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databas
         "dead_by_error": 10,
         "tasks": 0,
         **dict.fromkeys(("tasks_by_name", "tasks_by_error", "tasks_in_workflows"), 0),
+        **dict.fromkeys(("keep_ttl", "review", "bots", "bots_by_name", "bots_by_error"), 0),
         "_id_": 32,
         "live": 2,
         "queued": 2,
