@@ -37,7 +37,7 @@ def _round(stage: OutboxStage, count: int) -> dict[str, tuple[float, float]]:
         calls = [NewTask(tenant_id="acme", task_id=one, bot_id="mail", message='{"args":["ada"]}') for one in ids]
         stage.outbox.tenant("acme").effects.enqueue(calls)
     found = {"tasks move": _measure(stage, "tasks", "move", *_SELECTED, "--to", "reports")}
-    stage.database["trigger_effects"].update_many({}, [{"$set": {"state": "done", "done_at": "$$NOW"}}])
+    stage.observer.database["trigger_effects"].update_many({}, [{"$set": {"state": "done", "done_at": "$$NOW"}}])
     found["tasks erase"] = _measure(stage, "tasks", "erase", *_SELECTED)
     found["erase-tenant"] = _measure(stage, "erase-tenant", "acme")
     return found
