@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
 from outbox_core.effects.flow import queue_prefixes
-from outbox_core.effects.model import PROJECTION, TASK
+from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
 from outbox_core.effects.outcomes import ENQUEUED, RAISED
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.base import prefix_range
@@ -38,6 +38,8 @@ def scan_order(scan: TaskScan) -> list[tuple[str, int]]:
 
 def scan_range(scan: TaskScan) -> dict[str, Any]:
     """Return the part of the filter that bounds the index."""
+    if TASK not in scan.kinds:  # Finding only the rarer kind could take the whole index.
+        return {**_range(scan), "kind": {"$in": [LAUNCH, PROJECTION]}}
     return _in_workflows(_range(scan)) if scan.workflows else _range(scan)
 
 
