@@ -67,7 +67,7 @@ class TaskFilter:
         """Say so if other kinds of work would match too."""
         if self.kind or self.subscription or self.event:
             return
-        if any(replace(self, kind=kind).query(outbox).page(limit=1).tasks for kind in ("bot", "projection")):
+        if replace(self, kind="bot,projection").query(outbox).page(limit=1).tasks:
             say("matching bots or projections are left out; add --kind all to include them")
 
     def report_unknown(self, outbox: Outbox) -> None:

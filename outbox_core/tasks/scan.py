@@ -12,7 +12,13 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 
-KINDS = {"task": (TASK,), "bot": (LAUNCH,), "projection": (PROJECTION,), "all": (TASK, LAUNCH, PROJECTION)}
+KINDS = {
+    "task": (TASK,),
+    "bot": (LAUNCH,),
+    "projection": (PROJECTION,),
+    "bot,projection": (LAUNCH, PROJECTION),
+    "all": (TASK, LAUNCH, PROJECTION),
+}
 """The stored kinds that each value of the filter `kind` selects."""
 
 WITH_ERRORS = (TaskState.FAILED, TaskState.RETRYING)

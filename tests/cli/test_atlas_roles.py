@@ -17,6 +17,7 @@ ATLAS_ACTIONS = {
     "REMOVE": "remove",
     "CHANGE_STREAM": "changeStream",
     "LIST_COLLECTIONS": "listCollections",
+    "COLL_STATS": "collStats",
     "LIST_INDEXES": "listIndexes",
 }
 

@@ -60,7 +60,7 @@ class TaskOperatorMethods(OperatorMethods):
         if task_ids and any(term is not None for term in (queue, since, until, search, *lines.values())):
             raise InvalidInputError("give either task ids or a filter, not both")
         if kind not in (None, *KINDS):
-            raise InvalidInputError(f"kind: {kind!r:.40} must be one of {', '.join(KINDS)}")
+            raise InvalidInputError(f"kind: {kind!r:.40} must be one of {', '.join(map(repr, KINDS))}")
         for term, text in {**lines, "queue": queue or None}.items():
             require_line(term, text)
         times = dead_filter(since=since, until=until)
