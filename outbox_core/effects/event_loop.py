@@ -53,8 +53,11 @@ def _hide_from_other_greenlets() -> None:
     def swap() -> None:
         nonlocal saved
         loop, hooks = saved
-        saved = (asyncio._get_running_loop(), sys.get_asyncgen_hooks())  # noqa: SLF001 - exported for event loops
-        asyncio._set_running_loop(loop)  # noqa: SLF001 - as above
+        running = None
+        with suppress(RuntimeError):
+            running = asyncio.get_running_loop()
+        saved = (running, sys.get_asyncgen_hooks())
+        asyncio._set_running_loop(loop)  # noqa: SLF001 - exported for event loops
         sys.set_asyncgen_hooks(*hooks)
 
     def on_switch(event: str, greenlets: tuple[object, object]) -> None:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import mmap
-import socket
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_bot_id
 from outbox_core.tasks.running.handler import Handler
-from outbox_core.tasks.running.lifespan import Lifespan
+from outbox_core.tasks.running.worker_state import WorkerState
 from outbox_core.tasks.sending.selection import can_run_stored, patterns_of, stored_names
 from outbox_core.tasks.task import is_durable
 
@@ -16,31 +14,14 @@ if TYPE_CHECKING:
     from outbox_core.tasks.periodic.stored import Definition
 
 
-class AppTasks:
-    """The durable tasks of a Celery app. A worker sets `hostname` and its default `time_limits`."""
+class AppTasks(WorkerState):
+    """The durable tasks of a Celery app."""
 
     def __init__(self, app: Any) -> None:
+        super().__init__()
         self.app = app
-        self.hostname = socket.gethostname()
-        self.time_limits: tuple[float | None, float | None] = (None, None)
-        self.lifespan = Lifespan()
-        self.has_other_workers = False
         self._handlers: dict[str, Handler] = {}
         self._keys: tuple[object, list[str]] = (None, [])
-        self._leaving: mmap.mmap | None = None
-
-    def share_shutdown(self) -> None:
-        """Let the processes that this one forks from now on see `note_shutdown`."""
-        self._leaving = mmap.mmap(-1, 1)
-
-    def note_shutdown(self) -> None:
-        """Make running tasks leave the worker at their next step."""
-        if self._leaving is not None:
-            self._leaving[0] = 1
-
-    def is_leaving(self) -> bool:
-        """Return whether the worker is shutting down."""
-        return self._leaving is not None and self._leaving[0] == 1
 
     def get(self, bot_id: str, /) -> Handler | None:
         """Return the handler of the task with this bot id, or None. `durable=` decides only what is stored."""

@@ -84,8 +84,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
-    from outbox_core.tasks.running.app_tasks import AppTasks
     from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.running.worker_state import WorkerState
     from outbox_core.tasks.task import DurableTask
 
 
@@ -103,7 +103,7 @@ class Attempt:
     If it `is_batched`, the task's function has been called already, and its body only gives this call's outcome.
     """
 
-    def __init__(self, task: DurableTask, run: ClaimedTask, worker: AppTasks) -> None:
+    def __init__(self, task: DurableTask, run: ClaimedTask, worker: WorkerState) -> None:
         self.task = task
         self.run = run
         self._worker = worker

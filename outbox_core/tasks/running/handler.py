@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.events.subscriptions import Route
-    from outbox_core.tasks.running.app_tasks import AppTasks
     from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.running.worker_state import WorkerState
     from outbox_core.tasks.task import DurableTask
 
 
@@ -84,7 +84,7 @@ class _WithoutDeduplication:
 class Handler:
     """Checks, calls and runs one durable task."""
 
-    def __init__(self, task: DurableTask, worker: AppTasks) -> None:
+    def __init__(self, task: DurableTask, worker: WorkerState) -> None:
         self.task = task
         self.flow = task.outbox_flow
         self.declared = task.outbox_declared
