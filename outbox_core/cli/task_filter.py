@@ -25,8 +25,8 @@ common_filter_options = stacked(
     click.option("--error", metavar="CLASS", help="The exception of a failed or retrying task, such as KeyError."),
     click.option("--error-at", metavar="FILE:LINE", help="Where it was raised, as `outbox tasks errors` shows it."),
     click.option("--kind", type=click.Choice(list(KINDS)), help="The kind of work.  [default: task]"),
-    click.option("--subscription", metavar="ID", help="Its work, of all kinds."),
-    click.option("--event", metavar="ID", help="Its work, of all kinds."),
+    click.option("--subscription", metavar="ID", help="Only the tasks and bots that this subscription started."),
+    click.option("--event", metavar="ID", help="Only the work that this event started."),
     tenant_option,
 )
 _STATES = click.Choice([state.value for state in TaskState])

@@ -37,9 +37,9 @@ _ROUTES = {
     r"/static/(outbox\.css|outbox\.js)": StaticPage,
 }
 _TEMPLATES = Path(__file__).with_name("templates")
-_LINK = """<li class="nav-item"><a href="{{ reverse_url('main') }}outbox"
-  {% if active_tab == 'outbox' %}class="nav-link active" aria-current="page"{% else %}class="nav-link"{% end %}
-  >Outbox</a></li></ul>"""
+_LINK = """<li class="nav-item"><a
+  {% if active_tab == 'outbox' %}href="{{ handler.link() }}" class="nav-link active" aria-current="page"
+  {% else %}href="{{ reverse_url('main') }}outbox" class="nav-link"{% end %}>Outbox</a></li></ul>"""
 
 
 def add_tab(application: Any) -> None:

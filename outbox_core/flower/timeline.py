@@ -40,10 +40,11 @@ class Timeline:
         end = step.at or self.start
         return self._bar(kind, end - (step.duration or timedelta(0)), end)
 
-    def wait(self, task: StoredTask) -> Bar:
-        """Return the period since a suspended task's last finished step."""
+    def rest(self, task: StoredTask) -> Bar:
+        """Return the period since the last finished step, in which the task waits, runs or has failed."""
         ends = [step.at for step in self.steps.get(task.effect_id, ()) if step.at]
-        return self._bar("wait", max(ends, default=task.started_at or self.start), self._now)
+        start = max(ends, default=task.started_at or self.start)
+        return self._bar("wait" if task.waits_for else task.state, start, task.finished_at or self._now)
 
     def _bar(self, kind: str, start: datetime, end: datetime) -> Bar:
         scale = (100 - _MIN_WIDTH) / max(self.length.total_seconds(), 0.001)

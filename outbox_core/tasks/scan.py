@@ -16,7 +16,6 @@ KINDS = {
     "task": (TASK,),
     "bot": (LAUNCH,),
     "projection": (PROJECTION,),
-    "bot,projection": (LAUNCH, PROJECTION),
     "all": (TASK, LAUNCH, PROJECTION),
 }
 """The stored kinds that each value of the filter `kind` selects."""

@@ -191,6 +191,18 @@ def test_a_retry_keeps_steps_unless_it_is_from_the_start(client, outbox, send, m
     assert (states(outbox), len(outbox.task("a").explanation.steps)) == ({"a": "waiting"}, steps)
 
 
+def test_the_timeline_of_a_failed_task_ends_with_its_failure(client, send, mongo_harness):
+    send("a")
+    step = {"name": "pick", "kind": "run", "value": '{"args": [1]}'}
+    mongo_harness.change("trigger_effects", "default|#task|a", state="failed", steps={"0": step}, last_error="no box")
+    last = re.search(r"after the last finished step</td>.*?</tr>", loaded(client, "/outbox/task?id=a"), re.DOTALL)[0]
+    assert ("no box" in last, "failed" in last) == (True, True)
+
+
+def test_the_link_in_flowers_own_menu_keeps_the_tenant(client):
+    assert 'href="/outbox?tenant=acme" class="nav-link active"' in loaded(client, "/outbox/tasks?tenant=acme")
+
+
 def test_only_an_operator_is_offered_the_actions_that_apply(flower, client, send):  # noqa: F811
     send("a")
     offered = [re.findall(r"do=(\w+)-tasks", loaded(one, "/outbox/task?id=a")) for one in (client, flower())]

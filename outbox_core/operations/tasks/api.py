@@ -59,7 +59,8 @@ class TaskOperatorMethods(OperatorMethods):
         lines |= {"subscription": as_id(subscription), "event": as_id(event)}
         if task_ids and any(term is not None for term in (queue, since, until, search, *lines.values())):
             raise InvalidInputError("give either task ids or a filter, not both")
-        if kind not in (None, *KINDS):
+        kinds = str(kind or ("all" if task_ids or subscription or event else "task")).split(",")
+        if not KINDS.keys() >= set(kinds):
             raise InvalidInputError(f"kind: {kind!r:.40} must be one of {', '.join(map(repr, KINDS))}")
         for term, text in {**lines, "queue": queue or None}.items():
             require_line(term, text)
@@ -81,7 +82,7 @@ class TaskOperatorMethods(OperatorMethods):
             patterns=words.patterns if words else (),
             error=error,
             error_at=error_at,
-            kinds=KINDS[kind or ("all" if task_ids or subscription or event else "task")],
+            kinds=tuple(stored for one in kinds for stored in KINDS[one]),
             subscription=as_id(subscription),
             among=None if event is None else tuple(self._work_of(as_id(event), tenant_id)),
         )
@@ -137,11 +138,8 @@ class TaskOperatorMethods(OperatorMethods):
         from outbox_core.operations.tasks.workflow import view_workflow
 
         wanted = as_id(any_id)
-        return (
-            view_workflow(self.store, self.runtime.limits, wanted, self._tenant_id(tenant))
-            if is_event_id(wanted)
-            else None
-        )
+        tenant_id = self._tenant_id(tenant)
+        return view_workflow(self.store, self.runtime.limits, wanted, tenant_id) if is_event_id(wanted) else None
 
     def find_workflows(
         self, *, state: str | None = None, tenant: Id | None = None, after: str = "", limit: int = 50

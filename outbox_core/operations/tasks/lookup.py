@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, is_event_id, is_id, is_text, split_key
@@ -47,8 +48,8 @@ def find_task(store: Store, any_id: object, tenant_id: str | None) -> Mapping[st
 
 def rows_by_id(store: Store, effect_ids: Iterable[str]) -> list[Mapping[str, Any]]:
     """Return the stored effects with these ids, with one read for each tenant."""
-    groups = by_tenant({"_id": one} for one in effect_ids).items()
-    found = (store.tenant(one).effects.rows([row["_id"] for row in some]) for one, some in groups if is_id(one))
+    groups = groupby(sorted(effect_ids), lambda one: split_key(one)[0])
+    found = (store.tenant(tenant).effects.rows(list(ids)) for tenant, ids in groups if is_id(tenant))
     return [row for rows in found for row in rows.values()]
 
 

@@ -12,7 +12,7 @@ from outbox_core.common.ids import is_text
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.payload import stored_time
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.dead_letters import SettleReport, operator_request, require_rate
+from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
 from outbox_core.effects.ending import is_continued
 from outbox_core.effects.model import TASK
 from outbox_core.effects.order import EPOCH, in_ms
@@ -175,22 +175,13 @@ class TaskQuery:
         scan = self._scan_now()
         until = as_of or scan.now + _MILLISECOND
         report = SettleReport(until=until)
-        queue = stored_queue(self._store, to) if wanted is TaskAction.MOVE else None
-        if wanted in {TaskAction.TERMINATE, TaskAction.ERASE}:
-            if TASK not in scan.kinds:
-                raise InvalidInputError(f"{wanted} applies only to tasks")
-            scan = replace(scan, kinds=(TASK,))
-        if wanted is TaskAction.ERASE:
-            self._require_erasable(scan)
+        changer = self._changer(wanted, runtime, request, to)
         scan = self._scan_for(wanted, scan, until)
         if dry_run and from_step is not None:
             return sum((count_with_step(rows, from_step) for rows in self._pages(scan, _SEARCHED_ROWS)), report)
         if dry_run:
             return replace(report, settled=self._count(scan))
         forbid_in_observer(f"{wanted} tasks")
-        changer: TaskChanger | DataChanger = TaskChanger(self._store, runtime, wanted, request)
-        if wanted in {TaskAction.MOVE, TaskAction.ERASE}:
-            changer = DataChanger(self._store, runtime, request, queue)
         # Failed tasks are erased first, because their chords need the other members until then.
         scans = [replace(scan, states=(state,)) for state in scan.states] if wanted is TaskAction.ERASE else [scan]
         for rows in (page for one in scans for page in self._pages(one, min(_CHANGED_ROWS, rate))):
@@ -200,6 +191,15 @@ class TaskQuery:
             if progress is not None:
                 progress(report)
         return report
+
+    def _changer(
+        self, action: TaskAction, runtime: Runtime, request: OperatorRequest, to: str | None
+    ) -> TaskChanger | DataChanger:
+        if action is TaskAction.MOVE:
+            return DataChanger(self._store, runtime, request, stored_queue(self._store, to))
+        if action is TaskAction.ERASE:
+            return DataChanger(self._store, runtime, request, None)
+        return TaskChanger(self._store, runtime, action, request)
 
     def _require_erasable(self, scan: TaskScan) -> None:
         if not (self._ids or self._search) and scan == TaskScan(
@@ -215,6 +215,12 @@ class TaskQuery:
 
     def _scan_for(self, action: TaskAction, scan: TaskScan, as_of: datetime) -> TaskScan:
         """Scan the oldest first, so that a task that changes meanwhile is still ahead."""
+        if action in {TaskAction.TERMINATE, TaskAction.ERASE}:
+            if TASK not in scan.kinds:
+                raise InvalidInputError(f"{action} applies only to tasks")
+            scan = replace(scan, kinds=(TASK,))
+        if action is TaskAction.ERASE:
+            self._require_erasable(scan)
         chosen = bool(self._ids) or scan.states == (TaskState.FAILED,)
         states = tuple(state for state in states_for(action, discard=chosen) if state in scan.states)
         scan = replace(scan, states=states, oldest_first=True, delayed=action is TaskAction.RUN)
