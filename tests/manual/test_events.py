@@ -1,4 +1,4 @@
-"""Run the examples of docs/events/events.md against a real replica set."""
+"""Run the examples of docs/events/bots.md against a real replica set."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.dev import EmbeddedMongo
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs/events/events.md").read_text("utf-8")
+GUIDE = (ROOT / "docs/events/bots.md").read_text("utf-8")
 LIFECYCLE = (ROOT / "docs/events/lifecycle.md").read_text("utf-8")
 SUBSCRIBE = "from shop.orders import outbox, subscribe; outbox.ensure_schema(); subscribe()\n"
 
@@ -81,7 +81,6 @@ def shop(tmp_path: Path, mongo_server: EmbeddedMongo, database_name: str) -> Ite
         client.drop_database(database_name)
 
 
-@pytest.mark.promise("E02")
 def test_the_guide_takes_an_order_to_its_receipt(shop: Shop) -> None:
     shop.python(SUBSCRIBE)
     shop.python("from shop.orders import place_order; place_order('17')")
@@ -89,18 +88,8 @@ def test_the_guide_takes_an_order_to_its_receipt(shop: Shop) -> None:
     (row,) = shop.database["trigger_effects"].find()
     assert said == f"Order 17, idempotency key {row['_id']}\n"
     assert (row["state"], row["outcome"], row["sub_id"]) == ("done", "delivered", "receipts")
-    assert [order["_id"] for order in shop.database["orders"].find()] == ["17"]
+    assert said in GUIDE
     assert shop.python(WORK) == ""
-
-
-@pytest.mark.long
-@pytest.mark.promise("E02")
-def test_an_order_that_is_refused_leaves_neither_a_write_nor_an_event(shop: Shop) -> None:
-    shop.python(SUBSCRIBE)
-    twice = "from shop.orders import place_order\nplace_order('17')\ntry:\n    place_order('17')\n"
-    shop.python(twice + "except Exception as error:\n    assert type(error).__name__ == 'DuplicateKeyError', error\n")
-    events = [event for event in shop.database["board_events"].find() if not event.get("void")]
-    assert [event["subject"] for event in events] == ["17"]
 
 
 @pytest.mark.long

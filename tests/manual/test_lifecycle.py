@@ -1,10 +1,9 @@
-"""Run the examples of docs/events/lifecycle.md against a real replica set."""
+"""Run the examples of docs/events/lifecycle.md and docs/reference/observers.md against a real replica set."""
 
 from __future__ import annotations
 
 import os
 import re
-import signal
 import sqlite3
 import subprocess
 import sys
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.dev import EmbeddedMongo
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "events" / "lifecycle.md").read_text("utf-8")
+GUIDE = "".join((ROOT / "docs" / page).read_text("utf-8") for page in ("events/lifecycle.md", "reference/observers.md"))
 
 
 class Guide:
@@ -76,7 +75,10 @@ def guide(
 def test_the_guides_dashboard_follows_and_its_nightly_job_books_each_event_once(
     guide: Guide, mongo_server: EmbeddedMongo, database_name: str
 ) -> None:
-    with subprocess.Popen(**guide.argv("dashboard"), stdout=subprocess.PIPE, stderr=subprocess.PIPE) as dashboard:
+    program = guide.folder / "dashboard.py"
+    source = program.read_text("utf-8").replace("deletions", "observers").replace("deletion-log", "search-index")
+    program.write_text(source, "utf-8")
+    with subprocess.Popen(**guide.argv("dashboard"), stdin=subprocess.PIPE, stderr=subprocess.PIPE) as dashboard:
         try:
             wait_until(lambda: guide.index() == ["c1", "c2", "c3"], 60, "it has begun")
             guide.boards.delete_card("c1")
@@ -84,11 +86,10 @@ def test_the_guides_dashboard_follows_and_its_nightly_job_books_each_event_once(
             wait_until(lambda: guide.index() == ["c3"], 60, "the deletions")
             guide.boards.restore_card("c2")
             wait_until(lambda: guide.index() == ["c2", "c3"], 60, "the restore")
-            dashboard.send_signal(signal.SIGTERM)
-            assert dashboard.wait(60) == 0
+            assert dashboard.communicate("\n", 60) == (None, "")
+            assert dashboard.returncode == 0
         finally:
             dashboard.kill()
-        assert dashboard.communicate() == ("following\n", "")
     jobs = [subprocess.run(**guide.argv("nightly"), capture_output=True, check=True) for _ in range(2)]
     assert [job.stderr for job in jobs] == ["", ""]
     assert jobs[1].stdout == "idle 0\n"
@@ -98,6 +99,17 @@ def test_the_guides_dashboard_follows_and_its_nightly_job_books_each_event_once(
     assert booked == [("c1", "task:deleted"), ("c2", "task:restored")]
     rows = {one.consumer_id: (one.cursor, one.lease_owner) for one in guide.consumers.all()}
     assert rows == {"bookkeeping": (3, ""), "search-index": (3, "")}
+
+
+def test_the_first_observer_prints_what_the_guide_shows(guide: Guide) -> None:
+    guide.boards.create_card("bugs", "A card", card_id="p1")
+    guide.boards.delete_card("p1")
+    guide.environment["PYTHONUNBUFFERED"] = "1"
+    with subprocess.Popen(**guide.argv("dashboard"), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as dashboard:
+        assert dashboard.stdout
+        printed = dashboard.stdout.readline()
+        dashboard.communicate("\n", 60)
+    assert f"```text\n{printed}```" in GUIDE
 
 
 def test_the_guide_names_the_limits_as_they_are() -> None:

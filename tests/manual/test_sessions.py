@@ -1,4 +1,4 @@
-"""Run the session example of docs/events/events.md against a real replica set."""
+"""Run the session example of docs/events/tasks.md against a real replica set."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ if TYPE_CHECKING:
     from outbox_core.dev import EmbeddedMongo
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "events" / "events.md").read_text("utf-8")
+GUIDE = (ROOT / "docs" / "events" / "tasks.md").read_text("utf-8")
 
 PROGRAM = """
 import checkout
 from pymongo import MongoClient
 checkout.outbox.ensure_schema()
 with MongoClient({url!r}) as client:
-    checkout.check_out(client, "17")
+    checkout.check_out(client, "17", "customer@example.com")
     def place(session):
         client[{shop!r}]["orders"].insert_one({{"_id": "18"}}, session=session)
-        checkout.outbox.append("acme", session=session, type="order", subject="18", event_id="order-18")
+        checkout.outbox.append("default", session=session, type="order", subject="18", event_id="order-18")
     with client.start_session() as session:
         session.with_transaction(place)
-print(checkout.outbox.drain_tenant("acme").reached_seq)
+print(checkout.outbox.drain_tenant("default").reached_seq)
 """
 
 
@@ -37,9 +37,9 @@ print(checkout.outbox.drain_tenant("acme").reached_seq)
 def test_the_guides_transaction_and_a_retrying_one_each_place_an_order_and_its_event(
     mongo_server: EmbeddedMongo, database_name: str, tmp_path: Path
 ) -> None:
-    (block,) = re.findall(r"^```python\n# checkout\.py\n(.*?)^```$", GUIDE, re.DOTALL | re.MULTILINE)
     shop = f"{database_name}_shop"
-    (tmp_path / "checkout.py").write_text(block.replace('client["shop"]', f'client["{shop}"]'), "utf-8")
+    for name, block in re.findall(r"^```python\n# (\w+\.py)\n(.*?)^```$", GUIDE, re.DOTALL | re.MULTILINE):
+        (tmp_path / name).write_text(block.replace('client["shop"]', f'client["{shop}"]'), "utf-8")
     environment = {name: text for name, text in os.environ.items() if not name.startswith("OUTBOX_")}
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM.format(url=mongo_server.url, shop=shop)],

@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs" / "how-to" / "testing.md").read_text("utf-8")
-BOTS = (ROOT / "docs" / "events" / "events.md").read_text("utf-8").partition("## Test a bot")[2]
+BOTS = (ROOT / "docs" / "events" / "bots.md").read_text("utf-8").partition("## Test a bot")[2]
 TUTORIAL = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
 
 

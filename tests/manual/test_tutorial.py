@@ -16,6 +16,11 @@ ROOT = Path(__file__).parents[2]
 BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```$", (ROOT / "docs/tutorial.md").read_text("utf-8"), re.DOTALL | re.MULTILINE)
 
 
+def comparable(output):
+    """Remove the durations, host names and column widths, which differ between runs."""
+    return " ".join(re.sub(r"[\d.]+ (s|min)\b|@\S+", "", output).split())
+
+
 class Reader:
     """Takes the tutorial's blocks one after another, in a folder of its own."""
 
@@ -47,7 +52,16 @@ class Reader:
             check=False,
         )
         assert done.returncode == 0, done.stdout + done.stderr
+        if self.blocks and self.blocks[0][0] == "text":
+            for shown in self.take("text").replace("...", "\n").splitlines():
+                assert comparable(shown) in comparable(done.stdout)
         return done.stdout
+
+    def save_and_wait_for_reload(self):
+        log = self.folder / "dev.log"
+        before = log.read_text("utf-8").count("reloaded")
+        self.save()
+        wait_until(lambda: log.read_text("utf-8").count("reloaded") > before, 120, "the code is reloaded")
 
 
 @pytest.fixture
@@ -60,7 +74,10 @@ def reader(tmp_path):
     reader.save()
     command, *arguments = reader.take("sh").split()
     argv = [Path(sys.executable).with_name(command), *arguments, "--json", "--no-flower"]
-    with subprocess.Popen(argv, cwd=tmp_path, env=reader.environment, stdout=subprocess.PIPE, text=True) as dev:
+    with (
+        (tmp_path / "dev.log").open("wb") as log,
+        subprocess.Popen(argv, cwd=tmp_path, env=reader.environment, stdout=subprocess.PIPE, stderr=log) as dev,
+    ):
         try:
             settings = json.loads(dev.stdout.readline())["environment"]
             with MongoClient(settings["OUTBOX_MONGO_URL"]) as client:
@@ -72,7 +89,7 @@ def reader(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_a_task_survives_a_crash_is_replayed_and_resumes_after_a_signal(reader):
+def test_every_command_prints_what_the_tutorial_shows(reader):
     def wait_for(task_id, **fields):
         query = {"event_id": task_id, **fields}
         wait_until(lambda: reader.database["trigger_effects"].count_documents(query), 90, str(query))
@@ -91,7 +108,7 @@ def test_a_task_survives_a_crash_is_replayed_and_resumes_after_a_signal(reader):
     reader.run()
     wait_for("receipt-18", state="done", claims=2)
     assert pid.read_text() != killed
-    assert "Thank you for order 18." in reader.run()
+    reader.run()
 
     reader.run()
     wait_for("receipt-19", state="failed")
@@ -100,12 +117,17 @@ def test_a_task_survives_a_crash_is_replayed_and_resumes_after_a_signal(reader):
     assert "in send_receipt" in failure
     reader.run()
     wait_for("receipt-19", state="done")
-    assert reader.run() == "Thank you for order 19.\n"
+    assert (reader.folder / "receipt-19.txt").read_text() == "Thank you for order 19.\n"
 
-    reader.save()
+    reader.save_and_wait_for_reload()
     reader.run()
     wait_for("fulfil-20", waits_for="wait_for:approved")
     assert "suspended" in reader.run()
     wait_for("fulfil-20", state="done")
     assert reader.run() == "charged 20\nshipped 20, approved by support\n"
+
+    reader.save_and_wait_for_reload()
+    reader.run()
+    wait_until(lambda: "refunded" in (reader.folder / "ledger.txt").read_text(), 60, "the event's task has run")
+    reader.run()
     assert reader.blocks == []
