@@ -1,11 +1,14 @@
 """Which broker URL is used, and how its options reach Celery."""
 
+from contextlib import nullcontext
+
 import pytest
 import redis
 from celery import Celery
 
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import load_settings
+from outbox_core.worker.celery import broker
 from outbox_core.worker.celery.broker import RETRY_SETTINGS, connection_settings, consumed_queues, missing_settings
 from tasks.app import app
 from tasks.broker import broker_settings
@@ -72,3 +75,20 @@ def test_disabled_retries_and_sentinel_options_without_timeouts_are_named():
 def test_a_broker_that_is_down_is_reported_without_remote_control():
     with refusing_port() as port, pytest.raises(redis.ConnectionError):
         consumed_queues(app_with(f"redis://127.0.0.1:{port}", worker_enable_remote_control=False))
+
+
+@pytest.mark.parametrize(
+    ("kombu", "redis", "scheme", "is_refused"),
+    [
+        ("5.7.0", "5.3.1", "redis", True),
+        ("5.7.0rc1", "6.0.0", "sentinel", True),
+        ("5.7.0", "6.1.0", "redis", False),
+        ("5.6.2", "5.3.1", "redis", False),
+        ("5.7.0", "5.3.1", "amqp", False),
+    ],
+)
+def test_a_redis_client_that_kombu_refuses_is_reported(monkeypatch, kombu, redis, scheme, is_refused):
+    monkeypatch.setattr(broker, "version", {"kombu": kombu, "redis": redis}.get)
+    refusal = pytest.raises(ConfigurationError, match=f"cannot use redis-py {redis}; run")
+    with refusal if is_refused else nullcontext():
+        broker.require_client(app_with(f"{scheme}://unused"))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import ssl
+from importlib.metadata import PackageNotFoundError, version
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
@@ -40,6 +42,27 @@ def connection_settings(url: str) -> dict[str, Any]:
 def is_redis(connection: Any) -> bool:
     """Return whether a connection is to Redis, directly or through Sentinel. This does not connect."""
     return bool(connection.get_transport_cls().driver_type == "redis")
+
+
+def require_client(app: Any) -> None:
+    """Raise ConfigurationError if the broker is Redis, and the installed kombu refuses the installed redis-py.
+
+    Package metadata cannot exclude only this pair, and kombu's extra would also exclude pairs that work.
+    """
+    try:
+        kombu = version("kombu")
+        redis = version("redis")
+    except PackageNotFoundError:
+        return
+    if _release(kombu) >= (5, 7) and _release(redis) < (6, 1) and is_redis(app.connection_for_read()):
+        raise ConfigurationError(
+            f"kombu {kombu} cannot use redis-py {redis}; "
+            "run `pip install 'redis>=6.4'`, or `pip install 'celery<5.7' 'kombu<5.7'`"
+        )
+
+
+def _release(text: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", text)[:2]))
 
 
 def check_writable(connection: Any) -> None:

@@ -37,7 +37,7 @@ from outbox_core.tasks.sending.selection import (
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.task import DurableTask, is_in_memory
 from outbox_core.worker.celery.beat import has_tick_queue, register_tasks, tick_queue, ticks
-from outbox_core.worker.celery.broker import consumed_queues, missing_settings
+from outbox_core.worker.celery.broker import consumed_queues, missing_settings, require_client
 from outbox_core.worker.celery.scope import task_scope
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def install(
     configuration. `settings` defaults to the OUTBOX_* variables. `durable` holds the names or patterns, such as
     "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of
     `beat_schedule` instead of beat. Each process enters `lifespan` before its first async task, which finds what it
-    yields in `self.lifespan`. Raises ConfigurationError.
+    yields in `self.lifespan`. If the process has no default app, this one becomes it. Raises ConfigurationError.
     """
     if not isinstance(app, Celery):
         raise ConfigurationError(f"install() takes a Celery app, not {app!r:.80}")
@@ -237,8 +237,9 @@ class Installation:
     def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
         """Return the queues that no worker consumes, also checking the outbox's `own` if asked.
 
-        Returns None without remote control. Raises UnreachableError.
+        Returns None without remote control. Raises UnreachableError or ConfigurationError.
         """
+        require_client(self.app)
         try:
             consumed = consumed_queues(self.app)
         except Exception as error:  # Each transport has its own errors.
@@ -287,6 +288,7 @@ class Installation:
 
         if worker.app is not self.app or is_in_memory(self.app):
             return
+        require_client(self.app)
         hide_own_tasks(worker)
         free_locks_after_fork()
         self.tasks.share_shutdown()
