@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from examples.demo.ledger import Ledger
 from tests.deliveries import EXAMPLES, delivery_files
 
 pytestmark = pytest.mark.long
@@ -51,30 +52,25 @@ def play_once(folder: Path, **settings: str) -> subprocess.CompletedProcess[str]
         capture_output=True,
         text=True,
         check=False,
-        timeout=110,
+        timeout=280,
     )
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(150)
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("source", delivery_files(), ids=lambda path: path.parent.name)
 def test_the_demo_settles_every_delivery_and_leaves_nothing(source: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="demo-test-") as name:
         folder = Path(name)
         done = play(folder, **({} if source == EXAMPLES else {"DEMO_INPUT": str(source)}))
         assert done.returncode == 0, done.stdout + done.stderr
-        assert len(re.findall(r" ok$", done.stdout, re.MULTILINE)) == 12
-        assert "the one-shot 'go' is spent" in done.stdout
-        assert "20 mirrored, none launched; 1 move posted" in done.stdout
-        assert "0 effects live" in done.stdout
-        verdict = r"^all (\d+) events and (\d+) effects are settled as expected$"
-        ((events, effects),) = re.findall(verdict, done.stdout, re.MULTILINE)
-        if source == EXAMPLES:
-            took = re.findall(r"(\d+) (?:deliveries became events|were duplicates|concern no card)", done.stdout)
-            assert sum(map(int, took)) == 26
-            # Whether the deleted card's events are drained before it is gone is a matter of moments.
-            assert abs(int(effects) - 80) <= 5
-            assert int(events) > 26
+        assert "Lost: 0. Repeated: 0. Unexpected: 0." in done.stdout
+        assert "Runs of the task: 1. Labels left: urgent." in done.stdout
+        assert "rolled back: 0." in done.stdout
+        assert re.search(r"interrupted and started again: [12]\.", done.stdout)
+        counts = dict(re.findall(r"^   ([\w-]+) +(\d+) +\2 +0 +0 +0$", done.stdout, re.MULTILINE))
+        notifications = int(counts.pop("notifications"))
+        assert notifications == 7 if source == EXAMPLES else notifications > 0
+        assert counts == {"one-shots": "1", "payments": "21", "receipts": "21", "deletions": "1"}
         assert of_this_demo(folder) == []
         assert list(folder.iterdir()) == []
 
@@ -95,15 +91,14 @@ def test_a_demo_that_is_cut_short_leaves_no_folder_and_no_process(end: str) -> N
             if demo.stdout is None or demo.stderr is None:
                 raise AssertionError("no pipes")
             first = demo.stdout.readline()
-            assert first.startswith("The stack runs"), first + demo.stderr.read()
+            assert first.startswith("Flower's Outbox tab"), first + demo.stderr.read()
             if end == "SIGTERM":
                 demo.send_signal(signal.SIGTERM)
             else:
                 demo.stdout.close()
             said = demo.stderr.read()
             code = demo.wait(timeout=60)
-        told = [line for line in said.splitlines() if not line.startswith("waiting for running bots")]
-        assert (code, told) == ((130, ["demo: stopped"]) if end == "SIGTERM" else (141, []))
+        assert (code, said.splitlines()) == ((130, ["demo: stopped"]) if end == "SIGTERM" else (141, []))
         assert of_this_demo(Path(name)) == []
         assert list(Path(name).iterdir()) == []
 
@@ -126,3 +121,12 @@ def test_bad_deliveries_end_the_demo_before_anything_starts(tmp_path: Path, text
     assert (done.returncode, done.stdout) == (2, "")
     assert len(done.stderr.splitlines()) == 1
     assert done.stderr.startswith("demo: ")
+
+
+def test_the_ledger_reports_lost_repeated_and_unexpected_work(mongo_harness, capsys):
+    entries = mongo_harness.store.database["ledger"]
+    entries.insert_many({"kind": "payments", "key": key} for key in "aaaaz")
+    ledger = Ledger(entries)
+    ledger.expected["payments"].update("abc")
+    assert not ledger.report()
+    assert "Lost: 2. Repeated: 3. Unexpected: 1." in capsys.readouterr().out

@@ -11,7 +11,7 @@ from pymongo import MongoClient
 
 import examples.bots
 import examples.projectors
-from examples.demo_target import Target
+from tests.manual.target import Target
 from outbox_core import Run
 from outbox_core.boards.projectors import Projection
 from outbox_core.effects.model import Attributes, Snapshot

@@ -1,4 +1,4 @@
-"""The HTTP server that the demo's bots call."""
+"""The HTTP server that the example projector calls."""
 
 from __future__ import annotations
 
@@ -12,23 +12,15 @@ if TYPE_CHECKING:
 
 
 class Target:
-    """Simulates failures by path.
-
-    /flaky returns 503 once per Idempotency-Key, /gone returns 410, /later returns 503 until `bring_up` is called, and
-    /never always returns 503.
-    """
+    """/flaky returns 503 once per Idempotency-Key, and /gone returns 410."""
 
     def __init__(self) -> None:
         self.posts: Counter[tuple[str, str]] = Counter()
         self._lock = threading.Lock()
-        self._up = False
         target = self
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
-
-            def do_GET(self) -> None:
-                self._respond(target.status(self.path))
 
             def do_POST(self) -> None:
                 self.rfile.read(int(self.headers.get("Content-Length", 0)))
@@ -58,15 +50,8 @@ class Target:
     def url(self, path: str) -> str:
         return f"http://127.0.0.1:{self._server.server_address[1]}{path}"
 
-    def bring_up(self) -> None:
-        """Make /later return 200."""
-        self._up = True
-
-    def status(self, path: str) -> int:
-        return {"/gone": 410, "/never": 503, "/later": 200 if self._up else 503}.get(path, 200)
-
     def posted(self, path: str, key: str) -> int:
         with self._lock:
             self.posts[path, key] += 1
             first = self.posts[path, key] == 1
-        return 503 if path == "/flaky" and first else self.status(path)
+        return 503 if path == "/flaky" and first else {"/gone": 410}.get(path, 200)
