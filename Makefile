@@ -3,7 +3,8 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-guarantees soak test-deploy chaos mutants bench bench-quick lint format lock
+.PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-guarantees soak test-deploy
+.PHONY: test-containers chaos mutants bench bench-quick docs screenshots dist lint format lock
 .DELETE_ON_ERROR:
 
 # Without bytecode each of the hundreds of processes that tests start would recompile every module.
@@ -89,6 +90,10 @@ soak: servers postgres
 test-deploy: servers
 	$(BIN)/pytest -n 2 --dist worksteal tests/deploy
 
+# Builds the image, and runs the services of compose.yaml with Docker or podman. See docs/how-to/containers.md.
+test-containers: servers
+	$(BIN)/pytest -v tests/containers/check_compose.py
+
 # Applies each deliberate fault to a copy of the tree and reports those that no test detects.
 mutants: servers postgres
 	$(BIN)/pytest -q tests/mutants/check_catalogue.py
@@ -111,6 +116,19 @@ bench: $(READY)
 # Small sizes: checks the command counts and that every case runs.
 bench-quick: $(READY)
 	$(BENCH) --quick
+
+# Builds the manual in site/. A broken link fails the build.
+docs: $(READY)
+	$(BIN)/zensical build --clean --strict
+
+# Rewrites docs/images from a sample application. Needs chromium.
+screenshots: servers
+	$(BIN)/python -m tests.manual.screenshots
+
+# Builds the sdist and the wheel in dist/, and checks them.
+dist: $(READY)
+	$(BIN)/hatchling build --clean
+	$(BIN)/twine check --strict dist/*
 
 lint: $(READY)
 	$(BIN)/ruff check

@@ -1,6 +1,7 @@
 # syntax=docker/dockerfile:1
 # The application image. It contains no database or broker, and runs as a non-root user.
-FROM python:3.13-slim AS build
+ARG BASE_IMAGE=python:3.13-slim
+FROM ${BASE_IMAGE} AS build
 WORKDIR /src
 RUN python -m venv /opt/outbox
 ENV PATH=/opt/outbox/bin:$PATH
@@ -11,7 +12,7 @@ COPY outbox_core outbox_core
 COPY tasks tasks
 RUN pip install --no-cache-dir --no-deps .
 
-FROM python:3.13-slim
+FROM ${BASE_IMAGE}
 RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin outbox
 COPY --from=build /opt/outbox /opt/outbox
 # Build your own image from this one, and copy your code here. See docs/how-to/containers.md.

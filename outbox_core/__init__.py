@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from outbox_core.errors import LimitNotFoundError as LimitNotFoundError
     from outbox_core.errors import OutboxError as OutboxError
     from outbox_core.errors import RetryLater as RetryLater
+    from outbox_core.errors import RetryLaterExceededError as RetryLaterExceededError
     from outbox_core.errors import RowNotFoundError as RowNotFoundError
     from outbox_core.errors import ScheduleNotFoundError as ScheduleNotFoundError
     from outbox_core.errors import StepTimeoutError as StepTimeoutError
@@ -93,7 +94,7 @@ _EXPORTS = {
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
     "DefinitiveError EffectNotFoundError InvalidInputError LimitNotFoundError OutboxError RetryLater "
     "RowNotFoundError ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError "
-    "UnclearCommitError",
+    "RetryLaterExceededError UnclearCommitError",
     "events.append": "Appended",
     "events.bots": "Run",
     "events.drain": "DrainReport",

@@ -35,7 +35,7 @@ _HELP = {
     TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nAdd --state running to leave the others.",
     TaskAction.MOVE: "Move waiting and failed tasks to another queue.\n\nThey keep their times, order and limits.",
     TaskAction.ERASE: "Remove the data of tasks that have ended.\n\nTheir arguments, results, steps, signals, errors "
-    "and logs are removed, and their ids are kept. Failed ones can no longer be retried. It needs ids or a filter.",
+    "and logs are removed, and their ids are kept. Failed ones can no longer be retried. It refuses --all.",
 }
 _SHARED_HELP = """
 

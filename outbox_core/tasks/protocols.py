@@ -29,7 +29,8 @@ class TaskResult(Protocol[_Value_co]):
     def state(self) -> str: ...
 
     @property
-    def duplicate(self) -> bool | None: ...
+    def duplicate(self) -> bool | None:
+        """Whether an earlier call took its place. None if that is not known yet, as in a batch or canvas."""
 
     def get(self, timeout: float | None = None, **options: Any) -> _Value_co: ...
 

@@ -15,7 +15,6 @@ from outbox_core.common.limits import Limits, parse_duration
 from outbox_core.effects.states import diagram
 from outbox_core.settings import Settings, parse_count, variable_names
 from outbox_core.stores.mongo.schema import STEPS
-from outbox_core.testing import OutboxTest
 from tasks.app import app
 
 ROOT = Path(__file__).parents[2]
@@ -84,7 +83,7 @@ def test_every_command_of_ours_that_a_document_shows_exists(document: Path) -> N
 
 
 def test_the_app_called_tasks_is_named_only_in_the_section_on_the_ready_made_app() -> None:
-    section = (ROOT / "docs/events/events.md").read_text("utf-8").partition("## The ready-made app")[2]
+    section = (ROOT / "docs/events/bots.md").read_text("utf-8").partition("## The ready-made app")[2]
     manual = "\n".join(
         (ROOT / document).read_text("utf-8") for document in DOCUMENTS if document.name != "GUARANTEES.md"
     )
@@ -120,13 +119,16 @@ def test_every_link_leads_to_a_file_and_heading(document: Path) -> None:
     assert broken == []
 
 
-def test_the_api_reference_names_every_export_and_method() -> None:
-    """The members that only workers and commands call are listed for contributors."""
+def test_the_api_reference_has_every_export() -> None:
+    """The names that only workers and commands use are listed for contributors."""
     internal = prose(ROOT / "CONTRIBUTING.md").partition("## Compatibility and style")[2].partition("\n## ")[0]
-    pages = [prose(ROOT / "docs/reference" / name) for name in ("python-api.md", "events-api.md")]
-    documented = set(re.findall(r"`(?:@|Outbox\.)?(\w+)", "\n".join([*pages, internal])))
-    names = {*outbox_core.__all__, *dir(outbox_core.Outbox), *dir(OutboxTest)}
-    assert {name for name in names if not name.startswith("_")} <= documented
+    documented = {*re.findall(r"^::: outbox_core\.(\w+)$", TEXT, re.MULTILINE), *re.findall(r"`(\w+)", internal)}
+    assert set(outbox_core.__all__) <= documented
+
+
+def test_every_page_is_in_the_menu_of_the_site() -> None:
+    menu = re.findall(r"[\w/-]+\.md", (ROOT / "mkdocs.yml").read_text("utf-8").partition("\nnav:")[2])
+    assert {ROOT / "docs" / name for name in menu} == set(ROOT.glob("docs/**/*.md"))
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=str)

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
 import tomllib
 from itertools import chain
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
@@ -39,3 +43,9 @@ def test_every_direct_dependency_is_locked_and_has_a_lowest_version() -> None:
 def test_the_packages_are_marked_as_typed() -> None:
     assert (ROOT / "outbox_core" / "py.typed").is_file()
     assert (ROOT / "tasks" / "py.typed").is_file()
+
+
+@pytest.mark.skipif(shutil.which("actionlint") is None, reason="actionlint is not installed")
+def test_the_workflows_are_valid() -> None:
+    done = subprocess.run([shutil.which("actionlint")], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -53,7 +53,7 @@ def expanded(text, variables):
         return match["default"] if given is None or (match["colon"] and not given) else given
 
     text = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], str(text))
-    return re.sub(r"\$\{(?P<name>\w+)(?P<colon>:?)-(?P<default>[^}]*)\}", value, text)
+    return re.sub(r"\$\{(?P<name>\w+)(?P<colon>:?)[-?](?P<default>[^}]*)\}", value, text)
 
 
 def example_variables():

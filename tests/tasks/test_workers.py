@@ -249,7 +249,8 @@ def test_the_readme_example(deploy):
     dev = run_dev(shop, "shop", shop.folder)
     subprocess.run([sys.executable, "order.py"], cwd=shop.folder, env=shop.environment, check=True)
     (order,) = shop.database["orders"].find()
-    wait_until(lambda: f"Receipt for order {order['_id']}" in (shop.folder / "dev/logs/worker.log").read_text())
+    lines = (f"Charged order {order['_id']}", "Receipt for ann@example.com")
+    wait_until(lambda: all(line in (shop.folder / "dev/logs/worker.log").read_text() for line in lines))
     dev.stop()
 
 

@@ -111,7 +111,8 @@ class TaskOperatorMethods(OperatorMethods):
         """Return the stored tasks, and the runs of the last `minutes` (at most a day), by name and by queue.
 
         `tenant` restricts the counts of stored tasks. The figures of runs always cover all tenants.
-        `all_work` adds bots, projections and the counts `by_tenant`.
+        `all_work` adds bots, projections and the counts `by_tenant`. Percentiles are within 12%, and counts are lower
+        bounds unless `exact`.
         """
         from outbox_core.operations.tasks.summary import task_summary
 

@@ -1,0 +1,90 @@
+# The manual's site, which `make docs` builds with Zensical.
+site_name: effect-outbox
+
+theme:
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+
+markdown_extensions:
+  - tables
+  - toc: {permalink: true}
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            heading_level: 3
+            inherited_members: true
+            members_order: alphabetical
+            separate_signature: true
+            show_bases: true
+            show_if_no_docstring: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            # Only workers and commands use these. CONTRIBUTING.md lists them.
+            filters:
+              - "!^_|^outbox_|^start_strategy$"
+              - "!^(store|postgres|lifecycle|is_lifecycle_known|main_database|databases|runtime|finder|tasks)$"
+              - "!^(require_.*schema|blocking_schema|flush_.*|redirected|reload_settings|watch_lifecycle|hint)$"
+              - "!^(drain_tenant|run_.*(slice|turn)|poll_consumer|enqueue.*|.*_tick)$"
+              - "!^(wake_consumers|repair_undrained|prune_more)$"
+
+nav:
+  - Start: [index.md, tutorial.md, guarantees.md, comparison.md, benchmarks.md, glossary.md]
+  - Adopt: [how-to/migrate.md, how-to/django.md, how-to/transactions.md, how-to/testing.md]
+  - Write tasks:
+      - how-to/tasks.md
+      - how-to/async.md
+      - how-to/batches.md
+      - how-to/canvas.md
+      - how-to/steps.md
+      - how-to/flow-control.md
+      - how-to/periodic.md
+  - Events:
+      - events/tasks.md
+      - events/operate.md
+      - events/webhooks.md
+      - events/boards.md
+      - events/lifecycle.md
+      - events/postgres.md
+      - events/bots.md
+  - Deploy:
+      - how-to/production.md
+      - how-to/containers.md
+      - security.md
+      - how-to/backup.md
+      - how-to/change.md
+      - how-to/retention.md
+      - upgrading.md
+      - changelog.md
+  - Operate: [how-to/operate.md, how-to/troubleshoot.md, how-to/monitor.md, runbook.md]
+  - Reference:
+      - reference/tasks.md
+      - reference/transactions.md
+      - reference/batches.md
+      - reference/steps.md
+      - reference/flow-control.md
+      - reference/periodic.md
+      - reference/events.md
+      - reference/observers.md
+      - reference/deployment.md
+      - reference/operating.md
+      - reference/python-api.md
+      - reference/events-api.md
+      - reference/cli.md
+      - reference/settings.md
+      - reference/metrics.md
+      - reference/data.md
+      - reference/embedded-servers.md
+      - architecture.md

@@ -1,0 +1,61 @@
+"""The application in the manual's screenshots. As a program, it places orders for two tenants."""
+
+import time
+
+from celery import Celery
+
+from outbox_core import Match, install
+from tests.waiting import wait_until
+
+app = Celery("shop", backend="outbox")
+app.conf.task_routes = {"shop.send_*": {"queue": "mail"}}
+outbox = install(app, durable=["shop.*"])
+PLACED = Match(types=["order.placed"])
+
+
+@app.task(name="shop.charge_card")
+def charge_card(order, amount):
+    time.sleep(0.05 + order % 7 / 30)
+    if order % 40 == 29:
+        raise TimeoutError(f"the payment gateway did not answer for order {order}")
+    return {"payment": f"pay-{order}", "amount": amount}
+
+
+@app.task(name="shop.send_receipt", on=PLACED)
+def send_receipt(_event):
+    time.sleep(0.03)
+
+
+@app.task(name="shop.sync_crm", bind=True, on=PLACED)
+def sync_crm(self, event):
+    if event["data"]["order"] % 22 == 0:
+        raise self.retry(exc=ConnectionError("the CRM answered 503"), countdown=1_800)
+
+
+@app.task(name="shop.send_reminder", on=Match(types=["cart.left"]))
+def send_reminder(order):
+    return order
+
+
+@app.task(name="shop.fulfil", bind=True)
+def fulfil(self, order):
+    self.step.run("pick", time.sleep, 0.8)
+    self.step.sleep("cool-off", 2)
+    self.step.call("charge", charge_card.s(order, 40))
+    self.step.wait_for("packed")
+    self.step.run("ship", time.sleep, 0.6)
+    return "shipped"
+
+
+if __name__ == "__main__":
+    for order in (17, 18, 19):
+        fulfil.apply_async((order,), task_id=f"fulfil-{order}", tenant="acme")
+    for order in range(101, 221):
+        tenant = "acme" if order % 3 else "globex"
+        charge_card.apply_async((order, 25), tenant=tenant)
+        send_reminder.apply_async((order,), countdown=86_400, tenant=tenant)
+        outbox.publish("order.placed", {"order": order}, subject=order, event_id=f"order-{order}", tenant=tenant)
+        if order == 125:
+            outbox.signal("fulfil-17", "packed", "warehouse", tenant="acme")
+        time.sleep(0.2)
+    wait_until(lambda: outbox.task_summary().total.succeeded == 356, 120, "the workers' figures")

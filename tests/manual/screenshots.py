@@ -1,0 +1,56 @@
+"""`make screenshots`: run a sample shop, and save the pages of Flower that the manual shows."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from playwright.sync_api import expect, sync_playwright
+
+from outbox_core.cli.opening import apply_schema
+from outbox_core.dev.celery_programs import HostApp
+from outbox_core.dev.stack import Stack
+
+IMAGES = Path(__file__).parents[2] / "docs/images"
+APP = HostApp("tests.manual.pictured_shop", queues=("celery", "mail"), redis_results=False)
+PAGES = {
+    "overview": ("outbox", "shop.fulfil"),
+    "tasks": ("outbox/tasks?search=order=109", "shop.charge_card"),
+    "errors": ("outbox/errors", "TimeoutError"),
+    "workflow": ("outbox/task?id=fulfil-17", "packed"),
+    "event": ("outbox/event?tenant=acme&id=order-110", "shop.send_receipt"),
+}
+"""Each image's path, and a text that its page has once it is complete."""
+
+MAX_HEIGHT = 1_100
+
+
+def save_pages(chromium, url):
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium) as browser:
+        page = browser.new_page(base_url=url, viewport={"width": 1_200, "height": 400})
+        for name, (path, text) in PAGES.items():
+            page.goto(path)
+            expect(page.locator(".outbox")).to_contain_text(text, timeout=60_000)
+            clip = {"x": 0, "y": 0, "width": 1_200, "height": MAX_HEIGHT}
+            page.screenshot(path=IMAGES / f"{name}.png", full_page=True, clip=clip, animations="disabled")
+
+
+def main():
+    chromium = shutil.which("chromium") or sys.exit("the screenshots need chromium on PATH")
+    for name in [name for name in os.environ if name.startswith(("OUTBOX_", "CELERY_", "FLOWER_"))]:
+        del os.environ[name]
+    os.environ["CELERY_WORKER_HOSTNAME"] = "worker@shop"
+    with tempfile.TemporaryDirectory() as folder:
+        stack = Stack(Path(folder), workers=4, app=APP)
+        stack.start(before_programs=apply_schema)
+        try:
+            subprocess.run([sys.executable, "-m", APP.name], env={**os.environ, **stack.client_environment}, check=True)
+            save_pages(chromium, stack.flower_url)
+        finally:
+            stack.stop()
+
+
+if __name__ == "__main__":
+    main()
