@@ -172,6 +172,8 @@ def _print_stack(stack: Stack) -> None:
         (service.what, service.address, service.pid, service.log and _short(service.log)) for service in stack.places
     ]
     print_table(("service", "details", "pid", "log"), rows, folds=("details", "log"))
+    if inherited := sorted(stack.client_environment.keys() - _to_export(stack).keys()):
+        say(f"\nAnother shell needs the same {', '.join(inherited)} as this one. The values are not saved or shown.")
     exports = _exports(stack)
     if not exports:
         return

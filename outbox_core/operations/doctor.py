@@ -195,6 +195,8 @@ class Doctor:
         """Workers run overdue ticks without beat, once they have connected to the broker."""
         try:
             missing = self._without_workers(())
+        except ConfigurationError as error:
+            return str(error)
         except OutboxError:
             return "restore the broker; a new worker does not run them until it has connected"
         if missing == []:

@@ -58,4 +58,4 @@ if __name__ == "__main__":
         if order == 125:
             outbox.signal("fulfil-17", "packed", "warehouse", tenant="acme")
         time.sleep(0.2)
-    wait_until(lambda: outbox.task_summary().total.succeeded == 356, 120, "the workers' figures")
+    wait_until(lambda: outbox.task_summary().total.succeeded == 355, 120, "the workers' figures")

@@ -24,7 +24,7 @@ PAGES = {
 }
 """Each image's path, and a text that its page has once it is complete."""
 
-MAX_HEIGHT = 1_100
+MAX_HEIGHT = 880
 
 
 def save_pages(chromium, url):

@@ -85,6 +85,7 @@ def test_a_broker_that_is_down_is_reported_without_remote_control():
         ("5.7.0", "6.1.0", "redis", False),
         ("5.6.2", "5.3.1", "redis", False),
         ("5.7.0", "5.3.1", "amqp", False),
+        ("5.7.0", "5.3.1", "redsi", False),
     ],
 )
 def test_a_redis_client_that_kombu_refuses_is_reported(monkeypatch, kombu, redis, scheme, is_refused):

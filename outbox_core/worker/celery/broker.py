@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import ssl
-from importlib.metadata import PackageNotFoundError, version
+from importlib.metadata import version
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
@@ -52,9 +52,10 @@ def require_client(app: Any) -> None:
     try:
         kombu = version("kombu")
         redis = version("redis")
-    except PackageNotFoundError:
+        is_refused = _release(kombu) >= (5, 7) and _release(redis) < (6, 1) and is_redis(app.connection_for_read())
+    except (ImportError, KeyError, ValueError):  # Connecting reports a missing package or an invalid URL.
         return
-    if _release(kombu) >= (5, 7) and _release(redis) < (6, 1) and is_redis(app.connection_for_read()):
+    if is_refused:
         raise ConfigurationError(
             f"kombu {kombu} cannot use redis-py {redis}; "
             "run `pip install 'redis>=6.4'`, or `pip install 'celery<5.7' 'kombu<5.7'`"

@@ -396,7 +396,10 @@ class Installation:
     def _watch_beat(self, beat: Any) -> None:
         from outbox_core.worker.celery.health import HealthFile
 
-        if beat.app is self.app and self.settings.health_file and not self.in_worker:
+        if beat.app is not self.app:
+            return
+        require_client(self.app)
+        if self.settings.health_file and not self.in_worker:
             HealthFile(self.app, self.settings).watch_beat(beat.scheduler)
 
     def _flush(self, _sender: object) -> None:

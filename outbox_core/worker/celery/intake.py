@@ -90,7 +90,7 @@ class Intake:
         """`problems` is empty after an error of the store, and None if the pool's process has ended."""
         self._crashes = self._crashes + 1 if problems is None and not self._pool.is_stopping() else 0
         if self._crashes > _MAX_CRASHES:
-            problems = ["its key function does not return"]
+            problems = ["each attempt has failed or ended its process"]
             self._crashes = 0
         if not problems:
             retry = threading.Timer(POLL_S, self._submit)  # Celery clears its own timer when it loses the broker.

@@ -19,7 +19,7 @@ from celery.utils.log import current_process_index
 from outbox_core.common.django_threads import closing_connections
 from outbox_core.effects.cancellation import current_cancellation
 from outbox_core.effects.running import assigned
-from outbox_core.errors import OutboxError, TransientError
+from outbox_core.errors import ConfigurationError, OutboxError, TransientError
 from outbox_core.events.drain import drain_group
 from outbox_core.tasks.running.handler import Exchange, current_exchange
 from outbox_core.tasks.sending.received import Received, store_received
@@ -55,7 +55,7 @@ def _poll_consumer(outbox: WorkerMethods, tenant_id: str, consumer_id: str) -> o
 def _store_messages(outbox: Any, messages: Sequence[Received]) -> object:
     try:
         return closing_connections(partial(store_received, outbox.tasks.app, messages))
-    except TransientError as error:
+    except (TransientError, ConfigurationError) as error:
         _logger.warning("messages wait in the broker, because they cannot be stored: %s", error)
         return []
 
