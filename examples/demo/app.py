@@ -7,7 +7,8 @@ from typing import Any
 from celery import Celery
 from pymongo import MongoClient
 
-from outbox_core import DurableTask, Match, OutboxTransaction, install
+from outbox_core import DurableTask, Match, install
+from outbox_core.events.bots import BotTransaction
 
 TENANT = "demo"
 ACTIONS = ("opened", "closed", "submitted")
@@ -18,7 +19,7 @@ client = MongoClient[Any](outbox.settings.mongo_url.get_secret_value(), connect=
 database = client[outbox.settings.mongo_db]
 
 
-def record(transaction: OutboxTransaction, kind: str, key: str) -> None:
+def record(transaction: BotTransaction, kind: str, key: str) -> None:
     """The ledger has no unique index, so work that is committed twice has two entries."""
     entry = {"kind": kind, "key": key, "process": os.getpid()}
     transaction.database["ledger"].insert_one(entry, session=transaction.session)

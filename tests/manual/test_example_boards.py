@@ -11,13 +11,13 @@ from pymongo import MongoClient
 
 import examples.bots
 import examples.projectors
-from tests.manual.target import Target
 from outbox_core import Run
 from outbox_core.boards.projectors import Projection
 from outbox_core.effects.model import Attributes, Snapshot
 from outbox_core.events.model import Event
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Match, Subscription
+from tests.manual.target import Target
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -122,6 +122,14 @@ def test_a_chords_body_is_called_in_the_context_of_its_members_headers(flows, ne
     assert seen == [("acme", nested)]
 
 
+def test_an_unpickled_chord_is_stored_for_the_current_app(flows, monkeypatch):
+    monkeypatch.setattr("celery._state._tls.current_app", flows.app)
+    pickled = pickle.dumps(chord([flows.value.si(1), flows.value.si(2)], flows.total.s()))
+    pickle.loads(pickled).delay()  # noqa: S301
+    flows.work()
+    assert flows.ran("total") == [[1, 2]]
+
+
 def test_a_pickled_chord_can_be_the_body_of_another(flows, monkeypatch):
     app = flows.app
     app.conf.update(accept_content=["pickle"], task_serializer="pickle")
