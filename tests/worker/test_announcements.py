@@ -231,6 +231,8 @@ def test_the_tasks_of_a_paused_tenant_cost_an_idle_worker_no_claim(mongo_harness
     pause_work(mongo_harness.store, mongo_harness.runtime({}), tenant, request("pause"))
     mongo_harness.store.tenant("acme").effects.enqueue([call(f"t{number}") for number in range(150)])
     worker = Worker(mongo_harness, 2)
+    worker.parts.poller.poll_now()
+    worker.poll()
     worker.claimer.read_messages()
     assert not worker.claimer.planner.due
     resume_work(mongo_harness.store, worker.runtime, tenant, request("resume"))
@@ -323,3 +325,16 @@ def test_an_effect_that_a_killed_drain_had_claimed_is_reclaimed(mongo_harness):
     mongo_harness.advance(mongo_harness.limits.effect_lease)
     run_slice(mongo_harness.acme, worker.runtime)
     assert states(mongo_harness) == [("done", 1)]
+
+
+@pytest.mark.promise("C05")
+def test_the_last_outcomes_and_releases_are_written_after_the_threads_have_stopped(mongo_harness):
+    worker = Worker(mongo_harness, 2)
+    worker.send(call("a"), call("b"))
+    finished, waiting = worker.claimed()
+    job = worker.jobs[0]
+    assert worker.parts.held.start(job)
+    worker.parts.finish(job, run_effect(mongo_harness.store.tenant, worker.runtime, job))
+    worker.parts.flush(5)
+    states = {row["event_id"]: row["state"] for row in mongo_harness.raw("trigger_effects")}
+    assert states == {finished: "done", waiting: "pending"}
