@@ -14,64 +14,48 @@ import signal
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from examples.demo.deliveries import read_deliveries
+from examples.demo.stack import running
 from outbox_core import OutboxError
-from outbox_core.cli.opening import apply_schema
-from outbox_core.dev import Supervisor
-from outbox_core.dev.celery_programs import HostApp, worker
-from outbox_core.dev.stack import Stack
-from outbox_core.dev.supervisor import StopRequested, stop_signals, undisturbed
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from examples.demo.deliveries import Delivery
 
-APP = HostApp("examples.demo.app", queues=("celery",), redis_results=False)
 DEFAULT_INPUT = Path(__file__).parents[1] / "github_deliveries.jsonl"
-SECOND_WORKER = "second@demo"
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def run(folder: Path, deliveries: Sequence[Delivery], *, stay: bool) -> bool:
     """Run the story on a private stack, and return whether it passed."""
     started = time.monotonic()
-    os.environ["TMPDIR"] = str(folder)  # A killed worker leaves temporary files behind.
-    with ExitStack() as cleanup:
-        stack = Stack(folder, app=APP)
-        stack.start(before_programs=apply_schema)
-        cleanup.callback(stack.stop)
-        os.environ.update(stack.client_environment)
-        print(f"Flower's Outbox tab: {stack.flower_url}outbox")
-
-        others = cleanup.enter_context(Supervisor())
-        command = [sys.executable, "-m", "celery", *worker(2, APP.name), f"--hostname={SECOND_WORKER}"]
-        second_worker = others.spawn(SECOND_WORKER, command, log=folder / "logs/second-worker.log")
-        others.spawn("observer", [sys.executable, "-m", "examples.demo.observer"], log=folder / "logs/observer.log")
-
+    with running(folder) as stack:
+        print(f"Flower's Outbox tab: {stack.flower_url}")
         from examples.demo import app, story  # noqa: PLC0415 - they read the servers' addresses
 
-        cleanup.enter_context(closing(app.outbox))
-        cleanup.enter_context(app.client)
-        passed = story.run(deliveries, second_worker)
+        with closing(app.outbox), app.client:
+            passed = story.run(deliveries, stack.second_worker)
         print(f"Finished in {time.monotonic() - started:.0f} s.")
         if stay:
-            keep_running(stack)
+            with suppress(KeyboardInterrupt):
+                print(f"\nTo inspect the results, open {stack.flower_url} or run:\n")
+                print(f"export OUTBOX_MONGO_URL='{os.environ['OUTBOX_MONGO_URL']}'")
+                print(f"{Path(sys.executable).with_name('outbox')} tasks list\n\nPress Ctrl-C to stop.")
+                while True:
+                    time.sleep(1)
     return passed
 
 
-def keep_running(stack: Stack) -> None:
-    with suppress(StopRequested):
-        print(f"\nTo inspect the results, open {stack.flower_url}outbox or run:\n")
-        for name, value in stack.environment.items():
-            print(f"export {name}='{value}'")
-        print(f"{Path(sys.executable).with_name('outbox')} tasks list\n\nPress Ctrl-C to stop.")
-        while True:
-            time.sleep(0.5)
-            stack.tend()
+def stop(*_: object) -> None:
+    """Further signals must not interrupt the clean-up."""
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    raise KeyboardInterrupt
 
 
 def report(message: object) -> None:
@@ -92,7 +76,7 @@ def main() -> int:
         deliveries = read_deliveries(Path(os.environ.get("DEMO_INPUT") or DEFAULT_INPUT))
         folder = Path(tempfile.mkdtemp(prefix="outbox-demo-"))
         code = 0 if run(folder, deliveries, stay=mode == "stay") else 1
-    except StopRequested:
+    except KeyboardInterrupt:
         code = 128 + signal.SIGINT
         report("stopped")
     except BrokenPipeError:
@@ -105,12 +89,12 @@ def main() -> int:
         if folder and code == 1:
             report(f"the logs are in {folder}")
         elif folder:
-            with undisturbed():
-                shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(folder, ignore_errors=True)
     return code
 
 
 if __name__ == "__main__":
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    with stop_signals():
-        sys.exit(main())
+    for stop_signal in STOP_SIGNALS:
+        signal.signal(stop_signal, stop)
+    sys.exit(main())

@@ -7,7 +7,7 @@ from outbox_core import LifecycleConsumer, Observation, observer
 @observer("search-index", start="beginning", transactional=True)
 def remove_from_index(observation: Observation) -> None:
     if observation.transaction:
-        record(observation.transaction, "deletions", observation.event.task_id)
+        record(observation.transaction.session, "deletions", observation.event.task_id)
 
 
 if __name__ == "__main__":

@@ -34,7 +34,6 @@ def run(deliveries: Sequence[Delivery], second_worker: Process) -> bool:
     outbox.subscribe(
         TENANT, "deploys", deploy, args_var="event", sources=["board"], labels=["go"], consume_labels=["go"]
     )
-    wait_until(lambda: sum(worker.alive for worker in outbox.workers()) > 1, "both workers")
     print("Two workers, beat and Flower are running, with default settings.")
     try:
         receive(deliveries)

@@ -33,7 +33,7 @@ def test_a_short_cycle_in_one_package_is_allowed():
         "from celery import Task\nTask.replace = None",
         "import billiard.pool\nbilliard.pool.LIMIT = 1",
         "pool.flush = partial(keep, pool.flush)",
-        "from celery.backends.base import Backend\nclass Own(Backend):\n    def _fail_chain(self): ...",
+        "from celery.backends.base import Backend\nclass Own(Backend):\n    def _get_result_meta(self): ...",
     ],
 )
 def test_a_private_name_or_patch_is_reported(code):

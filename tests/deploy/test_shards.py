@@ -133,8 +133,8 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
     assert [one["command"] for one in touched(own) if one.get("planSummary") == "IXSCAN { tenant_id: 1 }"] == []
     # The worker may still be following up the last effects of "a", on that one's shard.
     only_for_a = re.compile(r"'tenant_id': ('a'|{'\$in': \['a'\]})")
-    commands = [one["command"] for one in touched(other) if not only_for_a.search(str(one["command"]))]
-    assert [one for one in commands if not reads_declarations(one)] == []
+    commands = [one.get("originatingCommand", one["command"]) for one in touched(other)]
+    assert [one for one in commands if not (only_for_a.search(str(one)) or reads_declarations(one))] == []
 
 
 def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_only_its_task(site, shards):

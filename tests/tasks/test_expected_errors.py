@@ -4,6 +4,7 @@ import pytest
 from celery import chord
 from celery.exceptions import ChordError
 
+from outbox_core import DurableTask
 from tests.tasks.test_canvas import OPERATOR
 from tests.workflows.test_retries import state
 
@@ -60,3 +61,14 @@ def test_retries_come_first_and_other_errors_are_still_dead_letters(flows):
     broken = flows._task("broken", lambda _: 1 / 0, **options).delay()
     flows.work()
     assert (state(flows, retried.id), flows.row(retried)["retries"], state(flows, broken.id)) == ("raised", 2, "failed")
+
+
+@pytest.mark.parametrize(("typing", "state"), [(True, "pending"), (False, "failed")])
+def test_wrong_arguments_wait_for_other_workers_only_if_callers_check_them(app, kit, typing, state):
+    @app.task(name="shop.welcome", base=DurableTask, typing=typing, shared=False)
+    def welcome(user): ...
+
+    app.outbox_installation.tasks.has_other_workers = True
+    app.send_task("shop.welcome", ["ann"], {"language": "de"})
+    kit.drain_and_run_all()
+    assert [effect.state for effect in kit.effects()] == [state]

@@ -419,7 +419,8 @@ class Attempt:
         """Return the delay that an exception stands for. During a deploy, another worker may accept a new argument."""
         if isinstance(error, RetryLater):
             return error
-        if not isinstance(error, TypeError) or self.is_batched or not self._worker.has_other_workers:
+        # Without `typing`, as for a batch, no caller has checked the arguments against another version of the task.
+        if not isinstance(error, TypeError) or not self.task.typing or not self._worker.has_other_workers:
             return None
         run = self.run
         waited = run.now() - (run.effect.waiting_since or run.now())
