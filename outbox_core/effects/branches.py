@@ -105,6 +105,9 @@ def _is_left_by_gather(task: asyncio.Future[Any]) -> bool:
     """Return whether nothing awaits a task but a `gather` that has ended. Asyncio has no public way to tell."""
     is_gathered = False
     for callback, _context in getattr(task, "_callbacks", None) or ():
+        function = getattr(callback, "func", callback)
+        if getattr(function, "__name__", "") == "_discard_awaited_by":  # Python 3.14 only updates its call graph.
+            continue
         if getattr(callback, "__qualname__", "").startswith("gather."):
             outer = inspect.getclosurevars(callback).nonlocals.get("outer")
             if outer is None or not (outer.done() or _is_left_by_gather(outer)):
@@ -112,7 +115,7 @@ def _is_left_by_gather(task: asyncio.Future[Any]) -> bool:
             is_gathered = True
         elif isinstance(getattr(callback, "__self__", None), asyncio.Task):
             return False
-        elif getattr(getattr(callback, "func", callback), "__module__", "") == asyncio.tasks.__name__:
+        elif getattr(function, "__module__", "") == asyncio.tasks.__name__:
             return False  # `shield`, `wait` or `wait_for`.
     return is_gathered
 
