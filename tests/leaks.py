@@ -93,7 +93,8 @@ def _require_ended(timeout_s):
 
 def _new_threads():
     new = [thread for thread in threading.enumerate() if thread not in _known_threads]
-    return [thread for thread in new if not _waits_for_work(thread) and not _is_closed_monitor(thread)]
+    busy = [thread for thread in new if not _waits_for_work(thread) and not _is_closed_monitor(thread)]
+    return [thread for thread in busy if hasattr(thread, "_target")]  # It loses that if it has ended meanwhile.
 
 
 def _waits_for_work(thread):

@@ -222,6 +222,9 @@ class ActionPage(Page):
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = change(**request, **options, progress=partial(setattr, job, "report"), stopping=job.stopping)
+            if "id" in filters and not (job.report.settled or job.report.taken or job.report.failed):
+                state = self.outbox.task(filters["id"], filters.get("tenant")).task.state
+                return f"0 {_TASKS_DONE[verb]}. Unchanged: the task is {state}."
             reserved = ", or reserved by a worker" if verb == "cancel" else ""
             return _summary(_TASKS_DONE[verb], job.report, taken=f"no longer in that state{reserved}")
 

@@ -218,7 +218,7 @@ def test_flower_shows_steps_as_text_and_does_not_offer_to_run_now(flows, app, mo
     row = flows.row(result)
     with serving(app, **BASIC) as client:
         page = loaded(client, client.build_request("GET", "/outbox/effect", params={"id": row["_id"]}).url)
-        listing = loaded(client, "/outbox/effects")
+        listing = loaded(client, "/outbox/tasks?state=suspended")
         assert "the task is suspended" in submit(client, {"do": "run", "id": row["_id"], "why": "test"})
     expected = ["paid-17", "left-17", "caught ValueError", "with no timeout", ">Cancel<", html.escape(MARKUP)]
     assert [text for text in expected if text not in page] == []
