@@ -157,12 +157,14 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     relay            with PostgreSQL: an unreachable server, a missing table
                      or privilege, or calls that have waited ten seconds
     queues           an unreachable broker, or queues in use without a worker
+    broker client    a redis-py that kombu cannot use
     broker settings  Celery settings that workers need to outlast Redis faults
 
     \b
     JSON: {"ok": BOOL, "checks": [{"check", "status", "text", "fix"}]}
     """  # noqa: D301 - click's no-wrap marker
     from outbox_core.tasks.dependencies import dependencies  # noqa: PLC0415 - only doctor needs Celery
+    from outbox_core.worker.celery.broker import client_conflict  # noqa: PLC0415 - as above
 
     import_from_here()
     app = celery_app() or _default_app(ctx)
@@ -183,6 +185,10 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     if not celery_app() and installation.dedicated_queues:
         broker_down = results["queues"].fix == START_BROKER
         results = {name: _for_either_app(name, result, broker_down=broker_down) for name, result in results.items()}
+    if conflict := client_conflict(app):
+        # The checks that ask the workers would blame the broker.
+        results = {name: result for name, result in results.items() if name not in {"ticks", "queues"}}
+        results["broker client"] = CheckResult("error", *conflict)
     healthy = all(result.status != "error" for result in results.values())
     if as_json:
         print_json({"ok": healthy, "checks": [{"check": name, **result._asdict()} for name, result in results.items()]})

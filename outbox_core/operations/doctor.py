@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 from outbox_core.common.ids import TASKS
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.flow import broker_queue
-from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxError
+from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.events.declaring import IN_USE, declared_by, earlier_workers, hindrance
 from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
@@ -195,8 +195,6 @@ class Doctor:
         """Workers run overdue ticks without beat, once they have connected to the broker."""
         try:
             missing = self._without_workers(())
-        except ConfigurationError as error:
-            return str(error)
         except OutboxError:
             return "restore the broker; a new worker does not run them until it has connected"
         if missing == []:
@@ -293,9 +291,6 @@ class Doctor:
     def _queues(self, named: Sequence[str]) -> CheckResult:
         try:
             missing = self._without_workers(named)
-        except ConfigurationError as error:
-            problem, _, fix = str(error).partition("; ")
-            return CheckResult("error", problem, fix)
         except OutboxError as error:
             return CheckResult("error", str(error), START_BROKER)
         if missing is None:

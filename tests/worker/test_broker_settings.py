@@ -1,6 +1,8 @@
 """Which broker URL is used, and how its options reach Celery."""
 
-from contextlib import nullcontext
+import os
+import subprocess
+import sys
 
 import pytest
 import redis
@@ -13,6 +15,16 @@ from outbox_core.worker.celery.broker import RETRY_SETTINGS, connection_settings
 from tasks.app import app
 from tasks.broker import broker_settings
 from tests.acceptance.stack import refusing_port
+
+_CONFLICTING_APP = """
+from celery import Celery
+from outbox_core import install
+from outbox_core.worker.celery import broker
+
+broker.version = dict(kombu="5.7.0", redis="5.3.1").get
+app = Celery("shop", broker="redis://127.0.0.1:{port}")
+install(app)
+"""
 
 
 def test_celery_variables_are_only_a_fallback(monkeypatch):
@@ -90,6 +102,25 @@ def test_a_broker_that_is_down_is_reported_without_remote_control():
 )
 def test_a_redis_client_that_kombu_refuses_is_reported(monkeypatch, kombu, redis, scheme, is_refused):
     monkeypatch.setattr(broker, "version", {"kombu": kombu, "redis": redis}.get)
-    refusal = pytest.raises(ConfigurationError, match=f"cannot use redis-py {redis}; run")
-    with refusal if is_refused else nullcontext():
-        broker.require_client(app_with(f"{scheme}://unused"))
+    assert bool(broker.client_conflict(app_with(f"{scheme}://unused"))) == is_refused
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", ["worker", "beat", "outbox doctor"])
+def test_each_program_names_the_conflict_and_its_fix(tmp_path, app_settings, command):
+    with refusing_port() as port:
+        (tmp_path / "shop.py").write_text(_CONFLICTING_APP.format(port=port))
+        mongo = {
+            "OUTBOX_MONGO_URL": app_settings.mongo_url.get_secret_value(),
+            "OUTBOX_MONGO_DB": app_settings.mongo_db,
+        }
+        argv = [sys.executable, "-m", "celery", "-A", "shop", *command.split()]
+        ended = subprocess.run(
+            argv, cwd=tmp_path, env=os.environ | mongo, capture_output=True, text=True, timeout=60, check=False
+        )
+    output = ended.stdout + ended.stderr
+    assert ended.returncode != 0
+    assert output.count("kombu 5.7.0 cannot use redis-py 5.3.1") == 1
+    assert "pip install 'redis>=6.4'" in output
+    assert "Traceback" not in output
+    assert "the broker" not in output

@@ -44,8 +44,8 @@ def is_redis(connection: Any) -> bool:
     return bool(connection.get_transport_cls().driver_type == "redis")
 
 
-def require_client(app: Any) -> None:
-    """Raise ConfigurationError if the broker is Redis, and the installed kombu refuses the installed redis-py.
+def client_conflict(app: Any) -> tuple[str, str] | None:
+    """Return the problem and its fix if the broker is Redis, and the installed kombu refuses the installed redis-py.
 
     Package metadata cannot exclude only this pair, and kombu's extra would also exclude pairs that work.
     """
@@ -54,12 +54,9 @@ def require_client(app: Any) -> None:
         redis = version("redis")
         is_refused = _release(kombu) >= (5, 7) and _release(redis) < (6, 1) and is_redis(app.connection_for_read())
     except (ImportError, KeyError, ValueError):  # Connecting reports a missing package or an invalid URL.
-        return
-    if is_refused:
-        raise ConfigurationError(
-            f"kombu {kombu} cannot use redis-py {redis}; "
-            "run `pip install 'redis>=6.4'`, or `pip install 'celery<5.7' 'kombu<5.7'`"
-        )
+        return None
+    fix = "run `pip install 'redis>=6.4'`, or `pip install 'celery<5.7' 'kombu<5.7'`"
+    return (f"kombu {kombu} cannot use redis-py {redis}", fix) if is_refused else None
 
 
 def _release(text: str) -> tuple[int, ...]:

@@ -37,7 +37,7 @@ from outbox_core.tasks.sending.selection import (
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.task import DurableTask, is_in_memory
 from outbox_core.worker.celery.beat import has_tick_queue, register_tasks, tick_queue, ticks
-from outbox_core.worker.celery.broker import consumed_queues, missing_settings, require_client
+from outbox_core.worker.celery.broker import client_conflict, consumed_queues, missing_settings
 from outbox_core.worker.celery.scope import task_scope
 
 if TYPE_CHECKING:
@@ -150,11 +150,13 @@ class Installation:
         on_finalize(app, partial(register_tasks, app, self.outbox))
         extend_flower()
         after_purge(self._report_purge)
+        self.connect(signals.worker_init, self._require_client)
         self.connect(signals.worker_init, self._on_worker_init)
         self.connect(signals.worker_process_init, self._on_process_init)
-        self.connect(signals.beat_init, self._watch_beat)
-        # It must run first, because a standby RedBeat waits for its lock in a receiver of this signal.
-        signals.beat_init.receivers.insert(0, signals.beat_init.receivers.pop())
+        for handler in (self._watch_beat, self._require_client):
+            self.connect(signals.beat_init, handler)
+            # It must run first, because a standby RedBeat waits for its lock in a receiver of this signal.
+            signals.beat_init.receivers.insert(0, signals.beat_init.receivers.pop())
         self.connect(signals.beat_init, self._schedule_ticks)
         self.connect(signals.beat_init, self._leave_entries)
         self.connect(signals.worker_ready, self._on_ready)
@@ -237,9 +239,8 @@ class Installation:
     def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
         """Return the queues that no worker consumes, also checking the outbox's `own` if asked.
 
-        Returns None without remote control. Raises UnreachableError or ConfigurationError.
+        Returns None without remote control. Raises UnreachableError.
         """
-        require_client(self.app)
         try:
             consumed = consumed_queues(self.app)
         except Exception as error:  # Each transport has its own errors.
@@ -281,6 +282,10 @@ class Installation:
         self.after_loading()
         outboxes[self.tasks.hostname] = self.outbox
 
+    def _require_client(self, program: Any) -> None:
+        if program.app is self.app and (conflict := client_conflict(self.app)):
+            raise ConfigurationError("; ".join(conflict))
+
     def _on_worker_init(self, worker: Any) -> None:
         from outbox_core.worker.celery.forking import free_locks_after_fork
         from outbox_core.worker.celery.health import HealthFile
@@ -288,7 +293,6 @@ class Installation:
 
         if worker.app is not self.app or is_in_memory(self.app):
             return
-        require_client(self.app)
         hide_own_tasks(worker)
         free_locks_after_fork()
         self.tasks.share_shutdown()
@@ -396,10 +400,7 @@ class Installation:
     def _watch_beat(self, beat: Any) -> None:
         from outbox_core.worker.celery.health import HealthFile
 
-        if beat.app is not self.app:
-            return
-        require_client(self.app)
-        if self.settings.health_file and not self.in_worker:
+        if beat.app is self.app and self.settings.health_file and not self.in_worker:
             HealthFile(self.app, self.settings).watch_beat(beat.scheduler)
 
     def _flush(self, _sender: object) -> None:
