@@ -190,8 +190,8 @@ class EffectsPage(TasksPage):
 
     def _variables(self) -> dict[str, Any]:
         stored = self.given("state") or State.PENDING
-        states = ["running"] if stored == State.CLAIMED else [one for one in TaskState if stored in STORED_STATES[one]]
-        terms = {"name": self.given("bot"), "state": ",".join(states) or stored}
+        states = ",".join(one for one in TaskState if stored in STORED_STATES[one]) or stored
+        terms = {"name": self.given("bot"), "state": {"claimed": "running", "blocked": "blocked"}.get(stored, states)}
         if wanted := self.given("id"):
             found = " ".join(row["_id"] for row in self.outbox.find_effects(wanted, self.scope or None))
             terms = dict.fromkeys(("state", "since", "until"), "") | ({"row": found} if found else {"event": wanted})

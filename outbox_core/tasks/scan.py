@@ -12,12 +12,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 
-KINDS = {
-    "task": (TASK,),
-    "bot": (LAUNCH,),
-    "projection": (PROJECTION,),
-    "all": (TASK, LAUNCH, PROJECTION),
-}
+KINDS = {"task": (TASK,), "bot": (LAUNCH,), "projection": (PROJECTION,), "all": (TASK, LAUNCH, PROJECTION)}
 """The stored kinds that each value of the filter `kind` selects."""
 
 WITH_ERRORS = (TaskState.FAILED, TaskState.RETRYING)
@@ -38,6 +33,7 @@ class TaskScan:
 
     `queues` may contain "" for the default queue. Each of `patterns` must match the stored call, ignoring case. With
     `delayed`, only tasks that are not due match. The outbox's own tasks match only by name, or if they have failed.
+    With `blocked`, only those of the waiting tasks match that wait for their ordering key.
 
     Claimed tasks are running if they are among the `started` ones, or if that is None. `error` is an exception's class
     and `error_at` its place. With `workflows`, only tasks that have steps or relatives match.
@@ -58,6 +54,7 @@ class TaskScan:
     patterns: tuple[str, ...] = ()
     called_before: datetime | None = None
     delayed: bool = False
+    blocked: bool = False
     started: frozenset[str] | None = None
     error: str | None = None
     error_at: str | None = None

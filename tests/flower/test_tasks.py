@@ -11,6 +11,7 @@ from celery import chain
 from celery.schedules import crontab
 
 from outbox_core import DurableTask
+from outbox_core.effects.hints import unblock
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.flower import display
@@ -93,6 +94,21 @@ def test_each_count_opens_the_tasks_that_it_counts(client, send):
     counts = re.findall(r'aria-label="(\d+) \w+"\s+href="([^"]+)"', loaded(client, "/outbox"))
     found = [(int(count), listed(loaded(client, html.unescape(url)))) for count, url in counts]
     assert found == [(2, ["a", "b"]), (1, ["c"]), (1, ["d"]), (2, ["b", "c"]), (1, ["a"]), (1, ["d"])]
+
+
+def test_only_work_that_waits_for_its_key_is_listed_and_cancelled_as_blocked(client, outbox, celery_app, send):
+    @celery_app.task(name="shop.post", base=DurableTask, shared=False)
+    def post_entry(): ...
+
+    post_entry.apply_async(task_id="first", ordering_key="account")
+    post_entry.apply_async(task_id="second", ordering_key="account")
+    unblock(outbox.tenant("default").effects, outbox.runtime.hints)
+    send("free")
+    page = loaded(client, "/outbox/effects?state=blocked")
+    assert listed(page) == ["second"]
+    assert [task.task_id for task in outbox.find_tasks("free", "second", state="blocked")] == ["second"]
+    submit(client, form_of(client, *links(page, "Cancel")))
+    assert states(outbox) == {"free": "waiting", "first": "waiting", "second": "cancelled"}
 
 
 def test_the_first_page_warns_about_missing_workers(client, outbox, send):

@@ -74,6 +74,7 @@ class TaskOperatorMethods(OperatorMethods):
         scan = TaskScan(
             now=self.store.maintenance.now(),
             states=_states(state, with_error=error is not None or error_at is not None),
+            blocked=state == "blocked",
             since=times.since,
             until=times.until,
             tenant_id=tenant_id,
@@ -173,7 +174,8 @@ def _states(state: str | None, *, with_error: bool) -> tuple[TaskState, ...]:
     if state is None:
         return WITH_ERRORS if with_error else tuple(TaskState)
     allowed = (*WITH_ERRORS, TaskState.RAISED) if with_error else tuple(TaskState)
-    if not set(str(state).split(",")) <= set(allowed):
+    names = ["waiting"] if state == "blocked" else str(state).split(",")
+    if not set(names) <= set(allowed):
         condition = " to select by error" if with_error else ""
         raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(allowed)}{condition}")
-    return tuple(map(TaskState, dict.fromkeys(state.split(","))))
+    return tuple(map(TaskState, dict.fromkeys(names)))

@@ -290,6 +290,7 @@ class TaskQuery:
         ]
         found = [row for row in rows if task_state(row, scan.now) in scan.states or _stops_replacement(scan, row)]
         found = [row for row in found if scan.with_erased or not row.get("erased")]
+        found = [row for row in found if row["state"] == State.BLOCKED or not scan.blocked]
         if last := scan.called_before - _MILLISECOND if scan.called_before else scan.until:
             found = [
                 row for row in found if row["state"] != State.FAILED or (stored_time(row, "updated_at") or last) <= last

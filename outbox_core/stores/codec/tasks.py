@@ -56,7 +56,8 @@ def _range(scan: TaskScan) -> dict[str, Any]:
         times = {"$gte" if scan.after.effect_id else "$gt": scan.after.at, "$lte": last}
     elif scan.after is not None:
         times = {"$gte": first, "$lte" if scan.after.effect_id else "$lt": scan.after.at}
-    stored = sorted({one.value for state in scan.states for one in STORED_STATES[state]})
+    states = {one for state in scan.states for one in STORED_STATES[state]}
+    stored = sorted(one.value for one in states if one is State.BLOCKED or not scan.blocked)
     kind = TASK if TASK in scan.kinds else {"$in": list(scan.kinds)}
     query: dict[str, Any] = {"kind": kind, "state": {"$in": stored}, "updated_at": times}
     if scan.among is not None:
