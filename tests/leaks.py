@@ -8,6 +8,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from contextlib import contextmanager, suppress
 
 import psutil
@@ -47,6 +48,20 @@ def pytest_configure():
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _record_thread_origins():
+    """The name of a library's thread does not say which code caused it."""
+    start = threading.Thread.start
+
+    def start_with_origin(thread):
+        thread.origin = [f"{frame.f_code.co_filename}:{line}" for frame, line in traceback.walk_stack(sys._getframe(1))]
+        start(thread)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(threading.Thread, "start", start_with_origin)
+        yield
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup():
     if not _module_fixtures:
@@ -81,14 +96,14 @@ def _require_ended(timeout_s):
     while (_new_threads() or _new_processes()) and time.monotonic() < deadline:
         time.sleep(delay_s)
         delay_s = min(2 * delay_s, 0.2)
-    left = [f"thread {thread.name}" for thread in _new_threads()]
+    left = ["\n  from ".join([f"thread {thread.name}", *getattr(thread, "origin", ())]) for thread in _new_threads()]
     for process in _new_processes():
         with suppress(psutil.NoSuchProcess):
             left.append(f"process {process.pid} ({' '.join(process.cmdline())})")
             for one in (process, *process.children(recursive=True)):
                 one.kill()
     if left:
-        pytest.fail(f"still running {timeout_s:g} s after the test: {', '.join(left)}", pytrace=False)
+        pytest.fail("\n".join([f"still running {timeout_s:g} s after the test:", *left]), pytrace=False)
 
 
 def _new_threads():

@@ -88,6 +88,7 @@ def test_a_test_that_leaves_a_thread_or_a_process_fails(tmp_path):
     report = run_stage(tmp_path, LEAKING, "quick", "-oleak_timeout=1")
     failed = {case.get("name") for case in ET.parse(report).findall(".//testcase[error]")}  # noqa: S314 - our own
     assert failed == {"test_thread", "test_process", "test_orphan", "test_forked", "test_client", "test_module"}
+    assert f"from {tmp_path / 'test_it.py'}:" in report.read_text()
     assert problems([report], []) == ["the stage quick has not passed; run `make stage-quick`"]
 
 
