@@ -34,11 +34,14 @@ class TaskResult(Protocol[_Value_co]):
 
     def get(self, timeout: float | None = None, **options: Any) -> _Value_co: ...
 
-    async def aget(self, timeout: float | None = None, **options: Any) -> _Value_co: ...  # noqa: ASYNC109 - as in `get`
+    async def aget(self, timeout: float | None = None, **options: Any) -> _Value_co:  # noqa: ASYNC109 - as in `get`
+        """Like `get`, without blocking the event loop."""
 
-    async def astate(self) -> str: ...
+    async def astate(self) -> str:
+        """Like `state`, without blocking the event loop."""
 
-    async def arevoke(self, **options: Any) -> None: ...
+    async def arevoke(self, **options: Any) -> None:
+        """Like `revoke`, without blocking the event loop."""
 
     def __getattr__(self, name: str) -> Any: ...
 

@@ -75,19 +75,29 @@ class _Default(cached_property[_T]):
 class DurableTask(Task):
     """A task that is stored when it is called, and kept until it has finished.
 
-    `apply_async` also takes `tenant`, `session`, `ordering_key` and the options of unique calls. With
-    `transactional=True`, writes through `self.transaction` commit exactly once. See docs/reference/tasks.md.
+    `apply_async` also takes `tenant`, `session`, `ordering_key` and the options of unique calls.
+    For the options `on`, `batch` and `limit`, see `Match`, `Batch` and `Limit`. For the differences from Celery, see
+    docs/reference/tasks.md.
     """
 
     transactional = False
+    """Whether writes through `self.transaction` commit with the outcome, exactly once."""
     concurrency: int | None = None
+    """How many calls may run at a time, on all workers together."""
     per_tenant = False
+    """Whether `concurrency` and `rate_limit` apply to each tenant separately."""
     ordering_key: Any = None
+    """A function of the arguments. Calls with the same key run one at a time, in order."""
     on_dead_letter = "block"
+    """With "block", a failed call blocks its ordering key. With "continue", the next call runs."""
     unique_key: Any = None
+    """A key, or a function of the arguments. A call is merged into a waiting one with the same key."""
     unique_until = "started"
+    """Whether calls are merged until the task has "started" or "finished"."""
     debounce: Any = None
+    """How long to wait after the last call. The task then runs once, with the latest arguments."""
     debounce_max: Any = None
+    """The longest that `debounce` may delay the task after the first call."""
     outbox_flow = NO_FLOW
     outbox_unique = UniqueOptions()
     outbox_async = False
