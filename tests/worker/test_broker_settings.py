@@ -1,6 +1,5 @@
 """Which broker URL is used, and how its options reach Celery."""
 
-import os
 import subprocess
 import sys
 
@@ -107,17 +106,12 @@ def test_a_redis_client_that_kombu_refuses_is_reported(monkeypatch, kombu, redis
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["worker", "beat", "outbox doctor"])
-def test_each_program_names_the_conflict_and_its_fix(tmp_path, app_settings, command):
+@pytest.mark.usefixtures("named_database")
+def test_each_program_names_the_conflict_and_its_fix(tmp_path, command):
     with refusing_port() as port:
         (tmp_path / "shop.py").write_text(_CONFLICTING_APP.format(port=port))
-        mongo = {
-            "OUTBOX_MONGO_URL": app_settings.mongo_url.get_secret_value(),
-            "OUTBOX_MONGO_DB": app_settings.mongo_db,
-        }
         argv = [sys.executable, "-m", "celery", "-A", "shop", *command.split()]
-        ended = subprocess.run(
-            argv, cwd=tmp_path, env=os.environ | mongo, capture_output=True, text=True, timeout=60, check=False
-        )
+        ended = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
     output = ended.stdout + ended.stderr
     assert ended.returncode != 0
     assert output.count("kombu 5.7.0 cannot use redis-py 5.3.1") == 1
