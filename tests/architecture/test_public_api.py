@@ -6,7 +6,7 @@ import pytest
 from tests.acceptance.stack import ROOT
 from tests.acceptance.test_scaling import extract_release
 
-LAST_RELEASE = "c5231b32"
+LAST_RELEASE = "9405222c"
 
 PUBLIC = {
     "common.limits": ["Limits"],
