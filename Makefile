@@ -4,7 +4,7 @@ BIN := .venv/bin
 READY := .venv/.ready
 
 .PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-guarantees soak test-deploy
-.PHONY: test-containers chaos mutants bench bench-quick docs screenshots dist lint format lock
+.PHONY: test-containers chaos chaos-bystanders mutants bench bench-quick docs screenshots dist lint format lock
 .DELETE_ON_ERROR:
 
 # Without bytecode each of the hundreds of processes that tests start would recompile every module.
@@ -105,6 +105,11 @@ SECONDS ?= 120
 APP ?= install
 chaos: $(READY)
 	@$(BIN)/python -m tests.chaos --app $(APP) --seconds $(SECONDS) $(if $(WORKERS),--workers $(WORKERS)) $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS))
+
+# Checks that healthy work runs once and on time beside the faults that applications cause. Takes the options of chaos.
+# One round of all faults needs SECONDS=600.
+chaos-bystanders: override APP = bystanders
+chaos-bystanders: chaos
 
 # The published figures, in one run of about 30 minutes on an idle machine. Peers and results go to .bench.
 # CASES=fleet,sql selects cases, and ALL=1 adds those that are not published. See docs/benchmarks.md.

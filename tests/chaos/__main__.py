@@ -9,25 +9,48 @@ import shutil
 import signal
 import sys
 import tempfile
+from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from tests.chaos.plan import BY_NAME, WORKERS
-from tests.chaos.report import as_json, print_report
+from tests.chaos.bystanders.run import run_bystanders
+from tests.chaos.plan import APPLICATION_BY_NAME, BY_NAME, BYSTANDER_WORKERS, WORKERS
+from tests.chaos.report import as_json, bystanders_as_json, print_bystanders, print_report
 from tests.chaos.run import Run, run_chaos
 
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 _SEEDS = 1_000_000
+
+
+@dataclass(frozen=True)
+class Mode:
+    """The faults of a run, its default number of workers, and the functions that carry it out and report on it."""
+
+    kinds: dict
+    workers: int
+    run: Callable
+    print_report: Callable
+    as_json: Callable
+
+
+_INFRASTRUCTURE = Mode(BY_NAME, WORKERS, run_chaos, print_report, as_json)
+_BYSTANDERS = Mode(APPLICATION_BY_NAME, BYSTANDER_WORKERS, run_bystanders, print_bystanders, bystanders_as_json)
 
 
 def main() -> int:
     given = _arguments()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    kinds = frozenset(given.faults.split(",")) if given.faults else frozenset(BY_NAME)
-    if unknown := kinds - BY_NAME.keys():
-        sys.exit(f"chaos: there is no fault {', '.join(sorted(unknown))}; there are {', '.join(BY_NAME)}")
-    if given.workers < WORKERS:
+    mode = _BYSTANDERS if given.app == "bystanders" else _INFRASTRUCTURE
+    kinds = frozenset(given.faults.split(",") if given.faults else mode.kinds)
+    if unknown := kinds - mode.kinds.keys():
+        sys.exit(f"chaos: there is no fault {', '.join(sorted(unknown))}; there are {', '.join(mode.kinds)}")
+    workers = mode.workers if given.workers is None else given.workers
+    if workers < WORKERS:
         sys.exit(f"chaos: --workers must be at least {WORKERS}, so that one can take over from another")
     console = Console(highlight=False, soft_wrap=True)
     seed = random.randrange(_SEEDS) if given.seed is None else given.seed  # noqa: S311 - no secret
@@ -36,9 +59,9 @@ def main() -> int:
         seed=seed,
         duration=timedelta(seconds=given.seconds),
         kinds=kinds,
-        workers=given.workers,
+        workers=workers,
         writers=given.writers,
-        installed=given.app == "install",
+        installed=given.app != "tasks",
         folder=folder,
         say=console.print,
     )
@@ -46,10 +69,10 @@ def main() -> int:
     console.print(f"chaos: seed {seed}, {size}; logs in {folder}")
     kept = True
     try:
-        ledger = run_chaos(run)
-        print_report(console, ledger)
+        ledger = mode.run(run)
+        mode.print_report(console, ledger)
         if given.ledger:
-            given.ledger.write_text(json.dumps(as_json(ledger), indent=1), "utf-8")
+            given.ledger.write_text(json.dumps(mode.as_json(ledger), indent=1), "utf-8")
         kept = bool(ledger.violations) or given.keep
         if ledger.violations:
             words = f"--app {given.app} --seconds {given.seconds:g} --seed {seed} --workers {run.workers}"
@@ -67,9 +90,14 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, help="what decides the plan; random unless given")
     parser.add_argument("--faults", default="", help="kinds of faults, with commas; all unless given")
     parser.add_argument(
-        "--app", choices=("tasks", "install"), default="tasks", help="the ready-made app, or install(app) with tasks"
+        "--app",
+        choices=("tasks", "install", "bystanders"),
+        default="tasks",
+        help="the ready-made app, install(app) with tasks, or healthy work beside only the faults of applications",
     )
-    parser.add_argument("--workers", type=int, default=WORKERS, help="how many workers run, beside one that visits")
+    parser.add_argument(
+        "--workers", type=int, help="how many workers run, beside one that visits; 2, or 3 with bystanders"
+    )
     parser.add_argument("--writers", type=int, default=3, help="how many threads write, beside a process that does")
     parser.add_argument("--ledger", type=Path, help="a file for the figures, as JSON")
     parser.add_argument("--keep", action="store_true", help="leave the logs also where all is well")

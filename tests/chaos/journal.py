@@ -40,12 +40,28 @@ def note(phase: str, run: Run | Projection) -> None:
 def write_line(journal: str, phase: str, what: str, attempt: int) -> None:
     """Write one line at once: lines of several processes do not mix. Its time is the kernel's, never a shifted one."""
     at = time.clock_gettime(time.CLOCK_REALTIME)
-    line = json.dumps([phase, what, attempt, os.getpid(), at]) + "\n"
-    descriptor = os.open(FOLDER / journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+    append_line(FOLDER / journal, [phase, what, attempt, os.getpid(), at])
+
+
+def append_line(path: Path, value: object) -> None:
+    """Append a value to a file as one line of JSON, in a single write."""
+    line = json.dumps(value) + "\n"
+    descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
         os.write(descriptor, line.encode())
     finally:
         os.close(descriptor)
+
+
+def read_lines(path: Path, offset: int) -> tuple[list, int]:
+    """Return the values of the complete lines after an offset, and the offset at which to continue."""
+    if not path.exists():
+        return [], offset
+    with path.open("rb") as journal:
+        journal.seek(offset)
+        read = journal.read()
+    whole = read[: read.rfind(b"\n") + 1]
+    return [json.loads(line) for line in whole.splitlines()], offset + len(whole)
 
 
 def first_time(what: str) -> bool:

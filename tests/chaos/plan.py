@@ -76,6 +76,29 @@ KINDS = (
 )
 BY_NAME = {kind.name: kind for kind in KINDS}
 
+BYSTANDER_WORKERS = 3
+TRANSACTIONS = ("transactions",)
+LOAD = ("load",)
+
+APPLICATION_KINDS = (
+    Kind("kill-sender", TRANSACTIONS, 75.0, 75.0),
+    Kind("freeze-sender", TRANSACTIONS, 35.0, 45.0),
+    Kind("time-out-sender", TRANSACTIONS, 35.0, 45.0),
+    Kind("kill-old-sender", TRANSACTIONS, 75.0, 75.0),
+    Kind("freeze-old-sender", TRANSACTIONS, 35.0, 45.0),
+    Kind("time-out-old-sender", TRANSACTIONS, 35.0, 45.0),
+    Kind("long-transaction", TRANSACTIONS, 38.0, 41.0),
+    Kind("upgrade", TRANSACTIONS, 15.0, 25.0),
+    Kind("large-results", LOAD, 10.0, 15.0),
+    Kind("large-arguments", LOAD, 10.0, 15.0),
+    Kind("fan-out-in-own-tenant", LOAD, 45.0, 45.0),
+    Kind("fan-out-in-own-queue", LOAD, 45.0, 45.0),
+    Kind("crashing-subscriber", LOAD, 10.0, 20.0),
+)
+"""The faults of a run with bystanders. One round of each lane takes less than ten minutes."""
+
+APPLICATION_BY_NAME = {kind.name: kind for kind in APPLICATION_KINDS}
+
 
 @dataclass(frozen=True, slots=True)
 class Fault:
@@ -100,7 +123,7 @@ def make_plan(seed: int, duration: timedelta, lease: timedelta, kinds: frozenset
     """
     dice = random.Random(seed)  # noqa: S311 - a plan, no secret
     rounds: dict[str, list[Kind]] = {}
-    for kind in KINDS:
+    for kind in (*KINDS, *APPLICATION_KINDS):
         if kind.name in kinds:
             for lane in worker_lanes(workers) if kind.lanes == EACH_WORKER else kind.lanes:
                 rounds.setdefault(lane, []).append(kind)
@@ -132,6 +155,8 @@ _RESTS = {
     "broker": (1.0, 4.0),
     "database": (1.0, 4.0),
     "deployment": (90.0, 150.0),
+    "transactions": (2.0, 6.0),
+    "load": (10.0, 30.0),
 }
 """How many seconds a lane rests between two faults, least and most, so that there is work to be struck."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from rich.table import Table
@@ -11,7 +12,10 @@ from tests.chaos.observed import LIFECYCLE
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from tests.chaos.bystanders.run import BystanderLedger
     from tests.chaos.run import Ledger
+
+_SHOWN_OF_A_KIND = 8
 
 
 def figures_of(ledger: Ledger) -> dict[str, int | float | str]:
@@ -81,3 +85,38 @@ def print_report(console: Console, ledger: Ledger) -> None:
     )
     for violation in ledger.violations:
         console.print(f"BROKEN: {violation}", style="bold red", markup=False)
+
+
+def bystanders_as_json(ledger: BystanderLedger) -> dict[str, Any]:
+    """Return the whole ledger of a run with bystanders."""
+    return {
+        "seed": ledger.run.seed,
+        "seconds": ledger.run.duration.total_seconds(),
+        "workers": ledger.run.workers,
+        "elapsed": round(ledger.elapsed_s, 1),
+        "thrown": dict(ledger.thrown),
+        "found": {fault: vars(figures) for fault, figures in ledger.findings.figures.items()},
+        "violations": ledger.violations,
+    }
+
+
+def print_bystanders(console: Console, ledger: BystanderLedger) -> None:
+    """Print the figures of each fault, and the first violations of each kind."""
+    table = Table(title=f"bystanders, seed {ledger.run.seed}, in {ledger.elapsed_s:.0f} s", box=None, pad_edge=False)
+    table.add_column("fault", no_wrap=True)
+    for heading in ("times", "calls", "worst\ndelay", "late", "failed", "repeats", "own\nrepeats"):
+        table.add_column(heading, justify="right", no_wrap=True)
+    for fault, found in sorted(ledger.findings.figures.items()):
+        delay = f"{found.worst_delay_s:.1f} s"
+        bystanders = (found.bystanders, delay, found.late, found.failed_calls, found.repeats)
+        table.add_row(fault, *map(str, (ledger.thrown[fault], *bystanders, found.own_repeats)))
+    console.print(table)
+    console.print("A bystander counts for each fault that lasted while it waited. Own repeats are of the fault's work.")
+    by_kind = defaultdict(list)
+    for violation in ledger.violations:
+        by_kind[violation.partition(":")[0]].append(violation)
+    for kind, violations in by_kind.items():
+        for violation in violations[:_SHOWN_OF_A_KIND]:
+            console.print(f"BROKEN: {violation}", style="bold red", markup=False)
+        if len(violations) > _SHOWN_OF_A_KIND:
+            console.print(f"BROKEN: {kind}: {len(violations)} in all", style="bold red", markup=False)

@@ -19,6 +19,7 @@ from tests.chaos.faults import THROW, heal
 from tests.chaos.findings import Found, History, find
 from tests.chaos.flow import FlowHistory
 from tests.chaos.journal import TRANSACTIONAL_LIMIT
+from tests.chaos.lanes import throw_plan
 from tests.chaos.load import SHOPS, TENANTS, Journal, Producer, prepare
 from tests.chaos.network import Route
 from tests.chaos.observed import cursors_of, head_of
@@ -150,7 +151,6 @@ class _Driver:
         self._limits = outbox.settings.limits
         self._journal = Journal(run.folder)
         self._ledger = Ledger(run)
-        self._lock = threading.Lock()
         self._begun = 0.0
         with outbox.tenant(SHOPS[0]).transactions.begin() as transaction:
             self._database: Database[dict[str, Any]] = transaction.database
@@ -215,30 +215,7 @@ class _Driver:
         lease = self._limits.effect_lease
         plan = make_plan(self._run.seed, self._run.duration, lease, self._run.kinds, self._run.workers)
         self._begun = time.monotonic()
-        lanes = {fault.lane for fault in plan}
-        threads = [
-            threading.Thread(
-                target=self._throw_lane, args=([fault for fault in plan if fault.lane == lane],), daemon=True
-            )
-            for lane in sorted(lanes)
-        ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        rest = self._run.duration.total_seconds() - (time.monotonic() - self._begun)
-        time.sleep(max(0.0, rest))
-
-    def _throw_lane(self, faults: Sequence[Fault]) -> None:
-        """Throw a lane's faults, the rests between them as planned; what is late may leave none of its kinds out."""
-        ends = self._begun + self._run.duration.total_seconds()
-        late_s = 0.0
-        for fault in faults:
-            time.sleep(max(0.0, self._begun + fault.at.total_seconds() + late_s - time.monotonic()))
-            if time.monotonic() > ends and self._ledger.thrown[fault.kind]:
-                continue
-            self._throw(fault)
-            late_s = time.monotonic() - self._begun - (fault.at + fault.lasts).total_seconds()
+        self._ledger.thrown = throw_plan(plan, self._run.duration, self._throw)
 
     def _throw(self, fault: Fault) -> None:
         try:
@@ -248,8 +225,6 @@ class _Driver:
         except Exception as error:  # noqa: BLE001 - a fault that cannot be thrown is a finding, and the others go on
             what = f"cannot be thrown or healed: {type(error).__name__}: {error}"
             self._ledger.troubles.append(f"{fault.kind} of {fault.lane} {what}")
-        with self._lock:
-            self._ledger.thrown[fault.kind] += 1
         self._say(f"{fault.kind} ended: {what}")
 
     @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import threading
@@ -24,7 +23,7 @@ from outbox_core.dev import EmbeddedServerError
 from outbox_core.dev.supervisor import wait_for
 from tests.acceptance.stack import READY_WITHIN, Stack, children
 from tests.chaos.calls import Struck
-from tests.chaos.journal import EXECUTIONS, OBSERVATIONS
+from tests.chaos.journal import EXECUTIONS, OBSERVATIONS, read_lines
 from tests.chaos.plan import BEAT_LANES, VISITOR, WATCHER
 
 if TYPE_CHECKING:
@@ -116,15 +115,8 @@ class Watched:
             return list(self.lines)
 
     def _read(self) -> None:
-        if not self._path.exists():
-            return
-        with self._path.open("rb") as journal:
-            journal.seek(self._offset)
-            read = journal.read()
-        whole = read[: read.rfind(b"\n") + 1]
-        self._offset += len(whole)
-        for line in whole.splitlines():
-            phase, effect_id, attempt, pid, at = json.loads(line)
+        lines, self._offset = read_lines(self._path, self._offset)
+        for phase, effect_id, attempt, pid, at in lines:
             self.lines.append((phase, effect_id, attempt, pid, at))
             if phase == "start":
                 self._open[pid] = effect_id
@@ -132,47 +124,15 @@ class Watched:
                 self._open.pop(pid, None)
 
 
-class World:
-    """All processes of a deployment and what they stand on; who ends without being struck is noted, and replaced."""
+class Deployment:
+    """Keeps a process in each seat. One that ends without being struck is noted, and replaced."""
 
-    def __init__(
-        self,
-        stack: Stack,
-        mongo: ReplicaSet,
-        broker: EmbeddedRedis,
-        *,
-        routes: dict[str, Route],
-        writer: Producer,
-        producer: list[str],
-    ) -> None:
-        """`routes` has an entry for each worker, including the visitor. `writer` appends the events of long runs."""
-        self.routes = routes
-        self.workers = tuple(name for name in routes if name != VISITOR)
-        self.struck: list[Struck] = []
-        self.departures: list[Struck] = []
-        self._writer = writer
+    def __init__(self, stack: Stack, seats: list[Seat]) -> None:
         self.stack = stack
-        self.mongo = mongo
-        self.broker = broker
-        self.watched = Watched(stack.folder / EXECUTIONS)
-        self.observed = Watched(stack.folder / OBSERVATIONS)
-        self.killed: list[Killed] = []
+        self.seats = {seat.name: seat for seat in seats}
+        self.permanent = [seat for seat in seats if seat.name != VISITOR]
         self.ended_by_themselves: list[str] = []
         self.logs: list[Path] = []
-        self.pausing = threading.Semaphore(len(self.workers) // 2)
-        """Held while a whole pool stands still: somebody must be there to take its rows."""
-        self._producer = producer
-        self._sender = Celery("chaos", broker=stack.broker_url)
-        self._producers = 0
-        self.queues = ("maintenance",) if stack.app == "tasks" else ("celery", "celery.outbox-ticks")
-        """The queues that receive messages. The first is the default one."""
-        self.seats = {
-            **{name: Seat(name, partial(self._worker, route), " ready.") for name, route in routes.items()},
-            **{name: Seat(name, self._beat, "beat: Starting") for name in BEAT_LANES},
-            PRODUCER: Seat(PRODUCER, self._produce, "producer: ready"),
-            WATCHER: Seat(WATCHER, self._observe, "watcher: ready"),
-        }
-        self.permanent = [seat for seat in self.seats.values() if seat.name != VISITOR]
         self._stop = threading.Event()
         self._watch = threading.Thread(target=self._keep_watch, name="watch", daemon=True)
 
@@ -206,6 +166,69 @@ class World:
     @staticmethod
     def _await_ready(process: Process, ready: str) -> None:
         wait_for(lambda: process.poll() is not None or ready in process.log.read_text("utf-8", "replace"), READY_WITHIN)
+
+    def _keep_watch(self) -> None:
+        while not self._stop.wait(_LOOK_S):
+            for seat in self.seats.values():
+                if seat.lock.acquire(blocking=False):
+                    try:
+                        self._look_at(seat)
+                    finally:
+                        seat.lock.release()
+
+    def _look_at(self, seat: Seat) -> None:
+        process = seat.process
+        if process is None or process.poll() is None:
+            return
+        self._note_end(seat)
+        self.take(seat)
+
+    def _note_end(self, seat: Seat) -> None:
+        process = seat.alive
+        said = f"{seat.name} ended with {process.poll()}: {process.log} ends: {process.log_tail()}"
+        self.ended_by_themselves.append(said)
+        self.stack.forget(process)
+        seat.process = None
+
+
+class World(Deployment):
+    """All processes of a deployment and what they stand on, with the means to strike them."""
+
+    def __init__(
+        self,
+        stack: Stack,
+        mongo: ReplicaSet,
+        broker: EmbeddedRedis,
+        *,
+        routes: dict[str, Route],
+        writer: Producer,
+        producer: list[str],
+    ) -> None:
+        """`routes` has an entry for each worker, including the visitor. `writer` appends the events of long runs."""
+        self.routes = routes
+        self.workers = tuple(name for name in routes if name != VISITOR)
+        self.struck: list[Struck] = []
+        self.departures: list[Struck] = []
+        self._writer = writer
+        self.mongo = mongo
+        self.broker = broker
+        self.watched = Watched(stack.folder / EXECUTIONS)
+        self.observed = Watched(stack.folder / OBSERVATIONS)
+        self.killed: list[Killed] = []
+        self.pausing = threading.Semaphore(len(self.workers) // 2)
+        """Held while a whole pool stands still: somebody must be there to take its rows."""
+        self._producer = producer
+        self._sender = Celery("chaos", broker=stack.broker_url)
+        self._producers = 0
+        self.queues = ("maintenance",) if stack.app == "tasks" else ("celery", "celery.outbox-ticks")
+        """The queues that receive messages. The first is the default one."""
+        seats = [
+            *(Seat(name, partial(self._worker, route), " ready.") for name, route in routes.items()),
+            *(Seat(name, self._beat, "beat: Starting") for name in BEAT_LANES),
+            Seat(PRODUCER, self._produce, "producer: ready"),
+            Seat(WATCHER, self._observe, "watcher: ready"),
+        ]
+        super().__init__(stack, seats)
 
     def vacate(self, seat: Seat) -> None:
         """Kill the process of a seat, and all that it started, with -9."""
@@ -371,29 +394,6 @@ class World:
 
     def _observe(self, _shift_s: float) -> Process:
         return self.stack.python("tests.chaos.watcher", name=WATCHER)
-
-    def _keep_watch(self) -> None:
-        while not self._stop.wait(_LOOK_S):
-            for seat in self.seats.values():
-                if seat.lock.acquire(blocking=False):
-                    try:
-                        self._look_at(seat)
-                    finally:
-                        seat.lock.release()
-
-    def _look_at(self, seat: Seat) -> None:
-        process = seat.process
-        if process is None or process.poll() is None:
-            return
-        self._note_end(seat)
-        self.take(seat)
-
-    def _note_end(self, seat: Seat) -> None:
-        process = seat.alive
-        said = f"{seat.name} ended with {process.poll()}: {process.log} ends: {process.log_tail()}"
-        self.ended_by_themselves.append(said)
-        self.stack.forget(process)
-        seat.process = None
 
 
 def _family(process: Process | None) -> frozenset[int]:

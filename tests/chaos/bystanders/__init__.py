@@ -1,0 +1,1 @@
+"""Healthy work beside the faults that applications cause. The worker simulation uses the same tasks and faults."""
