@@ -15,13 +15,15 @@ from outbox_core.stores.memory import expressions
 from outbox_core.stores.memory.collection import Collection, _sent
 from outbox_core.stores.memory.driver import Session
 from outbox_core.stores.memory.pipelines import Pipeline
+from tests.simulation.workers.locks import Locks
+from tests.simulation.workers.sessions import callers_sessions_accepted
 from tests.simulation.workers.threads import Event
 
 EFFECTS = "trigger_effects"
+TRANSACTION_LIFETIME_S = 60
 
 _WATCHED = (EFFECTS, "board_events")
 _WRITES = ("insert_one", "_bulk", "_update", "find_one_and_update", "delete_many")
-_TRANSACTION_LIFETIME_S = 60
 _TIMEOUT_S = 10
 _SHARE_OPERATORS = {"$abs": abs, "$mod": math.fmod, "$toHashedIndexKey": lambda key: crc32(key.encode())}
 
@@ -52,6 +54,7 @@ class Server:
         self.distance_s = 0.0
         self.on_write = lambda _collection, _when: None
         self.streams = []
+        self.locks = Locks(scheduler, storage, _TIMEOUT_S, self._publish)
         self._committed = {name: {} for name in _WATCHED}
         self._open_since = {}
 
@@ -65,6 +68,8 @@ class Server:
         patches.enter_context(self._wrapped(Collection, "find", self._find))
         patches.enter_context(patch.object(Collection, "watch", lambda *a, **k: Stream(self, *a, **k), create=True))
         patches.enter_context(patch.dict(expressions._EAGER, _SHARE_OPERATORS))
+        patches.enter_context(self.locks.installed())
+        patches.enter_context(callers_sessions_accepted())
         return patches
 
     def _wrapped(self, owner, name, wrapper):
@@ -134,7 +139,7 @@ class Server:
         now = self.scheduler.monotonic()
         self._open_since = {one: self._open_since.get(one, now) for one in self.storage.holders.values()}
         for transaction, since in self._open_since.items():
-            if now - since > _TRANSACTION_LIFETIME_S:
+            if now - since > TRANSACTION_LIFETIME_S:
                 transaction.abort()
 
     def _publish(self):
