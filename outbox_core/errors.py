@@ -36,6 +36,14 @@ class ContentionError(TransientError):
     """The transaction conflicted with another and was aborted. It can be retried immediately."""
 
 
+class WriteConflictError(ContentionError):
+    """Another transaction has written a document that this write needs, and may still hold it."""
+
+
+class TooLargeForCacheError(TransientError):
+    """The write does not fit in MongoDB's cache. Its parts may, if they are written separately."""
+
+
 class UnclearCommitError(TransientError):
     """The response to a commit was lost, so the transaction may or may not have committed."""
 

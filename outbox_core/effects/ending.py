@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.common.ids import OWN_TASKS
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordStarted, Member, MemberAdded, Part, failed_parts, stored_members
 from outbox_core.effects.flow import broker_queue
@@ -26,6 +27,9 @@ STORE_REVOKED = "outbox.store_revoked"
 END_REPLACED = "outbox.end_replaced"
 CLOSE_REPLACED = "outbox.close_replaced"
 STORE_RESULT = "outbox.store_result"
+
+REFUSED_OUTCOME = "the outcome cannot be stored"
+"""Begins the error of a task whose outcome MongoDB can never accept."""
 
 _REPORTING = frozenset({REVOKE_CHILDREN, END_REPLACED, CLOSE_REPLACED, STORE_REVOKED, STORE_RESULT})
 _WITHOUT_PART = frozenset({DropReason.REVOKED, DropReason.EXPIRED, DropReason.IGNORED})
@@ -61,6 +65,23 @@ def calls_after_outcome(
         ]
         calls += revoking(entropy, effect.tenant_id, effect.queue, children)
     return calls
+
+
+def failing_after_run(entropy: Entropy, effect: Effect, error: str) -> list[NewTask]:
+    """Return the call that runs the error links, and fails the later steps, of a task that fails after its run."""
+    if effect.call is None or OWN_TASKS.match(effect.bot_id):
+        return []
+    own = NewTask(
+        tenant_id=effect.tenant_id,
+        task_id=effect.event_id,
+        bot_id=effect.bot_id,
+        message=effect.call.message,
+        queue=effect.queue,
+    )
+    try:
+        return [own.failing_canvas(entropy.token(), error)]
+    except (TypeError, ValueError):  # A damaged message names no other task.
+        return []
 
 
 def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence[NewTask]) -> list[NewTask]:

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-import logging
+import math
 import threading
 from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from outbox_core.common.limits import TRANSACTIONAL_MARGIN
+from outbox_core.common.limits import MAX_COMMAND_ROWS, TRANSACTIONAL_MARGIN
 from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES, limited_bot
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.job import Result
+from outbox_core.effects.job import Finished, Result
 from outbox_core.effects.leases import Held
 from outbox_core.effects.outcomes import Dropped, DropReason, PassedOver, settlement
 from outbox_core.effects.running import report_unknown
-from outbox_core.effects.settling import Finished, OutcomeWriter, by_claim
+from outbox_core.effects.settling import OutcomeWriter
+from outbox_core.effects.unwritten import Slowdown, outcome_write, slowdown
+from outbox_core.effects.write_queue import Write, WriteQueue
+from outbox_core.errors import WriteConflictError
 from outbox_core.telemetry.meters import Count
 from outbox_core.telemetry.task_runs import Timing
 
@@ -30,14 +33,18 @@ if TYPE_CHECKING:
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
 
-_log = logging.getLogger("outbox.slice")
-
 _KILLED = ("WorkerLostError", "TimeLimitExceeded")
 """The error classes of a run whose process ended before it could report its time."""
 
 _DROPPED_BEFORE_THE_RUN = (DropReason.EXPIRED, DropReason.LABEL_SPENT, DropReason.CARD_GONE)
 
 _MAX_WITHOUT_OUTCOME = 1_000
+
+_OUTCOME_GRACE_S = 0.5
+"""A new outcome is not renewed for this long, in which it is usually stored."""
+
+_SLOWDOWN_AGE_S = 0.05
+"""How long a decision about slowing claims is reused, because it reads every unwritten outcome."""
 
 
 class Standing(Enum):
@@ -66,8 +73,10 @@ class HeldJobs:
         self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
         self._waiting: dict[Job, float] = {}
         self._running: dict[Job, None] = {}
-        self._finished: list[Finished] = []
-        self._releasing: dict[Job, None] = {}
+        self.outcomes: WriteQueue[Finished] = WriteQueue("storing outcomes", runtime.clock, self._store_outcomes)
+        self.releases: WriteQueue[Job] = WriteQueue("releasing work", runtime.clock, self._store_releases)
+        self._slowdown = Slowdown()
+        self._slowdown_until = -math.inf
         self._ended: dict[Job, Finished | None] = {}
         self._abandoned: dict[Held, float] = {}
         self._renew_at: dict[Job, float] = {}
@@ -83,23 +92,26 @@ class HeldJobs:
 
     @property
     def unwritten(self) -> int:
-        """The number of outcomes that wait for `write_outcomes`."""
-        return len(self._finished)
+        """The number of outcomes that are not stored yet."""
+        return len(self.outcomes)
 
     @property
     def has_unreleased(self) -> bool:
         """Whether `release` has anything to do."""
-        return bool(self._releasing or self._unused)
+        return bool(self.releases or self._unused)
 
-    def is_behind(self) -> bool:
-        """Return whether outcomes are stored more slowly than jobs finish. Their leases are no longer renewed."""
-        limits = self._runtime.limits
-        if len(self._ended) < limits.claim_batch:
-            return False
+    def slowdown(self) -> Slowdown:
+        """Return which claims must wait, because their outcomes are stored more slowly than their jobs finish."""
+        now = self._runtime.clock.monotonic()
+        if now >= self._slowdown_until or not self.outcomes:
+            self._slowdown = slowdown(self.outcomes.writes(), now, self._runtime.limits)
+            self._slowdown_until = now + _SLOWDOWN_AGE_S
+        return self._slowdown
+
+    def is_unsettled(self, job: Job) -> bool:
+        """Return whether the job is running, or has ended and is not known to be settled."""
         with self._lock:
-            unwritten = [job for job, finished in self._ended.items() if finished and not finished.written]
-        recently = self._runtime.clock.monotonic() - limits.slice_time.total_seconds()
-        return len(unwritten) >= limits.claim_batch and unwritten[0].started_at < recently
+            return job in self._running or job in self._ended
 
     def has_suspect(self) -> bool:
         """Return whether an unfinished job has had its lease expire twice."""
@@ -154,7 +166,8 @@ class HeldJobs:
         with self._lock:
             self._prune(now)
             known = {_held(job): Standing.HELD if one else Standing.RAN for job, one in self._ended.items()}
-            unfinished = _members((*self._waiting, *self._running, *self._releasing))
+            releasing = [write.item for write in self.releases.writes()]
+            unfinished = _members((*self._waiting, *self._running, *releasing))
             known |= dict.fromkeys(map(_held, unfinished), Standing.HELD)
             standings = {one: known.get(one, Standing.UNSTARTED) for one in claimed}
             self._abandoned |= {one: now for one in standings if one not in known}
@@ -209,8 +222,7 @@ class HeldJobs:
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Keep a running job's outcome for `write_outcomes`, and return how it will be settled."""
         finished = self.take_result(job, result)
-        with self._lock:
-            self._finished += finished
+        self.outcomes.add(list(map(outcome_write, finished)))
         return finished[0].settlement if finished else None
 
     def take_result(self, job: Job, result: Result) -> list[Finished]:
@@ -254,6 +266,10 @@ class HeldJobs:
         follow_ons = [*result.follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons)]
         job.settlement = settled
         finished = Finished(job, settled, follow_ons, committed=result.committed, timing=_timing(job, result, settled))
+        if not result.committed:
+            limits = runtime.limits
+            due_at = job.lease_ends - (limits.effect_lease - limits.renew_interval).total_seconds()
+            finished.renew_at = max(due_at, runtime.clock.monotonic() + _OUTCOME_GRACE_S)
         with self._lock:
             self._ended[job] = finished
         return finished
@@ -271,9 +287,9 @@ class HeldJobs:
             for job in jobs:
                 if self._waiting.pop(job, None) is not None:
                     self.note_unused(job)
-                    self._releasing[job] = None
+                    self.releases.add([_release_write(job)])
                 elif self._forget(job):
-                    self._releasing[job] = None
+                    self.releases.add([_release_write(job)])
 
     def give_up_if_waiting(self, job: Job) -> bool:
         """Give up a job unless it has started, and return whether it was."""
@@ -293,20 +309,16 @@ class HeldJobs:
 
     def release(self) -> None:
         """Make the jobs that were given up pending again."""
-        self._report_unused()
+        self.report_unused()
+        self.releases.write_all()
+
+    def _store_releases(self, jobs: Sequence[Job], had_conflict: bool) -> None:  # noqa: FBT001 - as the queue calls it
+        effect_ids = [job.effect.effect_id for job in _members(jobs)]
+        self.writer.effects_of(jobs).release(jobs[0].claim, effect_ids, had_conflict=had_conflict)
         with self._lock:
-            jobs = list(self._releasing)
-        for claim, group in by_claim(jobs):
-            with self._lock:  # If an effect is locked, this write fails, and the next call tries the others first.
-                for job in group:
-                    self._releasing[job] = self._releasing.pop(job, None)
-            self.writer.effects_of(group).release(claim, [job.effect.effect_id for job in _members(group)])
-            with self._lock:
-                for job in group:
-                    self._releasing.pop(job, None)
-                self.released += len(group)
-            for tenant_id, queue in dict.fromkeys((job.effect.tenant_id, job.effect.queue) for job in group):
-                hint_queue(self._runtime.hints, tenant_id, queue)
+            self.released += len(jobs)
+        for tenant_id, queue in dict.fromkeys((job.effect.tenant_id, job.effect.queue) for job in jobs):
+            hint_queue(self._runtime.hints, tenant_id, queue)
 
     def renew(self) -> list[Job]:
         """Renew the leases that are due for it in one write, and return the running jobs whose claim was lost."""
@@ -340,6 +352,27 @@ class HeldJobs:
             early = [job for job, renew_at in self._renew_at.items() if now < renew_at <= soon]
         return due + [job for job in early if job.transaction_limit is None]
 
+    def finished_to_renew(self) -> list[Finished]:
+        """Like `_to_renew`, for unwritten outcomes. A renewal would conflict with the one that is being written."""
+        now = self._runtime.clock.monotonic()
+        soon = now + self._runtime.limits.renew_interval.total_seconds() / 2
+        finished = [one for one in self.outcomes.idle_items() if one.renew_at <= soon]
+        return finished if any(one.renew_at <= now for one in finished) else []
+
+    def renew_finished(self) -> None:
+        """Renew the leases of unwritten outcomes that are due for it, in a write that no running job shares (E60)."""
+        limits = self._runtime.limits
+        sent_at = self._runtime.clock.monotonic()
+        finished = {_held(one.job): one for one in self.finished_to_renew()}
+        if not finished:
+            return
+        effects = self.writer.effects_of(one.job for one in finished.values())
+        renewal = effects.renew_claims(list(finished), limits.effect_lease)
+        for held in renewal.renewed:
+            finished[held].renew_at = sent_at + limits.renew_interval.total_seconds()
+        for held in renewal.lost:
+            finished[held].renew_at = math.inf
+
     def mark_shutdown(self) -> None:
         """Record that the running jobs' worker was asked to stop, so that they use no attempt if it is killed."""
         for tenant_id in sorted({job.effect.tenant_id for job in self.running()} - self._marked):
@@ -348,19 +381,27 @@ class HeldJobs:
 
     def write_outcomes(self) -> None:
         """Store the outcomes of the finished jobs. Those that could not be stored are kept for the next call."""
-        self._report_unused()
-        with self._lock:
-            finished, self._finished = self._finished, []
-        try:
-            self.writer.write(finished)
-        finally:
-            with self._lock:
-                self._finished[:0] = [one for one in finished if not one.written]
-                for one in finished:
-                    if one.written:
-                        self._ended.pop(one.job, None)
+        self.report_unused()
+        self.outcomes.write_all()
 
-    def _report_unused(self) -> None:
+    def _store_outcomes(self, finished: Sequence[Finished], had_conflict: bool) -> None:  # noqa: FBT001 - as above
+        self.writer.write(finished, had_conflict=had_conflict)
+        with self._lock:
+            for one in finished:
+                self._ended.pop(one.job, None)
+
+    def flush(self) -> None:
+        """Store the outcomes and the releases, when no other thread does. Outcomes that remain keep their leases."""
+        try:
+            self.write_outcomes()
+        except WriteConflictError:
+            self.renew_finished()
+            raise
+        finally:
+            self.release()
+
+    def report_unused(self) -> None:
+        """Pass `on_unused` the jobs that have been noted since the last call."""
         with self._lock:
             jobs = [job for job in self._unused if job not in self._running]  # Its result may note it again.
             for job in jobs:
@@ -376,6 +417,10 @@ def _never_began(job: Job, result: Result, limits: Limits) -> bool:
         return True
     dropped = isinstance(result.outcome, Dropped) and result.outcome.reason in _DROPPED_BEFORE_THE_RUN
     return dropped and result.ran is None
+
+
+def _release_write(job: Job) -> Write[Job]:
+    return Write(item=job, work=job.work, shares=job.claim_id, max_count=MAX_COMMAND_ROWS)
 
 
 def _members(jobs: Iterable[Job]) -> list[Job]:

@@ -5,9 +5,10 @@ The classes that they usually contain have no `slots`, which would make pickling
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from outbox_core.effects.cancellation import Cancellation
 from outbox_core.effects.model import Claim
@@ -25,9 +26,18 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Outcome, Settlement
     from outbox_core.effects.steps import FailedSteps
     from outbox_core.store import TenantStore
+    from outbox_core.telemetry.task_runs import Timing
 
 Stores: TypeAlias = "Callable[[str], TenantStore]"
 """Returns a tenant's store. A run calls it only if it needs a transaction."""
+
+
+class WorkKind(NamedTuple):
+    """The effects of one task or bot, in one tenant and stored queue."""
+
+    tenant_id: str
+    queue: str
+    bot_id: str
 
 
 @dataclass
@@ -91,6 +101,11 @@ class Job:
         """This job and the others of its batch."""
         return (self, *self.others)
 
+    @property
+    def work(self) -> WorkKind:
+        """The kind of work that it belongs to."""
+        return WorkKind(self.effect.tenant_id, self.effect.queue, self.effect.bot_id)
+
     def now(self) -> datetime:
         """Estimate the server time from the claim's timestamp and the local time elapsed since."""
         return self.claimed_at + timedelta(seconds=self.clock.monotonic() - self.sent_at)
@@ -130,3 +145,19 @@ class Job:
             bot=effect.bot_id,
             attempt=str(effect.attempts + 1),
         )
+
+
+@dataclass(eq=False, slots=True)
+class Finished:
+    """A job's settlement and follow-on tasks. They need no write if the run's own transaction `committed` them."""
+
+    job: Job
+    settlement: Settlement
+    follow_ons: Sequence[NewTask]
+    committed: bool = False
+    written: bool = False
+    timing: Timing | None = None
+    renew_at: float = math.inf
+    """When its lease is next renewed, on the monotonic clock."""
+    is_refused: bool = False
+    """Whether its settlement is the failure that replaces an outcome which MongoDB can never accept."""

@@ -4,49 +4,37 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
 from outbox_core.effects.chords import ChordState, ending_call, with_deferred_checks
-from outbox_core.effects.ending import follow_ons_of_revoked, storing_revoked
+from outbox_core.effects.ending import (
+    follow_ons_of_revoked,
+    storing_revoked,
+)
 from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot
 from outbox_core.effects.hints import hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
-from outbox_core.effects.outcomes import DropReason, Failed, settlement
+from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
 from outbox_core.effects.unread import log_unread
-from outbox_core.errors import ClaimLostError, ContentionError, InvalidInputError, OutboxError, TransientError
+from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, UnstorableRowError
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Count
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.job import Job, Stores
+    from outbox_core.effects.job import Finished, Job, Stores
     from outbox_core.effects.model import Claim, Enqueued, NewTask
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
-    from outbox_core.telemetry.task_runs import Timing
 
 _log = logging.getLogger("outbox.slice")
-
-_MAX_PER_TRANSACTION = 100
-
-
-@dataclass(eq=False, slots=True)
-class Finished:
-    """A job's settlement and follow-on tasks. They need no write if the run's own transaction `committed` them."""
-
-    job: Job
-    settlement: Settlement
-    follow_ons: Sequence[NewTask]
-    committed: bool = False
-    written: bool = False
-    timing: Timing | None = None
-    is_retry: bool = False
 
 
 def commit_calls(effects: EffectWriter, calls: Sequence[NewTask], transaction: Transaction | None) -> Enqueued:
@@ -61,7 +49,8 @@ class OutcomeWriter:
     """Writes outcomes under their fences, and counts those that were `settled` and `fenced_out`.
 
     Only the fence decides whether an outcome is too late, so a write can be retried for any length of time. A
-    worker replaces `commit_calls`, to start follow-on tasks in its free processes.
+    worker replaces `commit_calls`, to start follow-on tasks in its free processes. It also replaces `time_limit`, which
+    is given the seconds that a write took, and limits the commands that follow it. Others repeat those if they fail.
     """
 
     def __init__(
@@ -73,6 +62,7 @@ class OutcomeWriter:
         self.settled = 0
         self.fenced_out = 0
         self.commit_calls = commit_calls
+        self.time_limit: Callable[[float], AbstractContextManager[None]] = lambda _: nullcontext()
         self.unblocked_queues: set[str] = set()
 
     def effects_of(self, jobs: Iterable[Job]) -> EffectWriter:
@@ -82,81 +72,66 @@ class OutcomeWriter:
             return self._stores(tenant_ids[0]).effects
         return self._effects_of(tenant_ids)
 
-    def write(self, finished: Sequence[Finished]) -> None:
-        """Write the outcomes, and mark each as `written`. Raises TransientError if any could not be."""
+    def write(self, finished: Sequence[Finished], *, had_conflict: bool = False) -> None:
+        """Write the outcomes together, and mark each as `written`. If that raises, parts of the group may succeed.
+
+        An outcome that is refused even alone fails its task instead.
+        """
         unwritten = [one for one in finished if not one.written]
-        plain: dict[str, Finished] = {}
-        with_tasks: dict[str, list[Finished]] = defaultdict(list)
-        for one in unwritten:
-            effect = one.job.effect
+        while True:
+            try:
+                self._write_together(unwritten, had_conflict=had_conflict)
+            except REFUSALS as error:
+                if len(unwritten) > 1 or not fail_refused(self._runtime, unwritten[0], error):
+                    raise UnstorableRowError(cause_of(error)) from error
+            else:
+                return
+
+    def _write_together(self, finished: Sequence[Finished], *, had_conflict: bool) -> None:
+        started_at = self._runtime.clock.monotonic()
+        uncommitted = [one for one in finished if not one.committed]
+        if len({one.job.effect.effect_id for one in uncommitted}) < len(uncommitted):
+            raise ClaimLostError("this worker lost an effect and claimed it again, so it has two outcomes")
+        checks: Mapping[tuple[str, str], NewTask] = {}
+        if any(one.follow_ons for one in uncommitted):
+            checks = self._write_with_tasks(uncommitted)
+        elif uncommitted:
+            self._write_plain(uncommitted, had_conflict=had_conflict)
+        for one in finished:
             if one.committed:
                 self._note_settled(one)
-            elif one.follow_ons:
-                # After a failure, tenants are written apart, so that one whose shard is down delays no other.
-                with_tasks[effect.tenant_id if one.is_retry else ""].append(one)
-                one.is_retry = True
-            else:
-                if earlier := plain.get(effect.effect_id):  # This worker lost the effect and claimed it again.
-                    self._write_plain([earlier])
-                plain[effect.effect_id] = one
-        try:
-            self._write_plain(list(plain.values()))
-            self._write_with_tasks(with_tasks.values())
-        finally:
-            written = [one for one in unwritten if one.written]
-            self._pass_on(written)
-            self._report_unread(written)
+        write_s = self._runtime.clock.monotonic() - started_at
+        with self.time_limit(write_s):
+            self._pass_on(finished)
+        if checks:
+            with suppress(OutboxError), self.time_limit(write_s):  # The stored checks then run as tasks.
+                self._check_chords(self.effects_of(one.job for one in uncommitted), checks)
+        self._report_unread(finished)
 
-    def _write_plain(self, finished: Sequence[Finished]) -> None:
-        if not finished:
-            return
-        owned = self.effects_of(one.job for one in finished).settle_claims(_claims(finished)).owned
+    def _write_plain(self, finished: Sequence[Finished], *, had_conflict: bool) -> None:
+        effects = self.effects_of(one.job for one in finished)
+        owned = effects.settle_claims(_claims(finished), had_conflict=had_conflict).owned
         for one in finished:
             if one.job.effect.effect_id in owned:
                 self._note_settled(one)
             else:
                 self._note_fenced_out(one)
 
-    def _write_with_tasks(self, groups: Iterable[Sequence[Finished]]) -> None:
-        """Write each group of outcomes in one transaction, or separately if one of them prevents that.
+    def _write_with_tasks(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
+        """Write the outcomes in one transaction, and return the checks of chords that it has stored.
 
         Follow-on tasks commit with the fenced outcome, so a stale or repeated run adds none, whatever their ids.
         """
-        failure = None
-        for finished in groups:
-            for start in range(0, len(finished), _MAX_PER_TRANSACTION):
-                try:
-                    self._commit_or_split(finished[start : start + _MAX_PER_TRANSACTION])
-                except TransientError as error:
-                    failure = error
-                    break
-        if failure is not None:
-            raise failure
-
-    def _commit_or_split(self, finished: Sequence[Finished]) -> None:
-        """Commit the outcomes together. If one of them is refused, commit each half by itself."""
         try:
-            self._commit(finished)
-        except (ClaimLostError, InvalidInputError, ContentionError) as error:
+            return self._commit(finished)
+        except ClaimLostError:
             if len(finished) > 1:
-                self._write_with_tasks([finished[: len(finished) // 2], finished[len(finished) // 2 :]])
-            elif isinstance(error, ContentionError):
                 raise
-            else:
-                self._write_refused(finished[0], error)
+        # The fence refuses this write too. It finds out whether an earlier, unclear commit has stored the outcome.
+        self._write_plain(finished, had_conflict=False)
+        return {}
 
-    def _write_refused(self, one: Finished, error: Exception) -> None:
-        """Settle without the follow-on tasks, because they are invalid or the claim no longer holds the effect.
-
-        In the second case, the write finds out whether an earlier, unclear commit stored the outcome.
-        """
-        if isinstance(error, InvalidInputError):
-            failed = Failed(f"{type(error).__name__}: {error}", definitive=True, error_class=type(error).__name__)
-            one.settlement = settlement(one.job.effect, failed, one.job.now(), self._runtime.limits, jitter=1.0)
-            one.follow_ons = ()
-        self._write_plain([one])
-
-    def _commit(self, finished: Sequence[Finished]) -> None:
+    def _commit(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
         runtime = self._runtime
         effects = self.effects_of(one.job for one in finished)
         ids = {(call.tenant_id, call.task_id) for one in finished for call in one.follow_ons}
@@ -170,9 +145,7 @@ class OutcomeWriter:
             one.follow_ons = ()
             self._note_settled(one)
         self._announce(calls, stored)
-        if checks:
-            with suppress(OutboxError):  # The stored checks then run as tasks.
-                self._check_chords(effects, checks)
+        return checks
 
     def _announce(self, calls: Sequence[NewTask], stored: Enqueued) -> None:
         started = {effect.event_id for effect in stored.claimed}

@@ -48,6 +48,7 @@ from outbox_core.effects.chunks import Chunk, is_large, unpacked
 from outbox_core.effects.ending import (
     CLOSE_REPLACED,
     END_REPLACED,
+    REFUSED_OUTCOME,
     REVOKE_CHILDREN,
     STORE_RESULT,
     STORE_REVOKED,
@@ -257,6 +258,9 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
         return  # Nothing follows it, so the stored task stands for it.
     with suppress(Exception):  # The backend may be down or disabled.
         meta = {} if is_taken else task.backend.get_task_meta(task_id, cache=False)
+        if last_error.startswith(REFUSED_OUTCOME) and meta["status"] == states.SUCCESS:
+            task.backend.forget(task_id)  # The run has stored a success, which Celery would not overwrite.
+            meta = {}
     error = meta["result"] if meta.get("status") == states.FAILURE else DefinitiveError(last_error)
     # Celery cannot store only the later steps' results, and the stored task's own must stay as it is.
     result_id = self.request.id if is_taken or meta.get("status") in states.READY_STATES else task_id

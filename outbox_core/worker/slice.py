@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -11,6 +12,7 @@ from outbox_core.common.system import MAX_WAIT_S, Heartbeat, retry_transient
 from outbox_core.effects.held import HeldJobs
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import holds_tenant
+from outbox_core.errors import WriteConflictError
 from outbox_core.telemetry.context import bound
 from outbox_core.worker.jobs import accept_claim, run_effect
 from outbox_core.worker.refunds import refund
@@ -108,10 +110,7 @@ def _run_claim(
             _run_jobs(stores, runtime, held, accept_claim(stores, runtime, held, claim, pauses))
     finally:
         held.give_up_waiting()
-        try:
-            _patiently(runtime, held.write_outcomes)
-        finally:
-            _patiently(runtime, held.release)
+        _patiently(runtime, held.flush)
 
 
 def _run_jobs(stores: Stores, runtime: Runtime, held: HeldJobs, jobs: Sequence[Job]) -> None:
@@ -120,12 +119,17 @@ def _run_jobs(stores: Stores, runtime: Runtime, held: HeldJobs, jobs: Sequence[J
     written_at = runtime.clock.monotonic()
     for job in jobs:
         if runtime.clock.monotonic() - written_at >= interval_s:
-            _patiently(runtime, held.write_outcomes)
+            _patiently(runtime, partial(_write_unlocked_outcomes, held))
             written_at = runtime.clock.monotonic()
         if runtime.stopping():
             return
         if held.start(job):
             held.finish(job, run_effect(stores, runtime, job))
+
+
+def _write_unlocked_outcomes(held: HeldJobs) -> None:
+    with suppress(WriteConflictError):  # The next job does not wait for that outcome.
+        held.write_outcomes()
 
 
 def _patiently(runtime: Runtime, write: Callable[[], None]) -> None:
@@ -147,8 +151,9 @@ class _Upkeep(Heartbeat):
         while not self._stopped_within(MAX_WAIT_S):
             try:
                 self._held.renew()
+                self._held.renew_finished()
                 if self._held.give_up_waiting(only_late=True) or self._clock.monotonic() >= self._late_at:
-                    self._held.write_outcomes()
+                    _write_unlocked_outcomes(self._held)
                 self._held.release()
             except Exception:  # noqa: BLE001 - the next beat tries again
                 _log.exception("the leases of a claim could not be maintained")

@@ -54,6 +54,12 @@ SET_ASIDE_DELAY_S = 0.1
 SET_ASIDE_COST = 2
 """Setting paused and unknown calls aside takes at most one part in this many of the time for claims."""
 
+SLOWED_SEARCH_GAP = 3
+"""The gap between claims that search the backlog of a slowed task is this multiple of their duration."""
+
+LONGEST_SLOWED_GAP_S = 2.0
+"""A search may have been slow only because MongoDB was."""
+
 GROUP_GAP_S = 0.08
 """The gap between frequent claims, drains or reads of a stream. It trades their delay for fewer commands."""
 
@@ -68,6 +74,9 @@ RECENT_S = 0.5
 
 CRASH_WAIT_S = 0.5
 """Claims wait this long for a crash to be stored. A transaction of the crashed process can delay that for a minute."""
+
+AFTER_WRITE_COST = 8
+"""Passing on keys, or checking chords, may take this multiple of the time for the write of their outcomes."""
 
 LEASE_CHECK_S = 0.2
 """How often renewals and releases are checked, which is well within SLICE_TIME."""

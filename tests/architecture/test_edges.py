@@ -33,6 +33,7 @@ NAMED_EDGES = {
     "outbox_core/events/matching.py": (2, "matching one event, and a bot's ordering_key function"),
     "outbox_core/worker/slice.py": (1, "the thread that renews leases survives a failed renewal"),
     "outbox_core/worker/loop.py": (1, "the dispatcher's threads survive a failed step"),
+    "outbox_core/effects/write_queue.py": (1, "a write stays queued whatever interrupts it"),
     "outbox_core/lifecycle/delivery.py": (3, "an observer's call, in a transaction and not, and its reconcile"),
     "outbox_core/lifecycle/poll.py": (1, "an observer's call at a replay"),
     "outbox_core/lifecycle/leases.py": (1, "the thread that renews the lease"),

@@ -272,6 +272,7 @@ def test_a_claim_waits_for_a_crash_from_the_moment_that_its_process_is_free(harn
 
     monkeypatch.setattr(worker.held, "take_result", take_result_before_a_claim)
     settler.finish(worker.jobs[1], Result(Crashed("killed")))
+    settler.step()
     claimer.join(60)
     assert seen == ["pending"]
 
@@ -285,10 +286,9 @@ def test_a_write_that_fails_is_repeated_and_then_announces_the_free_permits(harn
     held.add(worker.jobs)
     assert held.start(worker.jobs[0])
     settler.finish(worker.jobs[0], Result(Delivered()))
-    with pytest.raises(TransientError):
-        settler.step()
-    assert harness.hints.sent == []
-    harness.advance(2 * runtime.limits.settle_interval)
     settler.step()
+    assert harness.hints.sent == []
+    harness.advance(timedelta(seconds=2))
+    settler.step_singles()
     assert worker.rows("state") == ["done"]
     assert [hint[1] for hint in harness.hints.sent] == [ACME]

@@ -139,9 +139,9 @@ def test_a_row_that_a_slice_lays_down_after_the_pause_was_lifted_goes_on_with_th
     hold(harness, runtime)
     settle = harness.acme.effects.settle_claims
 
-    def lifted_before(*args: object) -> object:
+    def lifted_before(*args: object, **options: object) -> object:
         go_on(harness, runtime)
-        return settle(*args)
+        return settle(*args, **options)
 
     run_slice(with_calls(harness.acme, "effects", settle_claims=lifted_before), runtime)
     assert (harness.row("acme|e1|s")["state"], ran) == ("paused", [])

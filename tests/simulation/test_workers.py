@@ -239,7 +239,7 @@ def test_a_worker_stops_claiming_while_its_outcomes_are_stored_too_slowly():
         (worker,) = simulation.start_workers(1)
         writer = worker.dispatcher.held.writer
         write = writer.write
-        writer.write = lambda finished: (simulation.scheduler.sleep(5), write(finished))
+        writer.write = lambda finished, **options: (simulation.scheduler.sleep(5), write(finished, **options))
         simulation.client(partial(send, simulation, *[simulation.application.add.s(1, 2, 0.2)] * 80))
         simulation.scheduler.run_for(5)
         assert 10 <= len(simulation.application.runs) < 30

@@ -160,17 +160,15 @@ def test_a_run_whose_commit_was_unclear_is_reclaimed_by_its_own_worker_and_uses_
 
 
 @pytest.mark.promise("E43")
-def test_a_worker_leaves_what_it_holds_alone_until_its_write_is_long_overdue(harness):
+def test_a_worker_never_reclaims_what_it_holds(harness):
     worker = Worker(harness, "me")
     worker.start()
     worker.accept(worker.claim())
     worker.held.give_up([worker.start()])
     worker.held.finish(worker.start(), Result(Delivered()))
-    worker.held.take_result(worker.start(), Result(Crashed("killed")))
-    worker.recover_for(100)
+    worker.held.finish(worker.start(), Result(Crashed("killed")))
+    worker.recover_for(150)
     assert rows(harness) == [("claimed", 0)] * 5
-    worker.recover_for(50)
-    assert rows(harness) == [("pending", 1)] * 5
 
 
 @pytest.mark.promise("E28", "T09")

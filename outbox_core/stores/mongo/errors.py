@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING
 
 from bson.errors import BSONError
 from pymongo.errors import (
-    ConfigurationError as DriverConfigurationError,
-)
-from pymongo.errors import (
+    BulkWriteError,
     DocumentTooLarge,
     InvalidURI,
     OperationFailure,
     PyMongoError,
     ServerSelectionTimeoutError,
+)
+from pymongo.errors import (
+    ConfigurationError as DriverConfigurationError,
 )
 
 from outbox_core.errors import (
@@ -27,9 +28,11 @@ from outbox_core.errors import (
     ContentionError,
     NoDefaultServerError,
     OutboxError,
+    TooLargeForCacheError,
     TransientError,
     UnreachableError,
     UnstorableRowError,
+    WriteConflictError,
 )
 
 if TYPE_CHECKING:
@@ -46,8 +49,11 @@ _PERMANENT_REJECTIONS = frozenset(
         121,  # DocumentValidationFailure
         10334,  # BSONObjectTooLarge
         17419,  # The updated document would be too large.
+        17420,  # The document to upsert would be too large.
     }
 )
+_TOO_LARGE_FOR_CACHE = 388
+_WRITE_CONFLICT = 112
 _TRANSACTION_LABEL = "TransientTransactionError"
 _NO_SESSIONS = "Sessions are not supported"
 """The driver says this of a connection that it opened while the server was starting."""
@@ -74,6 +80,16 @@ def is_contention(error: BaseException) -> bool:
     return isinstance(error, PyMongoError) and error.has_error_label(_TRANSACTION_LABEL)
 
 
+def is_too_large_for_cache(error: BaseException) -> bool:
+    """Return whether the server has rolled back a transaction because of its size."""
+    return isinstance(error, OperationFailure) and error.code == _TOO_LARGE_FOR_CACHE
+
+
+def has_timed_out(error: OutboxError) -> bool:
+    """Return whether the driver's error behind this one reports the end of a time limit."""
+    return isinstance(error.__cause__, PyMongoError) and error.__cause__.timeout
+
+
 def is_permanent_rejection(code: int | None) -> bool:
     """Return whether the error code is a permanent rejection of the document."""
     return code in _PERMANENT_REJECTIONS
@@ -83,7 +99,9 @@ def as_outbox_error(error: BaseException) -> OutboxError:
     """Convert a driver exception to an outbox error."""
     text = f"{type(error).__name__}: {_brief(error)}"
     if is_contention(error):
-        return ContentionError(text.partition(", full error")[0])
+        # The driver gives the same label to a network error in a transaction.
+        is_conflict = isinstance(error, OperationFailure) and error.code == _WRITE_CONFLICT
+        return (WriteConflictError if is_conflict else ContentionError)(text.partition(", full error")[0])
     if isinstance(error, BSONError | OverflowError | DocumentTooLarge):
         return UnstorableRowError(f"MongoDB cannot store this: {_brief(error)}")
     if isinstance(error, InvalidURI | DriverConfigurationError) and _NO_SESSIONS not in text:
@@ -91,8 +109,18 @@ def as_outbox_error(error: BaseException) -> OutboxError:
     if isinstance(error, ServerSelectionTimeoutError):
         return _unreachable(error)
     if isinstance(error, OperationFailure):
-        return server_error(error.code, _brief(error), type(error).__name__)
+        return server_error(*_code_and_message(error), type(error).__name__)
     return TransientError(text)
+
+
+def _code_and_message(error: OperationFailure) -> tuple[int | None, str]:
+    """A bulk write has a code of its own. If it has failed only because of its documents, return the first one's."""
+    if isinstance(error, BulkWriteError) and not error.details.get("writeConcernErrors"):
+        refusals = error.details.get("writeErrors", [])
+        codes = {refusal.get("code") for refusal in refusals}
+        if codes and codes <= {*_PERMANENT_REJECTIONS, _TOO_LARGE_FOR_CACHE}:
+            return refusals[0]["code"], f"{refusals[0].get('errmsg', ''):.300}"
+    return error.code, _brief(error)
 
 
 def _unreachable(error: ServerSelectionTimeoutError) -> UnreachableError:
@@ -136,6 +164,8 @@ def server_error(code: int | None, message: str, kind: str) -> OutboxError:
         )
     if is_permanent_rejection(code):
         return UnstorableRowError(f"MongoDB refused this: {message}")
+    if code == _TOO_LARGE_FOR_CACHE:
+        return TooLargeForCacheError(f"MongoDB refused this: {message}")
     return TransientError(f"{kind}: {message}")
 
 

@@ -1,31 +1,40 @@
-"""Finding the effects that open transactions have locked, such as the waiting tasks that unique calls update.
+"""Finding the effects that open transactions have locked, so that no other work waits for them.
 
-A write to such a task would wait, for a minute if the sender was killed. Other effects cost no command here.
+A write to such an effect would wait, for a minute if the transaction's process was killed. A sender of release 0.4.0
+locks the waiting task of a unique call, and the outbox's own transactions lock the effects that they settle.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
+import pymongo
 from pymongo import WriteConcern
 from pymongo.read_preferences import Primary
 
 from outbox_core.effects.states import State
-from outbox_core.errors import ContentionError
+from outbox_core.errors import TransientError, WriteConflictError
 from outbox_core.stores.mongo.client import LOCAL
-from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.errors import has_timed_out, translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER
 from outbox_core.stores.mongo.internals import note_aborted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from contextlib import AbstractContextManager
 
     from pymongo.collection import Collection
 
     Effects = Collection[dict[str, Any]]
 
+_T = TypeVar("_T")
+
+LOCK_WAIT_S = 1.0
+"""How long a write that others share may take before its effects are checked for locks."""
+
+_PROBE = {"$set": {"probed": True}}
 _WAITING = [State.PENDING.value, State.BLOCKED.value]
 _MAX_LOCKED = 32
 """A search that has met this many locked tasks leaves out all unique ones."""
@@ -57,12 +66,34 @@ def locked_ids(effects: Effects, tenants: object, found: Iterable[Mapping[str, A
     while groups:
         group = groups.pop()
         query = {"_id": {"$in": group}, "tenant_id": tenants, "state": {"$in": _WAITING}}
-        if can_update(effects, query, {"$set": {"probed": True}}):
+        if can_update(effects, query, _PROBE):
             continue
         if len(group) == 1:
             yield group[0]
         else:
             groups += [group[len(group) // 2 :], group[: len(group) // 2]]
+
+
+def time_limit(seconds: float) -> AbstractContextManager[None]:
+    """Make the commands of a block raise TransientError once it has taken this long, as it does if one meets a lock."""
+    return pymongo.timeout(seconds)
+
+
+def unless_locked(effects: Effects, query: Mapping[str, Any], write: Callable[[], _T], *, check_first: bool) -> _T:
+    """Call `write`, which updates the effects of a filter on `_id`. Raises WriteConflictError if one is locked.
+
+    Unless `check_first` is set, that costs no command while the write is quick. It must be safe to repeat.
+    """
+    if not check_first:
+        try:
+            with time_limit(LOCK_WAIT_S):
+                return write()
+        except TransientError as error:
+            if not has_timed_out(error):
+                raise
+    if not can_update(effects, query, _PROBE):
+        raise WriteConflictError("an open transaction has locked the effect")
+    return write()
 
 
 def can_update(effects: Effects, query: Mapping[str, Any], update: object) -> bool:
@@ -73,11 +104,11 @@ def can_update(effects: Effects, query: Mapping[str, Any], update: object) -> bo
     """
     trial = {"q": query, "u": update, "multi": True, "hint": dict(BY_ID)}
     statements = [trial, {**trial, "q": {**query, "$abort": True}}]
-    with suppress(ContentionError), translated(), effects.database.client.start_session() as session:
+    with suppress(WriteConflictError), translated(), effects.database.client.start_session() as session:
         # An option that is left out is taken from the URL. Ending the transaction must not wait for a majority.
         session.start_transaction(read_concern=LOCAL, write_concern=WriteConcern(w=1), read_preference=Primary())
         reply = effects.database.command("update", effects.name, updates=statements, session=session)
-        if [error["index"] for error in reply.get("writeErrors", ())] == [1]:
+        if reply.get("writeErrors"):  # A conflict is raised instead. The real write reports any other error.
             note_aborted(session)
             return True
     return False

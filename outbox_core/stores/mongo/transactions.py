@@ -18,7 +18,14 @@ from outbox_core.errors import (
     UnclearCommitError,
 )
 from outbox_core.stores.mongo.client import database_of
-from outbox_core.stores.mongo.errors import DRIVER_ERRORS, RunAgainError, as_outbox_error, is_contention, translated
+from outbox_core.stores.mongo.errors import (
+    DRIVER_ERRORS,
+    RunAgainError,
+    as_outbox_error,
+    is_contention,
+    is_too_large_for_cache,
+    translated,
+)
 from outbox_core.stores.mongo.internals import TransactionEnd
 from outbox_core.stores.mongo.sessions import transaction_options, unwrapped
 
@@ -59,7 +66,7 @@ class MongoTransaction:
             try:
                 self.session.commit_transaction()
             except DRIVER_ERRORS as error:
-                if is_contention(error):
+                if is_contention(error) or is_too_large_for_cache(error):
                     raise as_outbox_error(error) from error
                 # After any other error, the transaction may be committed or still open. Resending the commit is safe
                 # and returns the actual result.

@@ -450,11 +450,17 @@ class Attempt:
             return self._call(body, None, None)
         if not task.transactional or hard is None:
             return self._call(body, hard, soft)
+        request = task.request
+        canvas = (request.callbacks, request.chain, request.chord)
         try:
             postponed = self.run.transact(hard, lambda: self._call_in_transaction(body, hard, soft))
         except (ClaimLostError, UnclearCommitError) as error:
             self._lost = error
             return Postponed(timedelta(0), str(error))
+        except Exception:
+            # The follow-on calls were not committed, so Celery must report the failure to those tasks.
+            request.callbacks, request.chain, request.chord = canvas
+            raise
         self._settled = postponed is None
         return postponed or self._success()
 

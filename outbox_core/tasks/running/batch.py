@@ -21,7 +21,14 @@ from outbox_core.effects.cancellation import StopCheck
 from outbox_core.effects.flow import Placement
 from outbox_core.effects.outcomes import Crashed, Postponed, Rerouted, Retried
 from outbox_core.effects.running import assigned, contended, current_transaction
-from outbox_core.errors import BotOverstayedError, EventConflictError, InvariantError, RetryLater, TransientError
+from outbox_core.errors import (
+    BotOverstayedError,
+    EventConflictError,
+    InvariantError,
+    RetryLater,
+    TooLargeForCacheError,
+    TransientError,
+)
 from outbox_core.events.transaction import batch_transaction, commit_outcomes
 from outbox_core.tasks.batched import RunningBatch, call_function, conclude, instead_of_function
 from outbox_core.tasks.headers import (
@@ -186,7 +193,7 @@ class BatchRun:
                 self._trace_function()
         except BaseException as error:
             reraise_shutdown(error)
-            if is_transactional and isinstance(error, TransientError):
+            if is_transactional and isinstance(error, TransientError) and not isinstance(error, TooLargeForCacheError):
                 raise
             if len(self._members) > 1:  # As after a time limit or `sys.exit`. Smaller batches find the call at fault.
                 return [self._crashed(error)] * len(self._members)

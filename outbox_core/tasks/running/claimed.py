@@ -14,7 +14,13 @@ from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, 
 from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.running import acting_for, contended, running
 from outbox_core.effects.unique import expiry
-from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
+from outbox_core.errors import (
+    EventConflictError,
+    TooLargeForCacheError,
+    TransientError,
+    UnclearCommitError,
+    UnstorableRowError,
+)
 from outbox_core.events.transaction import claim_transaction, commit_outcome, extend_lease
 from outbox_core.tasks.display import read_message
 
@@ -179,7 +185,8 @@ class ClaimedTask:
     def transact(self, limit: timedelta, body: Callable[[], Outcome]) -> Outcome | None:
         """Commit the body's writes with the outcome that it returns, and return None. Its errors propagate.
 
-        Returns a postponement after a conflict. Raises ClaimLostError or UnclearCommitError.
+        Returns a postponement after a conflict. Raises ClaimLostError or UnclearCommitError, and UnstorableRowError if
+        MongoDB can never accept the transaction.
         """
         store = self._stores(self.effect.tenant_id)
         runtime = self.runtime
@@ -189,6 +196,8 @@ class ClaimedTask:
                 commit_outcome(store, runtime, job, transaction, body())
         except UnclearCommitError:
             raise
+        except TooLargeForCacheError as error:
+            raise UnstorableRowError(str(error)) from error
         except (TransientError, EventConflictError) as error:
             return contended(runtime, self.effect, self.now(), error)
         finally:

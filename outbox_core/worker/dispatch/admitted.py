@@ -6,17 +6,19 @@ import sys
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import Claim, DueEffect
+from outbox_core.effects.pauses import PauseKind
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.members import Members, queue_topic
 from outbox_core.worker.dispatch.messages import Expected
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from outbox_core.effects.admission import Admission
     from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.job import WorkKind
     from outbox_core.effects.turns import NextTurn, QueueLimit
     from outbox_core.runtime import Runtime
     from outbox_core.worker.dispatch.due import Turn
@@ -39,8 +41,19 @@ class AdmittedClaims:
         self._poller = poller
         self._limited_tenants: dict[str, set[str]] = defaultdict(set)
 
-    def claim(self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int) -> Claim | None:
-        """Claim in order. Beside other listeners, take only as many effects as were announced to this one."""
+    def claim(
+        self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int, slowed: Sequence[WorkKind]
+    ) -> Claim | None:
+        """Claim in order. Beside other listeners, take only as many effects as were announced to this one.
+
+        A limited task has its own stored queue, so the tenants in which it is `slowed` are left out. Under TENANT_SLOTS
+        alone, unwritten outcomes keep their permits, which already bounds them.
+        """
+        left_out = {work.tenant_id for work in slowed} if limited_bot(turn.queue) else set()
+        if not admission.across_tenants:
+            tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
+        if not tenant_ids:
+            return None
         others = len(self._members.others(queue_topic(broker_queue(turn.queue))))
         own = len(turn.effect_ids) if others and turn.effect_ids and not turn.has_freed_permit else sys.maxsize
         known = self._limited_tenants[turn.queue]
@@ -51,7 +64,7 @@ class AdmittedClaims:
             tenant_ids,
             min(wanted, own),
             suspects=not self._held.has_suspect(),
-            paused=() if self._poller.knows_no_paused_tenant() else None,
+            paused=self._paused(admission, left_out),
             if_refused=turn.effect_ids == {},
             known=known,
         )
@@ -68,6 +81,15 @@ class AdmittedClaims:
             if limit.next_turn is not None:
                 self._pass_turn(limit, limit.next_turn)
         return claim
+
+    def _paused(self, admission: Admission, left_out: Collection[str]) -> Collection[str] | None:
+        """Return the tenants that a limit across tenants must not choose, or None if it is to read the paused ones."""
+        if self._poller.knows_no_paused_tenant():
+            return left_out
+        if not left_out:
+            return None
+        scopes = [pause.scope for pause in admission.store.pauses.all()]
+        return [*left_out, *(scope.tenant_id for scope in scopes if scope.kind is PauseKind.TENANT)]
 
     def _try_later(self, limit: QueueLimit, competitors: int) -> None:
         gaps = min(competitors, 1) if limit.is_reserved else competitors

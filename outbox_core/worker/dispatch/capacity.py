@@ -3,7 +3,7 @@
 It claims for the processes that ordinary tasks leave free or, if no other worker can take its work, for at least half
 of its pool. While jobs are quick, it also claims those that should start within CLAIM_AHEAD, or within 0.4 of
 SLICE_TIME if it has a backlog and no limited work takes turns with that. It releases what has not started after
-SLICE_TIME. It claims nothing while it is behind with storing outcomes.
+SLICE_TIME. It claims nothing while it holds as many unwritten outcomes as it may.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class Capacity:
         if lead_s := self._lead_s.get(queue):
             now = self._clock.monotonic()
             free += sum(abs(job.started_at + self.job_s - now) < lead_s for job in self._held.running())
-        return 0 if self._held.is_behind() else min(free, self._limits.claim_batch)
+        return 0 if self._held.slowdown().is_total else min(free, self._limits.claim_batch)
 
     def wanted(self) -> int:
         """Return how many effects to claim."""
@@ -111,7 +111,7 @@ class Capacity:
         ahead = self._ahead(processes)
         unfinished = self._held.unfinished + self.reserved
         self.refill_at = processes + ahead // 2
-        if unfinished > self.refill_at or self._held.is_behind():
+        if unfinished > self.refill_at or self._held.slowdown().is_total:
             return 0
         return min(processes + ahead - unfinished, self._limits.claim_batch)
 

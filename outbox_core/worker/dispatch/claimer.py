@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.model import Claim, Reservation
@@ -18,6 +18,7 @@ from outbox_core.worker.dispatch.admitted import AdmittedClaims
 from outbox_core.worker.dispatch.endpoints import Endpoints, endpoint_of
 from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
 from outbox_core.worker.dispatch.planner import NextClaim, Planner
+from outbox_core.worker.dispatch.slowed import SlowedSearches
 from outbox_core.worker.dispatch.unrunnable import UnrunnableTasks
 from outbox_core.worker.jobs import accept_claim
 from outbox_core.worker.loop import POLL_S, Loop
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.admission import Admission
     from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.job import WorkKind
     from outbox_core.events.launching import ExecutionContext
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
@@ -66,6 +68,7 @@ class Claimer:
         self.planner = Planner(store, runtime, held, pool, members, poller)
         self.endpoints = Endpoints(runtime, held, pool)
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
+        self._slowed = SlowedSearches(runtime.clock, self.planner)
         self._inbox: deque[Notice | Claimed] = deque()
         self._offer: deque[int] = deque()
         self._admitted = AdmittedClaims(runtime, self.planner, held, pool, members, poller)
@@ -141,12 +144,14 @@ class Claimer:
         active = [tenant_id for tenant_id in turn.tenant_ids if not holds_tenant(pauses.get(tenant_id, ()))]
         if not active:
             return
+        slowed = [work for work in self._held.slowdown().kinds if work.queue == turn.queue]
+        has_slowed = any(work.tenant_id in active for work in slowed)
         if admission is not None:
-            claim = self._admitted.claim(admission, turn, active, wanted)
-        elif turn.effect_ids and len(turn.effect_ids) <= wanted:
+            claim = self._admitted.claim(admission, turn, active, wanted, slowed)
+        elif turn.effect_ids and len(turn.effect_ids) <= wanted and not has_slowed:  # An id does not name its task.
             claim = self._claim_by_id(turn.queue, active, turn.effect_ids)
         else:
-            claim = self._claim_in_order(turn.queue, active, wanted)
+            claim = self._claim_in_order(turn.queue, active, wanted, slowed)
         if claim is not None:
             self._accept(claim, pauses)
 
@@ -165,20 +170,27 @@ class Claimer:
         planner.note_emptied(queue, len(claim.effects))
         return claim
 
-    def _claim_in_order(self, queue: str, tenant_ids: Sequence[str], wanted: int) -> Claim:
+    def _claim_in_order(
+        self, queue: str, tenant_ids: Sequence[str], wanted: int, slowed: Sequence[WorkKind]
+    ) -> Claim | None:
         runtime = self._runtime
         planner = self.planner
-        tenant_ids, postponed = self._unrunnable.split(tenant_ids)
+        tenant_ids, postponed = self._unrunnable.split(self._slowed.choose(queue, tenant_ids, slowed))
         planner.due.add(queue, postponed, this_round=True)
-        claim = self._store.group(tenant_ids).effects.claim_due(
-            wanted,
-            worker=runtime.worker,
-            lease=runtime.limits.effect_lease,
-            crowded=runtime.clock.monotonic() < self._crowded_until,
-            queue=queue,
-            suspects=not self._held.has_suspect(),
-            skipped=[one for one in self._unrunnable.skipped if one.queue == queue],
-        )
+        if not tenant_ids:
+            return None
+        slowed = [work for work in slowed if work.tenant_id in tenant_ids]
+        with self._slowed.timed() if slowed else nullcontext():
+            claim = self._store.group(tenant_ids).effects.claim_due(
+                wanted,
+                worker=runtime.worker,
+                lease=runtime.limits.effect_lease,
+                crowded=runtime.clock.monotonic() < self._crowded_until,
+                queue=queue,
+                suspects=not self._held.has_suspect(),
+                skipped=[one for one in self._unrunnable.skipped if one.queue == queue],
+                slowed=slowed,
+            )
         if claim.lost:
             self._crowded_until = runtime.clock.monotonic() + POLL_S
         planner.capacity.backlog = claim.more or queue in planner.due

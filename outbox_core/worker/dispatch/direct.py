@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.job import WorkKind
 from outbox_core.effects.model import LAUNCH, Claim, Effect, Enqueued, Holder, NewTask
 from outbox_core.effects.settling import commit_calls
 from outbox_core.effects.states import MATERIALIZE
@@ -101,7 +102,11 @@ class DirectClaims:
 
     def _can_start(self, call: NewTask) -> bool:
         waits = call.due or call.key or call.unique or call.chord_write or self._runtime.limits.tenant_slots
-        return not waits and self._runtime.tasks.get(call.bot_id) is not None
+        is_slowed = self._is_slowed(WorkKind(call.tenant_id, call.queue, call.bot_id))
+        return not (waits or is_slowed) and self._runtime.tasks.get(call.bot_id) is not None
+
+    def _is_slowed(self, work: WorkKind) -> bool:
+        return work in self._held.slowdown().kinds
 
     def _startable(self, effects: Iterable[NewEffect]) -> list[NewEffect]:
         """Return the effects that are due in this worker's queues and need no permit, in the order of claims."""
@@ -112,7 +117,8 @@ class DirectClaims:
         for effect in effects:
             queue = effect.placement.queue if effect.placement else ""
             due = effect.kind == LAUNCH and effect.birth is MATERIALIZE and not (effect.not_before or effect.again)
-            if due and queue in duties.queues and not limited_bot(queue):
+            is_slowed = self._is_slowed(WorkKind(effect.tenant_id, queue, effect.bot_id))
+            if due and queue in duties.queues and not (limited_bot(queue) or is_slowed):
                 rank = effect.placement.rank if effect.placement else 0
                 ranked.append((duties.queues.index(queue) if duties.in_order else 0, rank, len(ranked), effect))
         return [entry[-1] for entry in sorted(ranked)]

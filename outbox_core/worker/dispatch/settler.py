@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import math
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.common.system import retry_transient
 from outbox_core.effects.outcomes import Crashed
 from outbox_core.effects.settling import frees_permit
 from outbox_core.effects.states import DONE
+from outbox_core.stores.mongo.locks import LOCK_WAIT_S, time_limit
 from outbox_core.worker import timings
 from outbox_core.worker.loop import Loop
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from contextlib import AbstractContextManager
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job, Result
     from outbox_core.effects.outcomes import Settlement
-    from outbox_core.effects.settling import Finished
     from outbox_core.runtime import Runtime
     from outbox_core.worker.pool import Pool
 
@@ -27,8 +26,18 @@ _IDLE_S = 60.0
 _RELAXED_INTERVALS = 4
 
 
+class _Crash(NamedTuple):
+    """A crashed job. Claims wait until its outcome is `stored`, or the monotonic clock reaches the `deadline`."""
+
+    stored: threading.Event
+    deadline: float
+
+
 class Settler:
-    """Leaves a gap between writes, so that outcomes share them. Its length depends on what waits for them (E50)."""
+    """Leaves a gap between writes, so that outcomes share them. Its length depends on what waits for them (E50).
+
+    A second thread writes the outcomes that are large or have failed alone, so that they delay no others (E59).
+    """
 
     def __init__(self, held: HeldJobs, runtime: Runtime, pool: Pool) -> None:
         self._held = held
@@ -37,27 +46,29 @@ class Settler:
         self._interval_s = runtime.limits.settle_interval.total_seconds()
         self._written_at = -math.inf
         self._gap_s: float | None = None
-        self._separate_writes: list[threading.Thread] = []
-        self._crashed_at = -math.inf
-        # Held from freeing a crashed task's process until `_crashed_at` is set and the write has begun.
-        self._taking_crash = threading.RLock()  # Reentrant: Celery's cold shutdown runs in a signal handler.
+        self._parts_at = math.inf
+        self._crashes: dict[Job, _Crash] = {}
+        held.writer.time_limit = self._time_limit
         self.loop = Loop("storing outcomes", self.step)
+        self._singles = Loop("storing large and delayed outcomes", self.step_singles, on_demand=True)
+        self.loops = [self.loop, self._singles]
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Take the result of a running job, and return how it will be settled. Never blocks."""
-        if isinstance(result.outcome, Crashed):
-            with self._taking_crash:
-                return self._finish_separately(job, result)
+        has_crashed = isinstance(result.outcome, Crashed)
+        if has_crashed:  # Its process is free as soon as the job has finished.
+            self._crashes[job] = _Crash(threading.Event(), self._runtime.clock.monotonic() + timings.CRASH_WAIT_S)
         settlement = self._held.finish(job, result)
         if settlement is None:
+            self._note_stored_crashes()
             return None
         others_wait = settlement.edge is not DONE or result.follow_ons or job.effect.ordering_key
-        if frees_permit(self._runtime, job):
+        if has_crashed or frees_permit(self._runtime, job):
             self._write_after(0.0)
         elif self._gap_s is None and self._holds_other_member(job):
             self._written_at = self._runtime.clock.monotonic()  # The chord cannot end yet, so both may share a write.
             self.write_soon()
-        elif others_wait or self._held.unwritten >= self._pool.share():
+        elif others_wait or self._held.outcomes.new >= self._pool.share():
             self.write_soon()
         else:
             self._write_after(_RELAXED_INTERVALS * self._interval_s)
@@ -79,45 +90,48 @@ class Settler:
 
     def step(self) -> float:
         """Write if it is time, and return the seconds until the next step."""
-        if self._gap_s is None:
-            return _IDLE_S
         now = self._runtime.clock.monotonic()
-        delay_s = self._written_at + self._gap_s - now
-        if delay_s > 0:
-            return delay_s
+        due_at = math.inf if self._gap_s is None else self._written_at + self._gap_s
+        due_at = min(due_at, self._parts_at)
+        if due_at > now:
+            return min(due_at - now, _IDLE_S)
         self._gap_s = None
         self._written_at = now
+        self._parts_at = now  # After an unexpected error, the next step continues.
         try:
-            self._held.write_outcomes()
-        except Exception:
-            self.write_soon()
-            raise
+            self._held.report_unused()
+            wait_s = self._held.outcomes.write_groups()
+            self._parts_at = self._runtime.clock.monotonic() + wait_s
+        finally:
+            self._note_stored_crashes()
+            if self._held.outcomes.has_singles:
+                self._singles.wake()
         return 0.0
 
-    def _finish_separately(self, job: Job, result: Result) -> Settlement | None:
-        """Write a crash by itself: the process may have left a transaction open, which locks the effect."""
-        finished = self._held.take_result(job, result)
-        if not finished:
-            return None
-        thread = threading.Thread(target=self._write_one, args=(finished,), name="outbox: storing a crash", daemon=True)
-        thread.start()
-        self._separate_writes = [*(one for one in self._separate_writes if one.is_alive()), thread]
-        self._crashed_at = self._runtime.clock.monotonic()
-        return finished[0].settlement
+    def step_singles(self) -> float:
+        """Write one large or delayed outcome if it is time, and return the seconds until the next step."""
+        wait_s = self._held.outcomes.write_single()
+        self._note_stored_crashes()
+        if self._held.outcomes.new:  # They may have waited for the same keys.
+            self.write_soon()
+        return wait_s
 
-    def _write_one(self, finished: Sequence[Finished]) -> None:
-        retry_transient(self._runtime.clock, math.inf, lambda: self._held.writer.write(finished), retry_denied=True)
+    def _time_limit(self, write_s: float) -> AbstractContextManager[None]:
+        """Limit the commands that follow a write, in case one meets a lock. They get longer while MongoDB is slow."""
+        limit_s = max(LOCK_WAIT_S, timings.AFTER_WRITE_COST * write_s)
+        return time_limit(min(limit_s, self._runtime.limits.op_timeout.total_seconds()))
+
+    def _note_stored_crashes(self) -> None:
+        for job, crash in self._crashes.copy().items():
+            if not self._held.is_unsettled(job):
+                self._crashes.pop(job, None)
+                crash.stored.set()
 
     def await_crashes(self) -> None:
         """Wait briefly for a crash to be stored, so that newer work does not take the process of the crashed task."""
-        with self._taking_crash:  # The process is free before the write has begun.
-            deadline = self._crashed_at + timings.CRASH_WAIT_S
-        self.join_separate_writes(deadline)
-
-    def join_separate_writes(self, deadline: float) -> None:
-        """Wait until the crashes are stored, or the monotonic clock reaches the deadline."""
-        for thread in self._separate_writes:
-            thread.join(max(0.0, deadline - self._runtime.clock.monotonic()))
+        for job, crash in self._crashes.copy().items():
+            if not crash.stored.wait(max(0.0, crash.deadline - self._runtime.clock.monotonic())):
+                self._crashes.pop(job, None)
 
 
 def _chords(job: Job) -> set[str]:

@@ -34,7 +34,8 @@ class Leases:
         held.on_unused = partial(refund, store, runtime)
         self.recovery = Recovery(store, runtime, held, on_reclaimed)
         self._releaser = Loop("releasing work", self._release, on_demand=True)
-        self.loops = [Loop("renewing leases", self._renew), self._releaser, self.recovery.loop]
+        self._finished_renewer = Loop("renewing the leases of finished work", self._renew_finished, on_demand=True)
+        self.loops = [Loop("renewing leases", self._renew), self._releaser, self._finished_renewer, self.recovery.loop]
         if runtime.limits.end_unrenewed_runs and pool.has_limits:
             self.loops += Cutoff(store.maintenance.leases, runtime, held, pool).loops
         elif runtime.limits.end_unrenewed_runs:
@@ -46,12 +47,19 @@ class Leases:
             self._pool.note_released()
         if is_stopping or self._held.has_unreleased:
             self._releaser.wake()
+        if self._held.finished_to_renew():
+            self._finished_renewer.wake()
         for job in self._held.renew():
             self._pool.cancel(job)
         return timings.LEASE_CHECK_S
 
+    def _renew_finished(self) -> float:
+        self._held.renew_finished()
+        return IDLE
+
     def _release(self) -> float:
         if self._pool.is_stopping():
             self._held.mark_shutdown()
-        self._held.release()
-        return IDLE
+        self._held.report_unused()
+        releases = self._held.releases
+        return min(releases.write_groups(), releases.write_single())

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import effect_label
@@ -27,8 +26,6 @@ _log = logging.getLogger("outbox.dispatcher")
 _IDLE_S = 5.0
 _MAX_GAP_S = 2.0
 _MIN_GAPS = 5
-_HELD_PATIENCE = timedelta(minutes=2)
-"""How long a worker leaves its own expired lease to the job's pending write. No transaction locks it for that long."""
 
 
 class Recovery:
@@ -37,6 +34,8 @@ class Recovery:
     A lease may be overdue only because MongoDB accepted no writes. So it is reclaimed only if it has stayed overdue
     through an unbroken series of this worker's own writes that spans a renewal interval. A killed worker's lease is
     overdue early enough for that series to be complete when it expires. Without overdue leases, nothing is written.
+
+    A worker never reclaims what it holds itself, because it is still trying to renew, settle or release that.
     """
 
     def __init__(self, store: Store, runtime: Runtime, held: HeldJobs, on_reclaimed: Callable[[], None]) -> None:
@@ -79,20 +78,15 @@ class Recovery:
         self._leases.check_writes()
         writes = {lease.held: earlier.get(lease.held, 0) + 1 for lease in leases}
         unstarted = [lease for lease in leases if standings.get(lease.held) is Standing.UNSTARTED and lease.claim_id]
-        due = [
-            lease
-            for lease in set(leases).difference(unstarted)
-            if lease.expired and writes[lease.held] > self._needed(standings.get(lease.held))
+        not_held = [
+            lease for lease in set(leases).difference(unstarted) if standings.get(lease.held) is not Standing.HELD
         ]
+        due = [lease for lease in not_held if lease.expired and writes[lease.held] > self._gaps]
         if due:
             self._reclaim(due)
         self._writes = writes  # An effect that is locked against its release must not delay the reclaims.
         if unstarted:
             self._release(unstarted)
-
-    def _needed(self, standing: Standing | None) -> float:
-        """Return how many gaps between writes a lease must have outlasted."""
-        return _HELD_PATIENCE.total_seconds() / self._gap_s if standing is Standing.HELD else self._gaps
 
     def _release(self, leases: Sequence[Lease]) -> None:
         by_claim = defaultdict(list)

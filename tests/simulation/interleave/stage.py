@@ -183,14 +183,17 @@ def _record_run(effects: Any, claim: Claim, effect_id: str, settlement: Settleme
 
 
 def _settle_each(
-    record: Callable[..., Any], call: Callable[..., Any], claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]
+    record: Callable[..., Any],
+    call: Callable[..., Any],
+    claims: Sequence[tuple[Claim, Mapping[str, Settlement]]],
+    **options: object,
 ) -> Settled:
     settled = []
     for claim, settlements in claims:
         for effect_id, one in settlements.items():
             if one.run is not None:
                 record(claim, effect_id, one)
-        settled += [call([(claim, {effect_id: one})]) for effect_id, one in settlements.items()]
+        settled += [call([(claim, {effect_id: one})], **options) for effect_id, one in settlements.items()]
     return _merged(settled)
 
 

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import task_key
+from outbox_core.effects.states import State
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.locks import locked_ids
+from outbox_core.stores.mongo.locks import locked_ids, unless_locked
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from datetime import datetime
 
     from pymongo.collection import Collection
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.effects.states import Edge
+
+_T = TypeVar("_T")
 
 
 class EffectCollections:
@@ -128,6 +131,11 @@ class EffectCollections:
     def _locked(self, effects: Iterable[Mapping[str, Any]]) -> Sequence[Any]:
         """Return the ids of the unique tasks that an open transaction holds. A grouped write leaves them out."""
         return list(locked_ids(self._effects, self._tenants, effects))
+
+    def _write_claimed(self, effect_ids: Iterable[str], write: Callable[[], _T], *, had_conflict: bool) -> _T:
+        """Call `write`, which updates these claimed effects. Raises WriteConflictError if one is locked."""
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants, "state": State.CLAIMED.value}
+        return unless_locked(self._effects, query, write, check_first=had_conflict)
 
     def _in(self, transaction: Transaction | None, collection: str) -> Collection[dict[str, Any]]:
         documents: Collection[dict[str, Any]] = (self._database if transaction is None else transaction.database)[

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
+    from outbox_core.effects.job import WorkKind
     from outbox_core.effects.model import Reservation
     from outbox_core.effects.pauses import Unrunnable
 
@@ -74,11 +76,14 @@ class Claiming(EffectCollections):
         reserved: Reservation | None = None,
         suspects: bool = True,
         skipped: Collection[Unrunnable] = (),
+        slowed: Collection[WorkKind] = (),
     ) -> Claim:
         claim_id = reserved.claim_id if reserved else self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
         candidates = (
-            self._unlocked(reserved) if reserved else self._candidates(window, queue, skipped, suspects=suspects)
+            self._unlocked(reserved)
+            if reserved
+            else self._candidates(window, queue, skipped, slowed, suspects=suspects)
         )
         read_at = self._clock.monotonic()
         if not candidates:
@@ -159,10 +164,13 @@ class Claiming(EffectCollections):
         return [row for row in reserved.rows if row["_id"] not in locked]
 
     def _candidates(
-        self, limit: int, queue: str, skipped: Collection[Unrunnable], *, suspects: bool
+        self, limit: int, queue: str, skipped: Collection[Unrunnable], slowed: Collection[WorkKind], *, suspects: bool
     ) -> list[dict[str, Any]]:
         """Return a queue's due pending effects in order, with the server time."""
         query = self._due_filter(queue, suspects=suspects)
+        if slowed:  # These calls are not set aside, so the search must not stop at the ends of the queue.
+            names = [{"tenant_id": work.tenant_id, "bot_id": work.bot_id} for work in slowed]
+            query["$nor"] = [*query.get("$nor", ()), *names]
         if not skipped:
             return claimable(self._effects, query, _CANDIDATE, limit)
         # No index tells skipped tasks from the others, so only the two ends of a long queue are searched.
@@ -242,8 +250,10 @@ class Claiming(EffectCollections):
             self._dead_letter_malformed([identity], reason, claim_id)
         return effects, len(malformed)
 
-    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        return self._move(states.RELEASE, effect_ids, TransitionValues(), claim.claim_id)
+    def release(self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False) -> int:
+        ids = list(effect_ids)
+        write = partial(self._move, states.RELEASE, ids, TransitionValues(), claim.claim_id)
+        return self._write_claimed(ids, write, had_conflict=had_conflict)
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
         ids = list(effect_ids)

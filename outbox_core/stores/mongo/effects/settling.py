@@ -43,7 +43,7 @@ _SHARED_RESULT_CHARS = 2_000
 class OutcomeWrites(EffectCollections):
     """Settles effects, in batches or inside a transaction."""
 
-    def settle_claims(self, claims: _Claims) -> Settled:
+    def settle_claims(self, claims: _Claims, *, had_conflict: bool = False) -> Settled:
         expected = {
             effect_id: (claim.claim_id, settlement.edge.target)
             for claim, settlements in claims
@@ -51,6 +51,9 @@ class OutcomeWrites(EffectCollections):
         }
         if not expected:
             return Settled(frozenset(), frozenset())
+        return self._write_claimed(expected, lambda: self._settle(claims, expected), had_conflict=had_conflict)
+
+    def _settle(self, claims: _Claims, expected: Mapping[str, tuple[str, State]]) -> Settled:
         self._write_runs(claims)
         writes = self._transitions(claims)
         try:
