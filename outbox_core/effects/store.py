@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import Chord, ChordCheck, ChordHead
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
+    from outbox_core.effects.job import WorkKind
     from outbox_core.effects.leases import Held, Renewal
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.model import (
@@ -109,12 +110,13 @@ class EffectWriter(Protocol):
         reserved: Reservation | None = None,
         suspects: bool = True,
         skipped: Collection[Unrunnable] = (),
+        slowed: Collection[WorkKind] = (),
     ) -> Claim:
         """Claim up to `limit` due pending effects of a queue, by rank and then in due order, under a new claim_id.
 
         If the oldest was reclaimed, it is claimed by itself, so that one that kills its worker does not always meet the
         same batch (E28). Otherwise the batch is filled from the others. Without `suspects`, those that have
-        `expired_twice` are left out, as the `skipped` tasks are.
+        `expired_twice` are left out, as the `skipped` tasks and the `slowed` work are.
 
         `crowded` reduces contention between workers: if four times `limit` are due, an eighth of the batch is the
         oldest and the rest is sampled. `Claim.lost` reports contention.
@@ -139,14 +141,21 @@ class EffectWriter(Protocol):
         effects wait for their leases too, because a dead worker cannot be told from a slow one.
         """
 
-    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        """Release effects that have not run, keeping their due order and attempts. Return how many were still held."""
+    def release(self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False) -> int:
+        """Release effects that have not run, keeping their due order and attempts. Return how many were still held.
 
-    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
+        It treats locked effects as `settle_claims` does.
+        """
+
+    def settle_claims(
+        self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]], *, had_conflict: bool = False
+    ) -> Settled:
         """Write the run records, then the effects. An effect must appear only once.
 
         On a retry after a lost response, an effect already in its target state under its claim counts as owned. A run
         record overwrites only one from the same or an older claim.
+
+        If an effect is locked, it raises WriteConflictError after a second, or at once if the write `had_conflict`.
         """
 
     def chord_checks(self, chords: Collection[tuple[str, str]]) -> Mapping[tuple[str, str], ChordCheck]:

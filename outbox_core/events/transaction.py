@@ -13,9 +13,10 @@ from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
 from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES
+from outbox_core.effects.job import Finished
 from outbox_core.effects.outcomes import settlement
 from outbox_core.effects.running import acting_for, assigned, current_transaction
-from outbox_core.effects.settling import Finished, settle_with
+from outbox_core.effects.settling import settle_with
 from outbox_core.errors import ClaimLostError, ContentionError, EventConflictError, InvalidInputError
 from outbox_core.events.append import (
     Appended,

@@ -77,7 +77,7 @@ class Dispatcher:
         self.loops: list[Loop | Watcher[Any]] = [
             poller.loop,
             self.claimer.loop,
-            self._settler.loop,
+            *self._settler.loops,
             *self.leases.loops,
             self.unblocker.loop,
             self.drainer.loop,
@@ -101,14 +101,14 @@ class Dispatcher:
         deadline = clock.monotonic() + patience_s
         self.claimer.loop.join(patience_s)
         self.drainer.loop.join(patience_s)
-        self._settler.loop.join(patience_s)
+        for loop in self._settler.loops:
+            loop.join(patience_s)
         with suppress(OutboxError):  # The effects that were last stored as claimed are then released.
             self.claimer.read_messages()
         self.held.give_up_waiting()
         try:
-            for write in (self.held.mark_shutdown, self.held.write_outcomes, self.held.release):
+            for write in (self.held.mark_shutdown, self.held.flush):
                 retry_transient(clock, deadline, write, retry_denied=True)
         except OutboxError as error:
             _log.warning("the last outcomes could not be stored, so that work will run again: %s", error)
-        self._settler.join_separate_writes(deadline)
         self._oversight.report_stopped()
