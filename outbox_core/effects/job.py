@@ -8,11 +8,12 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from outbox_core.effects.cancellation import Cancellation
 from outbox_core.effects.model import Claim
 from outbox_core.effects.outcomes import RunPeriod
+from outbox_core.effects.work_kind import WorkKind
 from outbox_core.telemetry.context import bound
 
 if TYPE_CHECKING:
@@ -30,14 +31,6 @@ if TYPE_CHECKING:
 
 Stores: TypeAlias = "Callable[[str], TenantStore]"
 """Returns a tenant's store. A run calls it only if it needs a transaction."""
-
-
-class WorkKind(NamedTuple):
-    """The effects of one task or bot, in one tenant and stored queue."""
-
-    tenant_id: str
-    queue: str
-    bot_id: str
 
 
 @dataclass

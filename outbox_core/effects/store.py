@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import Chord, ChordCheck, ChordHead
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
-    from outbox_core.effects.job import WorkKind
     from outbox_core.effects.leases import Held, Renewal
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.model import (
@@ -34,6 +33,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Settlement, TransitionValues
     from outbox_core.effects.pauses import Scope, Unrunnable
     from outbox_core.effects.steps import Caller, Recipient, Signal, StoredStep
+    from outbox_core.effects.work_kind import WorkKind
 
 
 @dataclass(frozen=True, slots=True)

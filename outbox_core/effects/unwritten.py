@@ -14,8 +14,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.common.limits import Limits
-    from outbox_core.effects.job import Finished, WorkKind
+    from outbox_core.effects.job import Finished
     from outbox_core.effects.model import NewTask
+    from outbox_core.effects.work_kind import WorkKind
 
 _MAX_PER_TRANSACTION = 100
 _DOCUMENT_BYTES = 1_000

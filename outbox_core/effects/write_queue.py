@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 
     from outbox_core.common.system import Clock
-    from outbox_core.effects.job import WorkKind
+    from outbox_core.effects.work_kind import WorkKind
 
 _T = TypeVar("_T")
 _log = logging.getLogger("outbox.dispatcher")

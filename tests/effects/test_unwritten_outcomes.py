@@ -11,9 +11,10 @@ from outbox_core.effects import unwritten
 from outbox_core.effects.chords import Part, check_call
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.job import Result, WorkKind
+from outbox_core.effects.job import Result
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.outcomes import Delivered, Failed, Retried
+from outbox_core.effects.work_kind import WorkKind
 from outbox_core.errors import WriteConflictError
 from outbox_core.stores.mongo.effects import claiming
 from outbox_core.worker.jobs import new_job

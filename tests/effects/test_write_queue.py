@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects.job import WorkKind
+from outbox_core.effects.work_kind import WorkKind
 from outbox_core.effects.write_queue import MAX_GROUP_BYTES, Write, WriteQueue
 from outbox_core.errors import TooLargeForCacheError, TransientError, WriteConflictError
 from outbox_core.stores.memory.clock import MemoryClock

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.admission import Admission
     from outbox_core.effects.held import HeldJobs
-    from outbox_core.effects.job import WorkKind
     from outbox_core.effects.turns import NextTurn, QueueLimit
+    from outbox_core.effects.work_kind import WorkKind
     from outbox_core.runtime import Runtime
     from outbox_core.worker.dispatch.due import Turn
     from outbox_core.worker.dispatch.planner import Planner

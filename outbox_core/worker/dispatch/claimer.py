@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.admission import Admission
     from outbox_core.effects.held import HeldJobs
-    from outbox_core.effects.job import WorkKind
+    from outbox_core.effects.work_kind import WorkKind
     from outbox_core.events.launching import ExecutionContext
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import limited_bot
-from outbox_core.effects.job import WorkKind
 from outbox_core.effects.model import LAUNCH, Claim, Effect, Enqueued, Holder, NewTask
 from outbox_core.effects.settling import commit_calls
 from outbox_core.effects.states import MATERIALIZE
+from outbox_core.effects.work_kind import WorkKind
 from outbox_core.events.launching import ExecutionContext
 from outbox_core.events.model import Event
 from outbox_core.stores.codec.effects import decode_effect, effect_document

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
     from outbox_core.common.system import Clock
-    from outbox_core.effects.job import WorkKind
+    from outbox_core.effects.work_kind import WorkKind
     from outbox_core.worker.dispatch.planner import Planner
 
 

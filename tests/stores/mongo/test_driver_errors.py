@@ -26,7 +26,13 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.limits import Limits
 from outbox_core.dev.servers import HOST
-from outbox_core.errors import AccessDeniedError, ContentionError, TransientError, UnreachableError, UnstorableRowError
+from outbox_core.errors import (
+    AccessDeniedError,
+    TransientError,
+    UnreachableError,
+    UnstorableRowError,
+    WriteConflictError,
+)
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error
@@ -161,7 +167,7 @@ def placed(data: dict[str, Any]) -> Callable[[Setting], None]:
         (no_such_command, OperationFailure, TransientError),
         (duplicate, DuplicateKeyError, TransientError),
         (duplicate_in_bulk, BulkWriteError, TransientError),
-        (write_conflict, OperationFailure, ContentionError),
+        (write_conflict, OperationFailure, WriteConflictError),
         (too_large, Exception, UnstorableRowError),
         (beyond_64_bits, OverflowError, UnstorableRowError),
         (refused_by_a_validator, WriteError, UnstorableRowError),

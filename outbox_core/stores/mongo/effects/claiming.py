@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.effects.job import WorkKind
     from outbox_core.effects.model import Reservation
     from outbox_core.effects.pauses import Unrunnable
+    from outbox_core.effects.work_kind import WorkKind
 
 
 _SINGLE_WINDOW = 16

@@ -1,0 +1,11 @@
+"""The unit of work whose claims are slowed together, and whose writes tend to fail together."""
+
+from typing import NamedTuple
+
+
+class WorkKind(NamedTuple):
+    """The effects of one task or bot, in one tenant and stored queue."""
+
+    tenant_id: str
+    queue: str
+    bot_id: str
