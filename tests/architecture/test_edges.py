@@ -26,6 +26,7 @@ ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
     "outbox_core/tasks/sql/relay.py": (2, "a damaged row becomes a dead letter, whatever error it causes"),
+    "outbox_core/stores/mongo/schema_changes.py": (1, "a build's error passes to the thread that waits for it"),
     "outbox_core/stores/listening.py": (1, "a failing callback must not end the shared thread"),
     "outbox_core/events/launching.py": (4, "a bot, a transactional bot, and the key functions of bots and tasks"),
     "outbox_core/boards/projecting.py": (1, "a projector"),
@@ -90,6 +91,9 @@ NAMED_EDGES = {
 """Foreign code and threads, where an error of any kind must be seen to. How often each file catches, and why."""
 
 READ_THE_DRIVERS_ERRORS = {
+    "index_builds.py": "a write that times out shows that writes wait, and a user may not see other operations",
+    "schema_changes.py": "a change that did not get its lock in time is repeated",
+    "schema_lease.py": "a lease that cannot be released expires",
     "errors.py": "the one place that says what is transient",
     "internals.py": "raises the error on which the driver drops its connections to a server",
     "inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",

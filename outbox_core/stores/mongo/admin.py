@@ -30,7 +30,8 @@ from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
 from outbox_core.stores.mongo.features import require_fit
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
-from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_indexes
+from outbox_core.stores.mongo.schema import STEPS, ensure_shard_indexes
+from outbox_core.stores.mongo.schema_changes import INDEX_BUILD_S
 from outbox_core.telemetry.metrics import sequence_or_zero
 
 if TYPE_CHECKING:

@@ -22,6 +22,8 @@ _UNSUPPORTED = re.compile(
     r"(?i)not (yet )?(support|implement)|unsupported|unrecognized|undefined variable|no such command"
 )
 _ADVICE = "use MongoDB 6.0 or newer, or Atlas; imitations such as DocumentDB and Cosmos DB are not supported"
+_UNKNOWN_HINT = "hint provided does not correspond to an existing index"
+INDEX_PENDING = "this needs an index that is not built yet; `outbox schema` builds it, or waits until it is built"
 _NO_DATABASE = 26
 """What a router answers before the first schema step."""
 
@@ -47,6 +49,11 @@ def required_features() -> Iterator[None]:
                     f"the server lacks a feature that the outbox needs ({text:.200}); {_ADVICE}"
                 ) from None
             raise
+
+
+def lacks_index(error: BaseException) -> bool:
+    """Return whether a translated error is that of a query whose index does not exist, or is still being built."""
+    return _UNKNOWN_HINT in str(error.__cause__)
 
 
 def require_fit(database: Database[dict[str, Any]]) -> None:

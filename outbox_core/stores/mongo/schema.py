@@ -13,11 +13,11 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-import pymongo
 from pymongo import ASCENDING, DESCENDING, IndexModel
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
+from outbox_core.common.system import SystemClock
 from outbox_core.effects.limits import LIMITER_TTL
 from outbox_core.effects.model import BOARD, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
@@ -25,6 +25,8 @@ from outbox_core.effects.workers import WORKER_TTL
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.mongo.errors import REFUSALS, translated
 from outbox_core.stores.mongo.features import require_fit, required_features
+from outbox_core.stores.mongo.index_builds import read_indexes
+from outbox_core.stores.mongo.schema_changes import SchemaChanges
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
 
 if TYPE_CHECKING:
@@ -32,11 +34,8 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-INDEX_BUILD_S = 6 * 3_600
-"""Building an index on a large collection takes far longer than OP_TIMEOUT."""
-
-_NO_SUCH_INDEX = 27
-_NAMESPACE_EXISTS = 48
+_LEASE_POLL_S = 0.5
+_clock = SystemClock()
 _log = logging.getLogger("outbox.schema")
 _OF_TENANT: dict[str, Any] = {
     "validator": {
@@ -69,6 +68,11 @@ class SchemaStep:
     number: int
     name: str
     collections: tuple[Collection, ...]
+    needed: bool
+    """Whether a worker waits for it: it has a unique index, or an index that a worker's query names in a hint.
+
+    Any other step is applied while workers run, and possibly after later steps.
+    """
 
 
 def _index(name: str, *fields: str, **options: Any) -> IndexModel:  # noqa: ANN401 - the driver's options
@@ -567,41 +571,54 @@ _BOTS = (
 )
 
 STEPS = (
-    SchemaStep(number=1, name="log", collections=_LOG),
-    SchemaStep(number=2, name="drain", collections=_DRAIN),
-    SchemaStep(number=3, name="effects", collections=_EFFECTS),
-    SchemaStep(number=4, name="board", collections=_BOARD),
-    SchemaStep(number=5, name="pace", collections=_PACE),
-    SchemaStep(number=6, name="boards", collections=_BOARDS),
-    SchemaStep(number=7, name="lifecycle", collections=_LIFECYCLE),
-    SchemaStep(number=8, name="operators", collections=_OPERATORS),
-    SchemaStep(number=9, name="queues", collections=_QUEUES),
-    SchemaStep(number=10, name="activity", collections=_ACTIVITY),
-    SchemaStep(number=11, name="flow", collections=_FLOW),
-    SchemaStep(number=12, name="chords", collections=_CHORDS),
-    SchemaStep(number=13, name="results", collections=_RESULTS),
-    SchemaStep(number=14, name="unique", collections=_UNIQUE),
-    SchemaStep(number=15, name="operating", collections=(*_OPERATING, *_TASK_STATISTICS, *_WORKFLOWS)),
-    SchemaStep(number=16, name="polling", collections=_POLLING),
-    SchemaStep(number=17, name="chunks", collections=_CHUNKS),
-    SchemaStep(number=18, name="causes", collections=_CAUSES),
-    SchemaStep(number=19, name="periodic", collections=_PERIODIC),
-    SchemaStep(number=20, name="limits", collections=_LIMITS),
-    SchemaStep(number=21, name="retention", collections=_RETENTION),
-    SchemaStep(number=22, name="bots", collections=_BOTS),
+    SchemaStep(number=1, name="log", collections=_LOG, needed=True),
+    SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
+    SchemaStep(number=3, name="effects", collections=_EFFECTS, needed=True),
+    SchemaStep(number=4, name="board", collections=_BOARD, needed=True),
+    SchemaStep(number=5, name="pace", collections=_PACE, needed=True),
+    SchemaStep(number=6, name="boards", collections=_BOARDS, needed=True),
+    SchemaStep(number=7, name="lifecycle", collections=_LIFECYCLE, needed=True),
+    SchemaStep(number=8, name="operators", collections=_OPERATORS, needed=True),
+    SchemaStep(number=9, name="queues", collections=_QUEUES, needed=True),
+    # Only expires the charts' figures.
+    SchemaStep(number=10, name="activity", collections=_ACTIVITY, needed=False),
+    SchemaStep(number=11, name="flow", collections=_FLOW, needed=True),
+    SchemaStep(number=12, name="chords", collections=_CHORDS, needed=True),
+    SchemaStep(number=13, name="results", collections=_RESULTS, needed=True),
+    SchemaStep(number=14, name="unique", collections=_UNIQUE, needed=True),
+    SchemaStep(number=15, name="operating", collections=(*_OPERATING, *_TASK_STATISTICS, *_WORKFLOWS), needed=True),
+    SchemaStep(number=16, name="polling", collections=_POLLING, needed=True),
+    SchemaStep(number=17, name="chunks", collections=_CHUNKS, needed=True),
+    # Only operators list tasks by error or workflow.
+    SchemaStep(number=18, name="causes", collections=_CAUSES, needed=False),
+    SchemaStep(number=19, name="periodic", collections=_PERIODIC, needed=True),
+    SchemaStep(number=20, name="limits", collections=_LIMITS, needed=True),
+    # A worker reviews retention once this is applied. Until then, done tasks are kept longer.
+    SchemaStep(number=21, name="retention", collections=_RETENTION, needed=False),
+    # Only operators list and count the work of events.
+    SchemaStep(number=22, name="bots", collections=_BOTS, needed=False),
 )
 
 
 def pending_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
     """Return the names of the steps that are not recorded or lack an index, as after a restore without indexes."""
+    with translated():
+        return [step.name for step in _pending(database, STEPS)]
 
+
+def background_steps() -> frozenset[str]:
+    """Return the names of the steps that workers do not wait for."""
+    return frozenset(step.name for step in STEPS if not step.needed)
+
+
+def _pending(database: Database[dict[str, Any]], steps: Sequence[SchemaStep]) -> list[SchemaStep]:
     @cache
-    def existing(collection: str) -> set[str]:
-        return {index["name"] for index in database[collection].list_indexes()}
+    def ready(collection: str) -> frozenset[str]:
+        return read_indexes(database, collection).ready
 
     def has_indexes(collection: Collection) -> bool:
         try:
-            return all(model.document["name"] in existing(collection.name) for model in _indexes(collection))
+            return all(model.document["name"] in ready(collection.name) for model in _indexes(collection))
         except OperationFailure as error:
             if collection.optional and error.code in REFUSALS:
                 return True
@@ -610,46 +627,73 @@ def pending_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
     def is_indexed(step: SchemaStep) -> bool:
         return all(map(has_indexes, step.collections))
 
-    with translated():
-        applied = {found["_id"] for found in database["schema_versions"].find({}, {"_id": 1})}
-        return [step.name for step in STEPS if step.number not in applied or not is_indexed(step)]
+    applied = {found["_id"] for found in database["schema_versions"].find({}, {"_id": 1})}
+    return [step for step in steps if step.number not in applied or not is_indexed(step)]
 
 
-def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
-    """Apply the pending steps in order and return their names. Safe to call concurrently.
+def apply_steps(database: Database[dict[str, Any]], *, needed_only: bool = False) -> Sequence[str]:
+    """Apply the pending steps in order and return their names. Safe to interrupt, and to call concurrently.
 
-    Raises ConfigurationError if the server is too old or not a replica set, because transactions would not work.
+    With `needed_only`, leave out the steps that workers do not wait for, unless the database is new. Raises
+    ConfigurationError if the server is too old or not a replica set, because transactions would not work.
     """
     require_fit(database)
-    names = pending_steps(database)
-    for step in STEPS:
-        if step.name not in names:
-            continue
-        with required_features():
-            for collection in step.collections:
-                _ensure(database, collection)
-            # A duplicate key means that another process applied the step concurrently.
-            with suppress(DuplicateKeyError):
-                database["schema_versions"].insert_one(
-                    {"_id": step.number, "name": step.name, "applied_at": datetime.now(UTC)}
-                )
-    if names:
-        _add_validators(database)
-    return names
+    with required_features():
+        steps = _pending(database, STEPS)
+        if needed_only and len(steps) < len(STEPS):
+            steps = [step for step in steps if step.needed]
+        if not steps:
+            return []
+        changes = SchemaChanges(database)
+        try:
+            steps = _await_turn(changes, steps)
+            for step in steps:
+                _apply(changes, step)
+            if steps:
+                _add_validators(changes)
+        finally:
+            changes.lease.release()
+    return [step.name for step in steps]
+
+
+def _await_turn(changes: SchemaChanges, steps: list[SchemaStep]) -> list[SchemaStep]:
+    """Take the lease and return the steps that are still pending, or return none if another process applies them."""
+    database = changes.database
+    while steps and not changes.lease.take():
+        if changes.is_report_due("lease"):
+            _log.info("waiting for another process, %s, to apply step %s", changes.lease.holder, steps[0].name)
+        for name in {collection.name for collection in steps[0].collections}:
+            if read_indexes(database, name).building:  # That process may lack the privileges for this.
+                changes.free_writes(name)
+        _clock.sleep(_LEASE_POLL_S)
+        steps = _pending(database, steps)
+    return _pending(database, steps)
+
+
+def _apply(changes: SchemaChanges, step: SchemaStep) -> None:
+    for collection in step.collections:
+        _ensure(changes, collection)
+    with suppress(DuplicateKeyError):  # The step lacked an index, or another process has applied it too.
+        changes.database["schema_versions"].insert_one(
+            {"_id": step.number, "name": step.name, "applied_at": datetime.now(UTC)}
+        )
 
 
 def complete_schema(database: Database[dict[str, Any]]) -> Sequence[str]:
     """Apply the pending steps, and add any validator that an earlier user could not. Return what was applied."""
-    return apply_steps(database) or [f"validator of {name}" for name in _add_validators(database)]
+    if applied := apply_steps(database):
+        return applied
+    with translated():
+        return [f"validator of {name}" for name in _add_validators(SchemaChanges(database))]
 
 
-def _add_validators(database: Database[dict[str, Any]]) -> list[str]:
+def _add_validators(changes: SchemaChanges) -> list[str]:
     """Give a validator to each tenant collection that has none, and return their names. Warn once about the rest."""
     of_tenant = {one.name for step in STEPS for one in step.collections if one.of_tenant}
-    with translated():
-        unchecked = {found["name"] for found in database.list_collections() if not found["options"].get("validator")}
-        missing = sorted(of_tenant & unchecked)
-        added = [name for name in missing if _modify(database, name, _OF_TENANT)]
+    collections = changes.database.list_collections()
+    unchecked = {found["name"] for found in collections if not found["options"].get("validator")}
+    missing = sorted(of_tenant & unchecked)
+    added = [name for name in missing if changes.modify(name, _OF_TENANT)]
     if refused := [name for name in missing if name not in added]:
         _log.warning(
             "no tenant_id validator on %s, because this MongoDB user may not run collMod; "
@@ -661,8 +705,9 @@ def _add_validators(database: Database[dict[str, Any]]) -> list[str]:
 
 def ensure_shard_indexes(database: Database[dict[str, Any]]) -> None:
     """Index the tenant where no complete index starts with it. Not a step, because only a sharded cluster needs it."""
+    changes = SchemaChanges(database)
     for name in ("trigger_effects", "runs", "chunks"):
-        _ensure(database, Collection(name=name, indexes=(_index("shard_key", "tenant_id"),)))
+        _ensure(changes, Collection(name=name, indexes=(_index("shard_key", "tenant_id"),)))
 
 
 def current_indexes() -> dict[str, list[IndexModel]]:
@@ -682,37 +727,9 @@ def _indexes(collection: Collection) -> list[IndexModel]:
     return [model for model in collection.indexes if model.document["name"] not in replaced]
 
 
-def _create(database: Database[dict[str, Any]], name: str, options: dict[str, Any]) -> None:
-    try:
-        database.create_collection(name, check_exists=False, **options)
-    except OperationFailure as error:
-        if error.code != _NAMESPACE_EXISTS:
-            raise
-    else:
-        return
-    if not options.items() <= database[name].options().items():
-        _modify(database, name, options)
-
-
-def _modify(database: Database[dict[str, Any]], name: str, options: dict[str, Any]) -> bool:
-    """Return False if the user lacks collMod, as readWrite does. A validator only guards against other programs."""
-    try:
-        database.command("collMod", name, **options)
-    except OperationFailure as error:
-        if error.code not in REFUSALS:
-            raise
-        return False
-    return True
-
-
-def _ensure(database: Database[dict[str, Any]], collection: Collection) -> None:
-    _create(database, collection.name, _OF_TENANT if collection.of_tenant else {})
+def _ensure(changes: SchemaChanges, collection: Collection) -> None:
+    changes.create(collection.name, _OF_TENANT if collection.of_tenant else {})
     if indexes := _indexes(collection):
-        with pymongo.timeout(INDEX_BUILD_S):
-            database[collection.name].create_indexes(indexes)
+        changes.build(collection.name, indexes)
     for name in collection.replaces:
-        try:
-            database[collection.name].drop_index(name)
-        except OperationFailure as error:
-            if error.code != _NO_SUCH_INDEX:
-                raise
+        changes.drop_index(collection.name, name)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from textwrap import indent
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.errors import ConfigurationError
+from outbox_core.common.system import SystemClock
+from outbox_core.errors import ConfigurationError, ContentionError
 from outbox_core.stores.postgres.database import quoted
 
 if TYPE_CHECKING:
@@ -19,7 +21,19 @@ MIGRATIONS = {path.stem: path for path in sorted(Path(__file__).with_name("migra
 CALLS_MIGRATIONS = ("0003_calls", "0004_call_keys", "0005_django_results")
 """Consumers do not need them."""
 
+BACKGROUND_MIGRATIONS = frozenset({"0004_call_keys", "0005_django_results"})
+"""Workers relay calls without them. A worker waits for any migration that is not listed here."""
+
 OLDEST_SERVER = 150_000
+
+LOCK_WAIT_MS = 500
+"""A statement that waits for a table's lock makes all later writes wait too, so it gives up and is repeated."""
+
+PAUSE_S = 2.0
+_ATTEMPTS_PER_REPORT = 4
+
+_log = logging.getLogger("outbox.schema")
+_clock = SystemClock()
 
 # Any role may run this.
 _TABLES = """SELECT relname, pg_relation_size(c.oid) > 0 AS used, current_user AS role,
@@ -39,6 +53,20 @@ DO $$ BEGIN IF NOT EXISTS (SELECT FROM OUTBOX.migrations WHERE name = '{name}') 
 {body}
     INSERT INTO OUTBOX.migrations (name) VALUES ('{name}');
 END IF; END $$;
+"""
+# For scripts, which cannot repeat their own transaction. Leaving the inner block releases the locks that it took.
+_UNTIL_LOCKED = """
+DO $attempts$ DECLARE usual_wait text := current_setting('lock_timeout'); BEGIN
+SET LOCAL lock_timeout = {lock_wait_ms};
+LOOP BEGIN
+{steps}
+EXIT;
+EXCEPTION WHEN lock_not_available THEN
+    RAISE NOTICE 'waiting for an open transaction on the tables of the outbox to end';
+    PERFORM pg_sleep({pause_s});
+END; END LOOP;
+PERFORM set_config('lock_timeout', usual_wait, true);
+END $attempts$;
 """
 
 
@@ -69,7 +97,8 @@ def schema_sql(database: Database) -> str:
 
 def steps_sql(database: Database, names: Iterable[str]) -> str:
     """Return statements, for one transaction, that apply whichever of these migrations a database lacks."""
-    return database.qualified(_registry(database) + "".join(map(_step, names)))
+    steps = _UNTIL_LOCKED.format(steps="".join(map(_step, names)), lock_wait_ms=LOCK_WAIT_MS, pause_s=PAUSE_S)
+    return database.qualified(_registry(database) + steps)
 
 
 def pending(query: Queries, transaction: Transaction | None = None) -> list[str]:
@@ -83,17 +112,40 @@ def pending(query: Queries, transaction: Transaction | None = None) -> list[str]
     return [name for name in MIGRATIONS if name not in applied]
 
 
-def migrate(query: Queries) -> list[str]:
-    """Apply the pending migrations in one transaction and return their names. Concurrent callers wait."""
-    if not pending(query):
-        return []
+def migrate(query: Queries, *, needed_only: bool = False) -> list[str]:
+    """Apply the pending migrations in one transaction and return their names. Concurrent callers wait.
+
+    With `needed_only`, apply none if workers can run without all of them.
+    """
+    attempts = 0
+    while names := pending(query):
+        if needed_only and BACKGROUND_MIGRATIONS.issuperset(names):
+            break
+        try:
+            return _attempt(query)
+        except ContentionError:
+            if attempts % _ATTEMPTS_PER_REPORT == 0:
+                _log.info("migration %s is waiting for an open transaction or another process in PostgreSQL", names[0])
+            attempts += 1
+    return []
+
+
+def _attempt(query: Queries) -> list[str]:
+    """Raise ContentionError if a lock is not free."""
     with query.atomic() as transaction:
         if transaction.session.info.server_version < OLDEST_SERVER:
             raise ConfigurationError("PostgreSQL 15 or newer is required")
-        query(_registry(query.database), transaction)
+        query(f"SET LOCAL lock_timeout = {LOCK_WAIT_MS};{_registry(query.database)}", transaction)
         names = pending(query, transaction)
-        for name in names:
-            query(_step(name), transaction)
+        query("SAVEPOINT steps", transaction)
+        try:
+            for name in names:
+                query(_step(name), transaction)
+        except ContentionError:
+            # The pause keeps the advisory lock, so that other processes do not ask for the table's lock meanwhile.
+            transaction.session.rows("ROLLBACK TO SAVEPOINT steps")
+            _clock.sleep(PAUSE_S)
+            raise
         return names
 
 

@@ -28,7 +28,7 @@ class AuthenticatedMongo(EmbeddedMongo):
         key.write_text("abcdefgh")
         key.chmod(0o600)
         self.log.unlink()
-        return [*super()._prepare(), "--keyFile", str(key)]
+        return [*super()._prepare(), "--keyFile", str(key), "--setParameter", "enableTestCommands=1"]
 
     def _await_ready(self, process):
         process.await_ready(lambda: b"writes are now permitted" in self.log.read_bytes(), START_WITHIN)

@@ -134,7 +134,7 @@ def test_a_step_is_recorded_only_once_it_is_done(databases: Databases, monkeypat
     database = databases("interrupted")
     whole = schema._ensure
 
-    def ensure(into: Database[dict[str, Any]], collection: schema.Collection) -> None:
+    def ensure(into: schema.SchemaChanges, collection: schema.Collection) -> None:
         if collection == step.collections[-1]:
             raise KeyboardInterrupt
         whole(into, collection)
@@ -262,4 +262,4 @@ def test_only_the_steps_make_collections_and_indexes() -> None:
         for node in ast.walk(ast.parse(path.read_text("utf-8")))
         if isinstance(node, ast.Attribute) and node.attr in makes
     }
-    assert makers == {"schema.py"}
+    assert makers == {"schema_changes.py"}

@@ -1,0 +1,152 @@
+"""Observe index builds, and end the transactions that make writes wait behind one.
+
+A build asks for its collection's lock again at its end. That request waits for every open transaction on the
+collection, and all later writes wait behind it. In MongoDB 6.0 to 8.0 it cannot be withdrawn: `maxTimeMS`, `killOp` and
+`dropIndexes` all abort the build, and the abort needs the same lock. Only the end of the transaction frees the writes.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import UUID
+
+import pymongo
+from bson import Binary
+from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.write_concern import WriteConcern
+
+from outbox_core.stores.mongo.client import LOCAL, is_stand_in
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from pymongo.database import Database
+
+STALL_S = 0.7
+"""How long writes wait behind a build before the transactions ahead of it are aborted."""
+
+QUORUM = "majority"
+"""The members that must finish a build. MongoDB's default is all of them, so one that is down would stop it."""
+
+_WAITING = "waiting for its lock or for a majority of the members to finish"
+_NO_SUCH_COLLECTION = 26
+_EXCLUDING_WRITES = frozenset({"S", "X"})
+_SESSION_ID = re.compile(r"lsid: .*?([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})")
+
+
+class Indexes(NamedTuple):
+    """The names of a collection's indexes."""
+
+    ready: frozenset[str]
+    building: frozenset[str]
+
+
+class Aborted(NamedTuple):
+    """A transaction that was aborted."""
+
+    client: str
+    """Its address and application name."""
+
+    open_s: float
+
+
+class Phase(NamedTuple):
+    """What a build is doing."""
+
+    text: str
+    may_wait: bool
+    """False if it is known to be reading or sorting."""
+
+
+def read_indexes(database: Database[dict[str, Any]], collection: str) -> Indexes:
+    """Return the indexes that queries can use, and those that are still being built."""
+    if is_stand_in(database):
+        return Indexes(frozenset(index["name"] for index in database[collection].list_indexes()), frozenset())
+    try:
+        found = database.command("listIndexes", collection, includeBuildUUIDs=True)["cursor"]["firstBatch"]
+    except OperationFailure as error:
+        if error.code != _NO_SUCH_COLLECTION:
+            raise
+        found = []
+    ready = frozenset(index["name"] for index in found if "buildUUID" not in index)
+    building = frozenset(index["spec"]["name"] for index in found if "buildUUID" in index)
+    return Indexes(ready, building)
+
+
+def lower_quorum(database: Database[dict[str, Any]], collection: str, names: Sequence[str]) -> None:
+    """Let a build that an earlier release started finish on a majority. The build may have ended meanwhile."""
+    with suppress(OperationFailure):
+        database.command("setIndexCommitQuorum", collection, indexNames=list(names), commitQuorum=QUORUM)
+
+
+def are_writes_stalled(database: Database[dict[str, Any]], collection: str) -> bool:
+    """Return whether a write that matches nothing waits for STALL_S."""
+    unreplicated = database.get_collection(collection, write_concern=WriteConcern(w=1))
+    try:
+        with pymongo.timeout(STALL_S):
+            unreplicated.update_many({"_id": {"$in": []}}, {"$unset": {"unused": ""}})
+    except PyMongoError as error:
+        if not error.timeout:
+            raise
+        return True
+    return False
+
+
+def abort_blockers(database: Database[dict[str, Any]], collection: str) -> list[Aborted]:
+    """Abort the transactions that have held the collection's lock for STALL_S while a request for it waits.
+
+    Only `lockInfo` says which collection a transaction has locked, so nothing is aborted without it. Raises
+    OperationFailure if the user or the server does not allow one of the commands.
+    """
+    sessions = list(_blocking_sessions(database, collection))
+    if not sessions:
+        return []
+    old = {"lsid.id": {"$in": sessions}, "transaction.timeOpenMicros": {"$gte": STALL_S * 1e6}}
+    aborted = []
+    for operation in _operations(database, old):
+        session = {"id": operation["lsid"]["id"], "uid": operation["lsid"]["uid"]}
+        database.client.admin.command("killAllSessionsByPattern", [{"lsid": session}])
+        client = f"{operation.get('client') or operation.get('client_s', '')} {operation.get('appName', '')}"
+        aborted.append(Aborted(client.strip(), operation["transaction"]["timeOpenMicros"] / 1e6))
+    return aborted
+
+
+def _blocking_sessions(database: Database[dict[str, Any]], collection: str) -> Iterator[Binary]:
+    reply = database.client.admin.command("lockInfo")
+    servers = reply["raw"].values() if "raw" in reply else [reply]  # A router answers for each shard.
+    locks = [lock for server in servers for lock in server.get("lockInfo", ())]
+    for lock in locks:
+        is_of_collection = lock["resourceId"].endswith(f" {database.name}.{collection}}}")
+        is_wanted = any(request["mode"] in _EXCLUDING_WRITES for request in lock["pending"])
+        if not (is_of_collection and is_wanted):
+            continue
+        for holder in lock["granted"]:
+            if found := _SESSION_ID.search(holder.get("debugInfo", "")):
+                yield Binary.from_uuid(UUID(found[1]))
+
+
+def read_phase(database: Database[dict[str, Any]], collection: str) -> Phase:
+    """Return what a build is doing, as far as the user may see."""
+    try:
+        operations = _operations(database, {"ns": f"{database.name}.{collection}", "command.createIndexes": collection})
+    except OperationFailure:
+        return Phase(f"reading the collection, or {_WAITING}", may_wait=True)
+    for operation in operations:
+        progress = operation.get("progress")
+        if progress and progress["done"] < progress["total"]:
+            activity = operation.get("msg", "").removeprefix("Index Build: ").partition(" Index Build")[0]
+            return Phase(f"{activity.partition(':')[0]}, {progress['done'] / progress['total']:.0%}", may_wait=False)
+    return Phase(_WAITING, may_wait=True)
+
+
+def unreachable_members(database: Database[dict[str, Any]]) -> list[str]:
+    """Return the addresses of the members that do not answer this client."""
+    servers = database.client.topology_description.server_descriptions()
+    return sorted(f"{host}:{port}" for (host, port), server in servers.items() if server.error)
+
+
+def _operations(database: Database[dict[str, Any]], query: Mapping[str, Any]) -> list[dict[str, Any]]:
+    admin = database.client.get_database("admin", codec_options=database.codec_options, read_concern=LOCAL)
+    return list(admin.aggregate([{"$currentOp": {"allUsers": True, "idleSessions": True}}, {"$match": query}]))
