@@ -5,6 +5,8 @@ metadata:
   name: outbox-worker
 spec:
   scaleTargetRef: {name: outbox-worker}
+  # The metric does not show ordinary tasks, new entries of beat_schedule or periodic maintenance. One worker stays for
+  # those, and so that a task need not wait for a pod to start.
   minReplicaCount: 1
   maxReplicaCount: 20
   triggers:
@@ -12,6 +14,7 @@ spec:
       metadata:
         serverAddress: http://prometheus.monitoring:9090
         # kustomization.yaml replaces the namespace with its own.
+        # The sum includes the default queue, under which waiting events, SQL calls and schedules are counted.
         query: sum(max by (queue) (outbox_wanted_processes{namespace="outbox"}))
         threshold: "4" # The --concurrency of one worker.
         ignoreNullValues: "false" # A missing metric must not look like an empty backlog.

@@ -1,4 +1,5 @@
-# New pods become ready once this has finished. On Atlas, it logs the commands that create the roles.
+# New pods become ready once this has applied the steps that workers need.
+# On Atlas, it logs the commands that create the roles.
 apiVersion: batch/v1
 kind: Job
 metadata:

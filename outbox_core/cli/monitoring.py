@@ -135,6 +135,8 @@ def metrics(*, host: str, port: int, interval: float, top: int, once: bool, as_j
       "conditions": [{"alarm", "subject", "text", "since"}],
       "counts": [{"name", "label", "value"}]}
     With PostgreSQL, also "relay": {"rows", "oldest_seconds", "error"}.
+    "unknown": [KEY, ...] lists the keys that could not be read in full.
+    Their numbers are lower bounds, and null instead of 0.
     """  # noqa: D301 - click's no-wrap marker
     with opened(needs_schema=False) as outbox:
         if as_json:
@@ -176,7 +178,7 @@ def _overview_document(overview: Overview) -> Mapping[str, Any]:
     copied = {"now", "due_tenants", "undrained_tenants", "consumers_stopped", "schema_steps_pending"}
     copied |= {"due", "dead", "dead_by_class", "undrained", "paused", "alarms"}
     plain = {name: value for name, value in fields_of(overview).items() if name in copied}
-    return {
+    document = {
         **plain,
         **relay_fields(overview.relay),
         "rows": [{"state": state, "tenant": tenant, "rows": count} for (state, tenant), count in overview.rows.items()],
@@ -194,6 +196,14 @@ def _overview_document(overview: Overview) -> Mapping[str, Any]:
         "conditions": [dataclasses.asdict(condition) for condition in overview.conditions],
         "counts": [{"name": name, "label": label, "value": value} for (name, label), value in overview.counts.items()],
     }
+    unknown = sorted(key for key in document if key.removesuffix("_seconds") in overview.unknown)
+    return {**document, **{key: _without_zeros(document[key]) for key in unknown}, "unknown": unknown}
+
+
+def _without_zeros(figure: object) -> object:
+    if isinstance(figure, dict):
+        return {key: value or None for key, value in figure.items()}
+    return figure if isinstance(figure, list) else figure or None
 
 
 def _seconds(ages: Mapping[str, timedelta]) -> Mapping[str, float]:

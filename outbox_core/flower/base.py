@@ -30,6 +30,7 @@ from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError
 from outbox_core.flower import display
 from outbox_core.operations.doctor import uses_events
+from outbox_core.stores.mongo.features import INDEX_PENDING, lacks_index
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -241,6 +242,10 @@ class Page(BaseHandler):
             text = str(error) or f"It did not respond within {_TIMEOUT_S} seconds."
             if isinstance(error, DefinitiveError) and type(error).__name__.endswith("NotFoundError"):
                 self._render_error(HTTPStatus.NOT_FOUND, "Not found", text)
+            elif lacks_index(error):
+                self._render_error(
+                    HTTPStatus.SERVICE_UNAVAILABLE, "The schema is out of date", INDEX_PENDING, refresh=5
+                )
             else:
                 database = "The database" if self.outbox.settings.postgres_url else "MongoDB"
                 self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, f"{database} is unavailable", text, refresh=5)

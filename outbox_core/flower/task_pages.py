@@ -55,10 +55,17 @@ class _TaskViewPage(Page):
         """The period of the charts."""
         return 24 if self.given("hours") == "24" else 1
 
+    @property
+    def listed_kind(self) -> str:
+        """The work that pages show by default: only tasks until the indexes of the other kinds are built."""
+        pending = self.count("schema", self.outbox.store.maintenance.pending_schema) or ()
+        return TASK if "bots" in pending else "all"
+
     def summary(self) -> TaskSummary | None:
         """Return the figures of the chosen tenant or of all, or None while they are counted."""
-        read = partial(self.outbox.task_summary, minutes=60 * self.hours, tenant=self.scope or None, all_work=True)
-        summary: TaskSummary | None = self.count(("summary", self.hours, self.scope), read)
+        all_work = self.listed_kind == "all"
+        read = partial(self.outbox.task_summary, minutes=60 * self.hours, tenant=self.scope or None, all_work=all_work)
+        summary: TaskSummary | None = self.count(("summary", self.hours, self.scope, all_work), read)
         return summary
 
     def unknown(self, filters: Mapping[str, Any]) -> Sequence[str]:
@@ -68,6 +75,8 @@ class _TaskViewPage(Page):
             del terms["queue"]
         if is_durable(self.capp.tasks.get(terms.get("name"))):
             del terms["name"]
+        if self.listed_kind != "all":
+            return ()
         found: Sequence[str] | None = self.count(
             ("unknown", *terms.items()), partial(unknown_terms, self.outbox.store, terms)
         )
@@ -87,7 +96,7 @@ class SummaryPage(_TaskViewPage):
             self.redirect(self.link("consumers"))
 
     def _variables(self) -> dict[str, Any]:
-        tasks = partial(self.outbox.find_tasks, tenant=self.scope or None, kind="all")
+        tasks = partial(self.outbox.find_tasks, tenant=self.scope or None, kind=self.listed_kind)
         workers = [worker for worker in self.read_workers() if worker.alive]
         running = tasks(state=TaskState.RUNNING).page(limit=ROWS).tasks
         failed = tasks(state=TaskState.FAILED).page(limit=_TOP).tasks
@@ -130,7 +139,7 @@ class TasksPage(_TaskViewPage):
 
     def _variables(self) -> dict[str, Any]:
         filters = self.filters(*TASK_FILTERS)
-        page = self.find_tasks({"kind": "all", **filters}).page(after=self.given("after"), limit=ROWS)
+        page = self.find_tasks({"kind": self.listed_kind, **filters}).page(after=self.given("after"), limit=ROWS)
         search = self.given("search")
         is_id = is_event_id(search) and not self.given("after") and self._is_task_id(search, thorough=not page.tasks)
         if is_id and filters.keys() <= {"search", "tenant"} and all(task.task_id == search for task in page.tasks):
@@ -210,7 +219,8 @@ class ErrorsPage(_TaskViewPage):
         filters = self.filters(*_ERROR_FILTERS)
         query = {name: self.given(name) for name in filters}
         found = self.count(
-            ("errors", *query.items()), partial(self.find_tasks({"kind": "all", **filters}).errors, limit=ROWS)
+            ("errors", *query.items()),
+            partial(self.find_tasks({"kind": self.listed_kind, **filters}).errors, limit=ROWS),
         )
         return {
             "found": found,
@@ -276,6 +286,6 @@ class WorkersPage(_TaskViewPage):
 
     def _variables(self) -> dict[str, Any]:
         workers = sorted(self.read_workers(), key=lambda worker: (not worker.alive, worker.name))
-        running = self.outbox.find_tasks(state=TaskState.RUNNING, tenant=self.scope or None, kind="all")
+        running = self.outbox.find_tasks(state=TaskState.RUNNING, tenant=self.scope or None, kind=self.listed_kind)
         page = running.page(after=self.given("after"), limit=ROWS)
         return {"workers": workers, "page": page, "refresh": self.auto_refresh}

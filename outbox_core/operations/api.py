@@ -45,20 +45,22 @@ class OperatorMethods(Wiring):
     def overview(self, top: int = 20) -> Overview:
         """Return the deployment's metrics, with each per-tenant list limited to `top` entries.
 
-        Raises InvalidInputError if `top` is below 1.
+        `unknown` names the fields that could not be read in full. Raises InvalidInputError if `top` is below 1.
         """
-        from outbox_core.operations.demand import wanted_processes
-        from outbox_core.operations.schedules.reading import schedule_health
-        from outbox_core.telemetry.metrics import with_consumers
+        from outbox_core.operations.overview import with_postgres_consumers, with_tasks_demand, with_upkeep_demand
+        from outbox_core.telemetry.metrics import CONSUMER_FIGURES
 
         if top < 1:
             raise InvalidInputError(f"top must be at least 1, not {top}")
-        first, *others = (database.metrics.read(top) for database in self.databases)
-        overview = replace(with_consumers(first, others[0]) if others else first, relay=self.relay_backlog())
-        if not self._has_store or overview.schema_steps_pending:
-            return overview
-        wanted = wanted_processes(cast("MongoStore", self.store), self.runtime, overview.now)
-        return replace(overview, wanted=dict(wanted), schedules=schedule_health(self.store, overview.now))
+        main, *others = self.databases
+        overview = replace(main.metrics.read(top), relay=self.relay_backlog())
+        if others:
+            overview = with_postgres_consumers(overview, others[0].metrics, top)
+        elif not self.is_lifecycle_known:
+            overview = overview.without(*CONSUMER_FIGURES)
+        if self._has_store:
+            overview = with_tasks_demand(overview, cast("MongoStore", self.store), self.runtime)
+        return with_upkeep_demand(overview)
 
     def relay_backlog(self) -> RelayBacklog | None:
         """Return the calls that wait in PostgreSQL for the relay, or None if PostgreSQL is not configured.

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from outbox_core.runtime import Runtime
     from outbox_core.stores.mongo.store import MongoStore
+    from outbox_core.telemetry.metrics import Overview
 
 _MINUTES = 15
 _ASSUMED_RUN_S = 10.0
@@ -23,7 +24,10 @@ _ASSUMED_RUN_S = 10.0
 
 
 def wanted_processes(store: MongoStore, runtime: Runtime, now: datetime) -> Counter[str]:
-    """Count what runs, and what could start within its limits. A batch needs one process."""
+    """Count what runs, and what could start within its limits. A batch needs one process.
+
+    Due schedules need one in the default queue, because the queues of their calls are chosen when they fire.
+    """
     workers = sorted(store.workers.all(), key=lambda worker: worker.started_at)
     quotas = declared_quotas(runtime.declared_quotas(), workers)
     batches = runtime.declared_batches() | {name: batch for worker in workers for name, batch in worker.batches.items()}
@@ -57,4 +61,14 @@ def wanted_processes(store: MongoStore, runtime: Runtime, now: datetime) -> Coun
         by_limit[key] += count
         starting[key] += count - running
         by_tenant[demand.tenant_id] += count
+    if store.metrics.has_due_schedule(now):
+        wanted[""] += 1
     return wanted
+
+
+def wanted_for_upkeep(overview: Overview) -> int:
+    """Count one process for each kind of work that waits for a worker, but is not yet an effect in any queue."""
+    has_events = bool(overview.oldest_undrained)
+    has_sql_calls = bool(overview.relay and overview.relay.rows)
+    has_lifecycle_events = len(overview.waiting) > overview.consumers_stopped
+    return has_events + has_sql_calls + has_lifecycle_events

@@ -20,6 +20,7 @@ from outbox_core.stores.mongo.admin import (
     storage_in_use,
     unfinished_chords,
 )
+from outbox_core.stores.mongo.schema import background_steps
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 from outbox_core.tasks.periodic.stored import beat_key
 
@@ -114,7 +115,7 @@ class Doctor:
                 checks_relay = checks_relay and mongo  # Otherwise it would report the same error again.
                 break
             yield name, result
-            if name == "schema" and result.fix:
+            if name == "schema" and result.status == "error":
                 break
         else:
             named_queues = self._in_use.queues if mongo else ()
@@ -164,9 +165,12 @@ class Doctor:
         return _finding(missing, "the user may not", fix) or CheckResult("ok", f"sufficient for the {self._role} role")
 
     def _schema(self) -> CheckResult:
-        pending = list(self._outbox.blocking_schema())
-        if pending:
+        pending = [step for database in self._outbox.databases for step in database.maintenance.pending_schema()]
+        if not background_steps().issuperset(pending):
             return CheckResult("error", f"missing steps: {len(pending)}", "run `outbox schema`")
+        if pending:
+            text = f"missing steps: {len(pending)}, which workers can run without ({', '.join(pending)})"
+            return CheckResult("warning", text, "run `outbox schema`, which also shows a build that is in progress")
         return CheckResult("ok", "up to date")
 
     def _bots(self) -> CheckResult:
@@ -255,6 +259,8 @@ class Doctor:
             "schedules": len(self._mongo.task_schedules.page(f"{TASKS}|", "", _MAX_COUNTED)),
         }
         needs = [*(f"{what} ({count:,})" for what, count in counts.items() if count), *code.settings, own]
+        if self._overview.relay and self._overview.relay.error:
+            needs.append("any calls in PostgreSQL, which cannot be counted")
         if uses_events(self._outbox):
             needs.append("subscriptions or consumers")
         listed = ", ".join(filter(None, needs))

@@ -14,6 +14,7 @@ from prometheus_client.registry import Collector
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import OutboxError
+from outbox_core.operations.overview import with_figure
 from outbox_core.operations.task_families import task_families
 from outbox_core.operations.tasks.summary import task_metrics
 from outbox_core.telemetry.meters import REST, Alarm, Count
@@ -40,6 +41,9 @@ class Gauge:
     """A gauge's name, help text, labels and sample function."""
 
     name: str
+    field: str
+    """The field of the overview that it shows."""
+
     documentation: str
     labels: tuple[str, ...]
     samples: Callable[[Overview], Samples]
@@ -64,112 +68,135 @@ def _effect_counts(overview: Overview) -> Samples:
 GAUGES = (
     Gauge(
         "outbox_rows",
+        "rows",
         "Effects that are not done, by state and tenant. Tenants beyond --top are grouped as _other.",
         ("state", "tenant"),
         _effect_counts,
     ),
     Gauge(
         "outbox_oldest_due_seconds",
+        "oldest_due",
         "Seconds that the tenant's oldest due effect has been waiting to run.",
         ("tenant",),
         lambda overview: _ages(overview.oldest_due),
     ),
     Gauge(
-        "outbox_due_tenants", "Tenants with effects due to run.", (), lambda overview: {(): float(overview.due_tenants)}
+        "outbox_due_tenants",
+        "due_tenants",
+        "Tenants with effects due to run.",
+        (),
+        lambda overview: {(): float(overview.due_tenants)},
     ),
     Gauge(
         "outbox_due_effects",
+        "due",
         "Effects that wait only for a worker, by queue. Excludes limited bots and paused tenants.",
         ("queue",),
         lambda overview: _counts({"": 0, **overview.due}),
     ),
     Gauge(
         "outbox_wanted_processes",
-        "Processes that a queue could use now: its running work, and what could start within its limits.",
+        "wanted",
+        "Processes that a queue could use now: its running work, what could start within its limits, and one each "
+        "for waiting events, SQL calls and schedules.",
         ("queue",),
         lambda overview: _counts({"": 0, **overview.wanted}),
     ),
     Gauge(
         "outbox_dead_letters",
+        "dead",
         "Dead letters (failed work awaiting replay or discard), by kind.",
         ("kind",),
         lambda overview: {(kind.value,): float(overview.dead.get(kind.value, 0)) for kind in LetterKind},
     ),
     Gauge(
         "outbox_dead_letters_by_class",
+        "dead_by_class",
         "Dead letters (failed work awaiting replay or discard), by error class.",
         ("error_class",),
         lambda overview: _counts(overview.dead_by_class),
     ),
     Gauge(
         "outbox_undrained_events",
+        "undrained",
         "Events not yet matched against subscriptions, counted by allocated sequence number.",
         ("tenant",),
         lambda overview: _counts(overview.undrained) or {(REST,): 0.0},
     ),
     Gauge(
         "outbox_oldest_undrained_seconds",
+        "oldest_undrained",
         "Age of the tenant's oldest event not yet matched against subscriptions.",
         ("tenant",),
         lambda overview: _ages(overview.oldest_undrained),
     ),
     Gauge(
         "outbox_undrained_tenants",
+        "undrained_tenants",
         "Tenants with events not yet matched against subscriptions.",
         (),
         lambda overview: {(): float(overview.undrained_tenants)},
     ),
     Gauge(
         "outbox_tick_overdue_seconds",
+        "ticks_overdue",
         "Seconds that a periodic task is overdue. Grows if beat is down or no worker consumes its queue.",
         ("tick",),
         lambda overview: _ages(overview.ticks_overdue),
     ),
-    Gauge("outbox_paused", "Active pauses, by kind.", ("kind",), lambda overview: _counts(overview.paused)),
+    Gauge("outbox_paused", "paused", "Active pauses, by kind.", ("kind",), lambda overview: _counts(overview.paused)),
     Gauge(
         "outbox_oldest_pause_seconds",
+        "oldest_pause",
         "Age of the oldest active pause.",
         (),
         lambda overview: {(): overview.oldest_pause.total_seconds()},
     ),
     Gauge(
         "outbox_consumer_lag",
+        "lags",
         "Lifecycle events that a consumer has not acknowledged.",
         ("tenant", "consumer"),
         lambda overview: {key: float(lag) for key, lag in overview.lags.items()} or {(REST, REST): 0.0},
     ),
     Gauge(
         "outbox_consumer_waiting_seconds",
+        "waiting",
         "Age of the oldest lifecycle event that a consumer has not acknowledged.",
         ("tenant", "consumer"),
         lambda overview: {key: age.total_seconds() for key, age in overview.waiting.items()},
     ),
     Gauge(
         "outbox_consumers_stopped",
+        "consumers_stopped",
         "Consumers stopped until an operator intervenes.",
         (),
         lambda overview: {(): float(overview.consumers_stopped)},
     ),
     Gauge(
         "outbox_schema_steps_pending",
+        "schema_steps_pending",
         "Schema migrations not yet applied.",
         (),
         lambda overview: {(): float(overview.schema_steps_pending)},
     ),
     Gauge(
         "outbox_schedule_overdue_seconds",
+        "schedules",
         "How long the most overdue schedule of a task has been due without a call.",
         (),
         lambda overview: {(): overview.schedules.overdue.total_seconds()},
     ),
     Gauge(
         "outbox_schedules_failing",
+        "schedules",
         "Schedules whose last two tasks have failed, or that cannot store their calls.",
         (),
         lambda overview: {(): float(overview.schedules.failing)},
     ),
     Gauge(
         "outbox_alarms",
+        "alarms",
         "Active alarm conditions, by alarm.",
         ("alarm",),
         lambda overview: {(alarm.value,): float(overview.alarms.get(alarm.value, 0)) for alarm in Alarm},
@@ -189,11 +216,12 @@ COUNTERS: dict[Count, tuple[str, str, str]] = {
 
 
 def families(overview: Overview) -> Iterator[Metric]:
-    """Yield every metric family, including those without samples."""
+    """Yield every metric family, including those without samples. A figure that is unknown has no zero samples."""
     for gauge in GAUGES:
         family = GaugeMetricFamily(gauge.name, gauge.documentation, labels=gauge.labels)
         for labels, value in gauge.samples(overview).items():
-            family.add_metric(labels, value)
+            if value or gauge.field not in overview.unknown:
+                family.add_metric(labels, value)
         yield family
     for count, (name, documentation, label) in COUNTERS.items():
         counter = CounterMetricFamily(name, documentation, labels=(label,) if label else ())
@@ -202,7 +230,9 @@ def families(overview: Overview) -> Iterator[Metric]:
             for (count_name, label_value), value in overview.counts.items()
             if count_name == count.value
         }
-        for label_value, value in (found or ({} if label else {"": 0.0})).items():
+        if not (found or label or "counts" in overview.unknown):
+            found[""] = 0.0
+        for label_value, value in found.items():
             counter.add_metric((label_value,) if label else (), value)
         yield counter
     yield from task_families(overview.tasks)
@@ -220,11 +250,8 @@ def _relay_families(backlog: RelayBacklog) -> Iterator[Metric]:
 
 
 def exported(outbox: OperatorMethods, top: int) -> Overview:
-    """Return the overview with the figures of tasks. They are left out while their index may be missing."""
-    overview = outbox.overview(top)
-    if overview.schema_steps_pending:
-        return overview
-    return replace(overview, tasks=task_metrics(outbox.main_database.metrics))
+    """Return the overview with the figures of tasks."""
+    return with_figure(outbox.overview(top), "tasks", lambda: task_metrics(outbox.main_database.metrics))
 
 
 def _never_fewer(before: Mapping[Series, Runs], now: Mapping[Series, Runs]) -> dict[Series, Runs]:
@@ -238,8 +265,9 @@ def _never_fewer(before: Mapping[Series, Runs], now: Mapping[Series, Runs]) -> d
 class Snapshots(Collector):
     """Serve the latest overview as metrics, so a scrape never queries the store.
 
-    A failed read keeps the previous snapshot and sets `outbox_up` to 0. Counters never decrease, even after a database
-    restore, because Prometheus would treat that as a reset and count the whole value again.
+    A failed read sets `outbox_up` to 0. It keeps the previous snapshot, so that alerts keep firing, but not the figures
+    that an autoscaler acts on. Counters never decrease, even after a database restore, because Prometheus would treat
+    that as a reset and count the whole value again.
     """
 
     def __init__(self, read: Callable[[], Overview], clock: Callable[[], float] = time.monotonic) -> None:
@@ -295,4 +323,6 @@ class Snapshots(Collector):
         yield GaugeMetricFamily(
             "outbox_snapshot_seconds", "Duration of the last successful database read.", value=duration
         )
+        if not up:
+            overview = replace(overview, wanted={}, due={}).without("wanted", "due")
         yield from families(overview)

@@ -37,7 +37,8 @@ def task_families(tasks: TaskMetrics) -> Iterator[Metric]:
         for series, counts in tasks.stored.items():
             if series.by is by:
                 for state in _STORED_STATES:
-                    gauge.add_metric((series.key, state), counts.get(state, 0))
+                    if tasks.exact or counts.get(state):
+                        gauge.add_metric((series.key, state), counts.get(state, 0))
         yield gauge
         runs = {series.key: ended for series, ended in tasks.runs.items() if series.by is by}
         counter = CounterMetricFamily(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from math import isfinite
 from typing import TYPE_CHECKING, Protocol, TypeGuard, TypeVar
@@ -59,6 +59,8 @@ class Overview:
     - `counts`: worker counters by name and label.
     - `tasks`: figures by task name and queue. Only the exporter reads them.
     - `relay`: the calls from SQL transactions that wait for the relay, or None without PostgreSQL.
+    - `wanted`: the processes that each queue could use now.
+    - `unknown`: the fields that could not be read in full. Their values are lower bounds, so a zero means nothing.
 
     Paused work is counted, but affects no age except `oldest_pause`. Data beyond the read limits is omitted.
     """
@@ -87,6 +89,20 @@ class Overview:
     tasks: TaskMetrics = field(default_factory=TaskMetrics)
     relay: RelayBacklog | None = None
     schedules: ScheduleHealth = field(default_factory=ScheduleHealth)
+    unknown: frozenset[str] = frozenset()
+
+    def without(self, *names: str) -> Overview:
+        """Return a copy in which these fields are unknown too."""
+        return replace(self, unknown=self.unknown.union(names))
+
+
+FIGURES = frozenset(one.name for one in fields(Overview)) - {"now", "schema_steps_pending", "relay", "unknown"}
+"""The fields of an overview that need the schema."""
+
+CONSUMER_FIGURES = frozenset(
+    {"dead", "dead_by_class", "paused", "oldest_pause", "lags", "waiting", "consumers_stopped", "alarms", "conditions"}
+)
+"""The fields to which the database of the consumers contributes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,6 +141,7 @@ def with_consumers(effects: Overview, consumers: Overview) -> Overview:
         schema_steps_pending=effects.schema_steps_pending + consumers.schema_steps_pending,
         alarms=summed(effects.alarms, consumers.alarms),
         conditions=[*effects.conditions, *consumers.conditions],
+        unknown=effects.unknown | consumers.unknown,
     )
 
 

@@ -151,3 +151,5 @@ class TaskMetrics:
 
     stored: Mapping[Series, Mapping[str, int]] = field(default_factory=dict)
     runs: Mapping[Series, Runs] = field(default_factory=dict)
+    exact: bool = True
+    """False if the count of stored tasks stopped early, so that a zero means nothing."""

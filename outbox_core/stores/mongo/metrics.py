@@ -18,6 +18,7 @@ from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.states import LIVE, State
+from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
@@ -37,15 +38,18 @@ from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_incremen
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.lifecycle.documents import before_now
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.stores.mongo.task_counts import TaskCounter
 from outbox_core.stores.mongo.task_data import MongoTaskData
+from outbox_core.stores.mongo.task_schedules import SCHEDULES
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST
 from outbox_core.telemetry.metrics import (
     ACTIVITY_TTL,
     ALARM_ACTIVE_FOR,
+    FIGURES,
     Overview,
     first_of,
     latest_ticks,
@@ -148,6 +152,15 @@ class MongoMetricsStore:
         _write(self._of("alarms"), [_alarm_upsert(one) for one in conditions])
 
     def read(self, top: int) -> Overview:
+        try:
+            return self._read(top)
+        except TransientError as error:
+            if not lacks_index(error):
+                raise
+        pending = pending_steps(self._database)
+        return Overview(now=server_now(self._database), schema_steps_pending=len(pending), unknown=FIGURES)
+
+    def _read(self, top: int) -> Overview:
         """Malformed documents are skipped so that they cannot break monitoring."""
         with translated():
             # The first read uses the normal timeout, so that an outage is reported quickly.
@@ -258,6 +271,20 @@ class MongoMetricsStore:
                     due = 0 if tenant_id in paused else one["due"]
                     demands.append(Demand(queue, tenant_id, round(one.get("running", 0)), due, one["since"]))
         return demands
+
+    def has_due_schedule(self, now: datetime) -> bool:
+        """Return whether a schedule of tasks or of events is due. Those of paused tenants do not count."""
+        due = {"$gte": FIRST_DATE, "$lte": now}
+        schedules = self._of(SCHEDULES)
+        with translated():
+            active = {"$nin": paused_tenants(self._of(PAUSES).find({"lifted_at": None}))}
+            apps = schedules.distinct("app", {"app": {"$gte": ""}})
+            of_tasks = {"app": {"$in": apps}, "fire_at": due, "tenant": active}
+            of_events = {"check_at": due, "tenant_id": active}
+            return bool(
+                schedules.find_one(of_tasks, ["_id"], hint="tasks_due")
+                or schedules.find_one(of_events, ["_id"], hint="due")
+            )
 
     def _was_unknown(self, queue: str, due: dict[str, Any]) -> bool:
         """Return whether a task has a stored queue of its own only because a worker lacked the task."""

@@ -1,0 +1,63 @@
+"""Assemble the deployment's overview from parts, each of which may be unknown."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.errors import OutboxError
+from outbox_core.operations.demand import wanted_for_upkeep, wanted_processes
+from outbox_core.operations.schedules.reading import schedule_health
+from outbox_core.stores.mongo.features import lacks_index
+from outbox_core.telemetry.metrics import CONSUMER_FIGURES, with_consumers
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.runtime import Runtime
+    from outbox_core.stores.mongo.store import MongoStore
+    from outbox_core.telemetry.metrics import MetricsStore, Overview
+
+_log = logging.getLogger("outbox.metrics")
+
+
+def with_figure(overview: Overview, name: str, read: Callable[[], Any]) -> Overview:
+    """Return the overview with one more field, which is unknown if it cannot be read."""
+    if name in overview.unknown:
+        return overview
+    try:
+        return replace(overview, **{name: read()})
+    except OutboxError as error:
+        if not lacks_index(error):  # The number of pending schema steps reports that.
+            _log.warning("the figures of %r are left out, because they cannot be read: %s", name, error)
+        return overview.without(name)
+
+
+def with_postgres_consumers(overview: Overview, metrics: MetricsStore, top: int) -> Overview:
+    """Add the consumers' figures. An outage of their database must not hide the figures of tasks."""
+    try:
+        return with_consumers(overview, metrics.read(top))
+    except OutboxError as error:
+        _log.warning("the consumers in PostgreSQL are left out, because it cannot be read: %s", error)
+        return overview.without(*CONSUMER_FIGURES)
+
+
+def with_tasks_demand(overview: Overview, store: MongoStore, runtime: Runtime) -> Overview:
+    """Add the health of schedules, and the processes that effects and schedules could use."""
+    now = overview.now
+    overview = with_figure(overview, "wanted", lambda: dict(wanted_processes(store, runtime, now)))
+    return with_figure(overview, "schedules", lambda: schedule_health(store, now))
+
+
+def with_upkeep_demand(overview: Overview) -> Overview:
+    """Add the processes for events and SQL calls, which are wanted in the default queue."""
+    if "wanted" in overview.unknown:  # A small part of it would make an autoscaler stop workers.
+        return overview
+    wanted = Counter(overview.wanted)
+    if processes := wanted_for_upkeep(overview):
+        wanted[""] += processes
+    overview = replace(overview, wanted=dict(wanted))
+    is_partial = "waiting" in overview.unknown or bool(overview.relay and overview.relay.error)
+    return overview.without("wanted") if is_partial else overview
