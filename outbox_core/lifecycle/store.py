@@ -357,10 +357,11 @@ class LifecycleMaintenance(Protocol):
     def prune_audit(self, tenant_id: str, older_than: timedelta, limit: int) -> int:
         """Delete up to `limit` of a tenant's old audit records, oldest first, and return how many."""
 
-    def ensure_schema(self) -> Sequence[str]:
+    def ensure_schema(self, *, needed_only: bool = False) -> Sequence[str]:
         """Bring collections, validators and indexes up to date; return the names of the steps applied now.
 
-        Idempotent. Raises ConfigurationError if the server is too old or is not a replica set.
+        With `needed_only`, steps that workers can run without may stay pending. Idempotent. Raises ConfigurationError
+        if the server is too old or is not a replica set.
         """
 
     def pending_schema(self) -> Sequence[str]:

@@ -241,8 +241,8 @@ class MongoMaintenance:
             ids = [record["_id"] for record in found]
             return audit.delete_many({"_id": {"$in": ids}, **old}, hint=BY_ID).deleted_count if ids else 0
 
-    def ensure_schema(self) -> Sequence[str]:
-        return apply_steps(self._database)
+    def ensure_schema(self, *, needed_only: bool = False) -> Sequence[str]:
+        return apply_steps(self._database, needed_only=needed_only)
 
     def pending_schema(self) -> Sequence[str]:
         return pending_steps(self._database)

@@ -20,7 +20,14 @@ from outbox_core.stores.postgres.schema import CALLS_MIGRATIONS, migrate, pendin
 from outbox_core.stores.postgres.stream import PostgresStream
 from outbox_core.stores.postgres.table import OBSERVED, ObservedTable, PostgresWriter, TableNames, TableRows
 from outbox_core.telemetry.meters import REST
-from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR, Overview, first_of, latest_ticks, longest_of
+from outbox_core.telemetry.metrics import (
+    ALARM_ACTIVE_FOR,
+    CONSUMER_FIGURES,
+    Overview,
+    first_of,
+    latest_ticks,
+    longest_of,
+)
 from outbox_core.telemetry.task_runs import TaskCounts
 
 if TYPE_CHECKING:
@@ -195,14 +202,14 @@ class PostgresMaintenance:
             for name, table in tables.items()
         )
 
-    def ensure_schema(self, *, strict: bool = False) -> list[str]:
+    def ensure_schema(self, *, strict: bool = False, needed_only: bool = False) -> list[str]:
         """Apply pending migrations. If a table is configured, check it first and record it afterwards.
 
         Unless `strict`, a role that may not create the relay's table leaves that migration pending.
         """
         table = self._names.inspect(self._query) if self._names.table else None
         try:
-            applied = migrate(self._query)
+            applied = migrate(self._query, needed_only=needed_only)
         except AccessDeniedError:
             if strict or self.pending_schema():
                 raise
@@ -264,7 +271,7 @@ class PostgresMetrics:
         query = self._query
         now = query("SELECT now()")[0]["now"]
         if steps := _consumers_pending(query):
-            return Overview(now=now, schema_steps_pending=len(steps))
+            return Overview(now=now, schema_steps_pending=len(steps), unknown=CONSUMER_FIGURES)
         consumers = {(row["tenant_id"], row["consumer_id"]): row for row in query(PROGRESS)}
         waiting = {key: row["waiting_since"] for key, row in consumers.items() if not row["paused_at"]}
         pauses = [now - row["paused_at"] for row in consumers.values() if row["paused_at"]]
