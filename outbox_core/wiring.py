@@ -301,16 +301,17 @@ class Wiring(OutboxBase):
 
             otel.flush_spans()
 
-    def ensure_schema(self) -> Sequence[str]:
+    def ensure_schema(self, *, needed_only: bool = False) -> Sequence[str]:
         """Apply pending schema steps and return them. Idempotent.
 
-        Raises ConfigurationError if the database is unsuitable.
+        It waits for open transactions without holding up other writes. With `needed_only`, steps that workers can run
+        without may stay pending. Raises ConfigurationError if the database is unsuitable.
         """
         return [
             step
             for database in (self._process.store, self._process.postgres)
             if database
-            for step in self._migrate(database)
+            for step in self._migrate(database, needed_only=needed_only)
         ]
 
     def pending_schema(self) -> Sequence[str]:
@@ -321,22 +322,25 @@ class Wiring(OutboxBase):
         return [*steps, *(postgres.maintenance.pending_migrations() if postgres else ())]
 
     def blocking_schema(self) -> Sequence[str]:
-        """Return the pending steps that effects or consumers need, which excludes the relay's table."""
-        return [step for database in self.databases for step in database.maintenance.pending_schema()]
+        """Return the pending steps that a worker waits for, which excludes the relay's table."""
+        from outbox_core.stores.mongo.schema import background_steps
+
+        pending = [step for database in self.databases for step in database.maintenance.pending_schema()]
+        return [step for step in pending if step not in background_steps()]
 
     def require_schema(self, *, lifecycle: bool = False) -> None:
-        """Ensure the schema of the effects' or the consumers' database, unless that has already succeeded."""
+        """Apply the steps that workers need in the effects' or the consumers' database, unless that has succeeded."""
         database = self.lifecycle if lifecycle else self.main_database
         if type(database) not in self._schema_ready:
-            self._migrate(database)
+            self._migrate(database, needed_only=True)
 
     def require_postgres_schema(self) -> None:
         """Like `require_schema`, for PostgreSQL."""
         if type(self.postgres) not in self._schema_ready:
-            self._migrate(self.postgres)
+            self._migrate(self.postgres, needed_only=True)
 
-    def _migrate(self, database: LifecycleDatabase) -> Sequence[str]:
-        applied = database.maintenance.ensure_schema()
+    def _migrate(self, database: LifecycleDatabase, *, needed_only: bool) -> Sequence[str]:
+        applied = database.maintenance.ensure_schema(needed_only=needed_only)
         self._schema_ready.add(type(database))
         return applied
 

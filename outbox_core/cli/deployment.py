@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+import logging
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +31,8 @@ from outbox_core.stores.mongo.admin import (
 from outbox_core.stores.mongo.schema import complete_schema
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from outbox_core.outbox import Outbox
 
 _OWN_APP = "if you use install(app), run `celery -A APP outbox doctor` instead"
@@ -45,6 +48,9 @@ _OWN_APP = "if you use install(app), run `celery -A APP outbox doctor` instead"
 def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bool, as_json: bool) -> None:
     """Create or update collections, tables and indexes by applying pending migrations. Safe to run repeatedly.
 
+    It waits for open transactions without holding up other writes, and reports its progress on stderr. It aborts a
+    MongoDB transaction that makes writes wait behind the end of an index build. If it is interrupted, run it again.
+
     Under `celery -A APP`, it also stores the subscriptions that tasks declare with on=.
     On Atlas, --roles prints the Atlas CLI commands that create the roles.
 
@@ -57,7 +63,7 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
         raise click.UsageError("--sql cannot be combined with --check or --json")
     if (shard or roles) and (check or sql):
         raise click.UsageError("--shard and --roles cannot be combined with --check or --sql")
-    with opened(needs_schema=False) as outbox:
+    with opened(needs_schema=False) as outbox, _showing_progress():
         if sql:
             click.echo(outbox.postgres.schema_sql())
             return
@@ -80,6 +86,17 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
         say(f"applied: {counted(len(applied), 'migration')}" if applied else "the schema is up to date")
         _print_extra(extra)
     ctx.exit(Exit.REFUSED if pending else Exit.OK)
+
+
+@contextmanager
+def _showing_progress() -> Iterator[None]:
+    log = logging.getLogger("outbox.schema")
+    level = log.level
+    log.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        log.setLevel(level)
 
 
 def _apply(outbox: Outbox) -> list[str]:
@@ -145,7 +162,7 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     \b
     replica set      unreachable, too old, standalone, or under three members
     privileges       what the user lacks for --role, or no authentication
-    schema           missing steps and indexes
+    schema           missing steps and indexes; a warning if workers can run
     tasks            names among the first 10,000 unfinished calls, or of
                      subscriptions, that the app does not have
     periodic checks  a check that never ran, or is a minute overdue

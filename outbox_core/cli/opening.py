@@ -10,15 +10,18 @@ from typing import TYPE_CHECKING, Any, cast
 import click
 
 from outbox_core.common.terminal import say
-from outbox_core.errors import ConfigurationError
+from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.handlers import import_from_here, load_bots, registry
 from outbox_core.outbox import Outbox
 from outbox_core.settings import PREFIX, load_settings
+from outbox_core.stores.mongo.features import INDEX_PENDING, lacks_index
+from outbox_core.stores.mongo.schema import background_steps
 from outbox_core.telemetry.logs import set_up_logs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from outbox_core.lifecycle.store import LifecycleDatabase
     from outbox_core.stores.mongo.store import MongoStore
 
 
@@ -37,15 +40,25 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
     pause_log = logging.getLogger("outbox.pause")
     pause_log.addFilter(_is_error)  # The command prints the same itself.
     try:
-        if needs_schema and (outbox.lifecycle if lifecycle else outbox.main_database).maintenance.pending_schema():
-            raise ConfigurationError(
-                "the database schema is not up to date: run `outbox schema` first, "
-                "or check that the OUTBOX_* variables name your workers' database"
-            )
+        if needs_schema:
+            _check_schema(outbox.lifecycle if lifecycle else outbox.main_database)
         yield outbox
+    except TransientError as error:
+        if lacks_index(error):
+            raise ConfigurationError(INDEX_PENDING) from error
+        raise
     finally:
         pause_log.removeFilter(_is_error)
         outbox.close()
+
+
+def _check_schema(database: LifecycleDatabase) -> None:
+    """Commands are available whenever workers can run."""
+    if not background_steps().issuperset(database.maintenance.pending_schema()):
+        raise ConfigurationError(
+            "the database schema is not up to date: run `outbox schema` first, "
+            "or check that the OUTBOX_* variables name your workers' database"
+        )
 
 
 def _is_error(record: logging.LogRecord) -> bool:

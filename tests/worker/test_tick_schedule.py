@@ -129,7 +129,7 @@ calls = []
 class Store:
     settings = worker.settings
 
-    def ensure_schema(self):
+    def ensure_schema(self, *, needed_only):
         calls.append("ensure_schema")
         raise TransientError("away")
 

@@ -321,7 +321,7 @@ class Installation:
 
     def _ensure_schema(self) -> None:
         try:
-            if steps := self.outbox.ensure_schema():
+            if steps := self.outbox.ensure_schema(needed_only=True):
                 _logger.info("schema steps applied: %d", len(steps))
             self.outbox.declare_subscriptions()
             _ = self.outbox.lifecycle  # Pool processes inherit the answer, and so need no PostgreSQL for it.
