@@ -20,6 +20,7 @@ from outbox_core.worker.pacing import Spacing
 from outbox_core.worker.upkeep.consumer_polls import ConsumerPolls
 from outbox_core.worker.upkeep.relaying import Relaying
 from outbox_core.worker.upkeep.scheduler import Scheduler
+from outbox_core.worker.upkeep.schema import after_step, completing
 from outbox_core.worker.upkeep.ticker import Ticker
 
 if TYPE_CHECKING:
@@ -74,18 +75,20 @@ class WorkerService:
                 self._loops.append(scheduler.loop)
             retention = Retention(outbox.store, outbox.runtime, settings.failed_retention)
             if retention.is_used:
-                self._loops.append(Loop("ending the retention of tasks", retention.step))
+                review = after_step(outbox.store, "retention", retention.step)
+                self._loops.append(Loop("ending the retention of tasks", review))
+            self._loops.append(completing(outbox.store))
             if settings.postgres_url:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
             if settings.hints and not (settings.postgres_url and settings.postgres_table):
                 self._loops.append(self._watch_cards(finder, self.dispatcher.members))
         self._locator = Loop("asking PostgreSQL whether it holds the consumers", self._locate_consumers)
         if settings.postgres_url:
-            self._loops.append(self._locator)
+            self._loops += [self._locator, completing(outbox.postgres)]
         self._starter = Loop("preparing the database", self._start_when_ready)
 
     def start(self) -> None:
-        """Start in the background, once the database can be reached and has its schema."""
+        """Start in the background, once the database can be reached and has the schema steps that a worker needs."""
         self._starter.start()
 
     def _start_when_ready(self) -> float:
