@@ -40,6 +40,11 @@ class OutboxBase(ABC):
 
     @property
     @abstractmethod
+    def _has_relay(self) -> bool:
+        """False in local mode, which has no workers to complete staged work."""
+
+    @property
+    @abstractmethod
     def _sql_calls(self) -> SqlCalls:
         """The table for calls in a SQL transaction. Raises ConfigurationError if there is none."""
 

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         DrainProgress,
         EventLog,
         JournalEntry,
+        StagedEventStore,
         SubscriptionStore,
     )
     from outbox_core.events.subscriptions import Subscription
@@ -56,6 +57,7 @@ class TenantStore:
 
     tenant_id: str
     log: EventLog
+    staged: StagedEventStore
     progress: DrainProgress
     effects: EffectStore
     subscriptions: SubscriptionStore
@@ -148,6 +150,10 @@ class TenantGroup(Protocol):
     @property
     def effects(self) -> EffectWriter:
         """The effects of these tenants."""
+
+    @property
+    def staged(self) -> StagedEventStore:
+        """The staged events of these tenants."""
 
     def read(self, limit: int) -> Mapping[str, Undrained]:
         """Read up to `limit` entries per tenant from a majority.

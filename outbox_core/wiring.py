@@ -206,6 +206,10 @@ class Wiring(OutboxBase):
         return self._process.store is not None
 
     @property
+    def _has_relay(self) -> bool:
+        return self._process.finder is not None
+
+    @property
     def _sql_calls(self) -> SqlCalls:
         return (self._substitute or self).test_calls or self.postgres.calls
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
 
@@ -40,6 +40,12 @@ class CallersTransaction(Transaction, Protocol):
 
     def on_end(self, *, committed: Callable[[], None] | None = None, failed: Callable[[], None] | None = None) -> None:
         """Call `committed` after the commit, or `failed` after an abort or a commit that raised. Neither may raise."""
+
+    def note_staged(self, tenant_id: str, events: Sequence[Any]) -> None:
+        """Remember, until the transaction ends, the events that it has staged for a tenant. No I/O."""
+
+    def take_staged(self, tenant_id: str) -> Sequence[Any]:
+        """Return and forget those events."""
 
 
 class OwnTransactions(Protocol):

@@ -13,10 +13,11 @@ from outbox_core.effects.states import MATERIALIZE
 from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
     from datetime import datetime
 
     from outbox_core.effects.model import NewEffect, NewTask
+    from outbox_core.effects.staged import StagedKey
     from outbox_core.effects.store import EffectWriter
 
 
@@ -34,6 +35,7 @@ class Hints(Protocol):
     - `due(effect)` receives a `DueEffect` instead, if its id is known.
     - `permit_freed(tenant_id, queue)` announces that the effects of a stored queue may be able to get a permit.
     - `unblock(tenant_id)` announces effects that wait for an ordering key.
+    - `staged(key)` announces staged work, which waits for a relay.
     - `when(ready, send)` calls `send` soon after `ready()` becomes true.
     - `prune_more(position)` asks for pruning to be continued.
     - `unconsumed(queues)` returns the queues that no worker consumes. It may block for a few seconds.
@@ -101,6 +103,19 @@ def hint_unblock(hints: Hints, tenant_id: str) -> None:
         send(tenant_id)
 
 
+def hint_staged(hints: Hints, key: StagedKey) -> None:
+    """Announce staged work."""
+    if send := getattr(hints, "staged", None):
+        send(key)
+
+
+def hint_due(hints: Hints, effects: Iterable[DueEffect]) -> None:
+    """Announce pending effects."""
+    sent: set[object] = set()
+    for effect in effects:
+        _hint_due(hints, effect, sent)
+
+
 def _hint_due(hints: Hints, effect: DueEffect, sent: set[object]) -> None:
     """Announce an effect by its id if the hints support that, and otherwise its queue, unless that is in `sent`."""
     place = (effect.tenant_id, effect.queue, effect.delay_s)
@@ -138,8 +153,16 @@ def hint_effects(writer: EffectWriter, hints: Hints, effects: Collection[NewEffe
         unblock(writer, hints, ordered)
 
 
-def unblock(writer: EffectWriter, hints: Hints, effect_ids: Collection[str] = ()) -> frozenset[str]:
-    """Pass free ordering keys to their next effects. Announces those, and returns their queues."""
+def unblock(
+    writer: EffectWriter,
+    hints: Hints,
+    effect_ids: Collection[str] = (),
+    on_staged: Callable[[StagedKey], object] | None = None,
+) -> frozenset[str]:
+    """Pass free ordering keys to their next effects. Announces those, and returns their queues.
+
+    Staged work is announced too, unless `on_staged` takes it.
+    """
     try:
         unblocked = writer.unblock(effect_ids, partial(_hint_due, hints, sent=set()))
     except OutboxError as error:
@@ -147,6 +170,8 @@ def unblock(writer: EffectWriter, hints: Hints, effect_ids: Collection[str] = ()
         return frozenset()
     for tenant_id in unblocked.more:
         hint_unblock(hints, tenant_id)
+    for key in unblocked.staged:
+        (on_staged or partial(hint_staged, hints))(key)
     return unblocked.queues
 
 

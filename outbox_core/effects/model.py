@@ -20,12 +20,13 @@ from outbox_core.effects.flow import broker_queue, large_queue
 from outbox_core.errors import InvariantError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.effects.chords import ChordWrite, Member
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.flow import OrderingKey, Placement
     from outbox_core.effects.places import Place
+    from outbox_core.effects.staged import StagedKey
     from outbox_core.effects.states import Edge
     from outbox_core.effects.steps import Workflow
 
@@ -315,6 +316,8 @@ class Unblocked:
 
     queues: frozenset[str]
     more: Sequence[str]
+    staged: Collection[StagedKey] = ()
+    """The staged work that was found. It stays blocked until it is relayed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -353,6 +356,14 @@ class Unique:
     debounce_max: timedelta = timedelta(0)
     copies_result: bool = False
     caller: str = ""
+    is_staged: bool = False
+    """Whether the call is stored as it is, and merged by a worker after its commit."""
+    expected: str = ""
+    """The waiting task whose id the sender of a staged call has got."""
+
+    def may_join(self, task_id: str, *, is_waiting: bool) -> bool:
+        """Return whether an unfinished task with the key can take the call."""
+        return task_id != self.caller and (is_waiting or self.until_finished)
 
 
 class Origin(NamedTuple):
@@ -480,6 +491,24 @@ class Enqueued:
     duplicates: frozenset[str] = frozenset()
     merged: Mapping[str, str] = field(default_factory=dict)
     claimed: Sequence[Effect] = ()
+    expected: Mapping[str, str] = field(default_factory=dict)
+    """The part of `merged` for staged calls, which need their task to be still waiting after the commit."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MergedCalls:
+    """What became of a batch of staged calls."""
+
+    calls: Sequence[NewTask]
+    """Those that were merged. The others are tasks now."""
+    merged: Mapping[str, str]
+    """The task of each merged call, by their ids."""
+    due: Sequence[DueEffect]
+    """The new and changed tasks that have no ordering key."""
+    ordered_tenants: Collection[str]
+    """The tenants of those that have one."""
+    is_complete: bool
+    """Whether the batch had all the staged calls of its keys."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
         Effect,
         Enqueued,
         Holder,
+        MergedCalls,
         NewEffect,
         NewTask,
         Reservation,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     )
     from outbox_core.effects.outcomes import Settlement, TransitionValues
     from outbox_core.effects.pauses import Scope, Unrunnable
+    from outbox_core.effects.staged import StagedKey
     from outbox_core.effects.steps import Caller, Recipient, Signal, StoredStep
     from outbox_core.effects.work_kind import WorkKind
 
@@ -85,13 +87,26 @@ class EffectWriter(Protocol):
         tasks: Sequence[NewTask],
         transaction: Transaction | None = None,
         holders: Mapping[str, Holder] | None = None,
+        *,
+        in_application: bool = False,
     ) -> Enqueued:
         """Apply the tasks' writes to chords, then insert the tasks.
 
         Existing ones are unchanged, unless they are taken over, and abort no transaction. Unique calls need a
         transaction, and raise ContentionError if another one uses their key or a worker claims their task. A new task
         whose id is in `holders` is stored as claimed.
+
+        `in_application` means that the application decides how long the transaction lasts, so it locks no ordering key.
         """
+
+    def merge_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> MergedCalls:
+        """Merge the first staged calls of these unique keys into their tasks, or make them tasks, in their order.
+
+        Raises ContentionError as `enqueue` does.
+        """
+
+    def still_waiting(self, task_ids: Collection[str]) -> Collection[str]:
+        """Return those of the tasks that have not started, including any that was stopped before it could."""
 
     def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
         """Mark unfinished tasks, and those that a canvas continues, as revoked.
@@ -179,7 +194,7 @@ class EffectWriter(Protocol):
         """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.
 
         With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks. `announce`
-        receives each effect as soon as it is pending.
+        receives each effect as soon as it is pending. Staged work is only reported.
         """
 
 

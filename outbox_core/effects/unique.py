@@ -1,7 +1,7 @@
 """How the calls of one unique key become one task.
 
-The stores apply `merged_fields` in the call's transaction. That write conflicts with the task's claim, so the task
-starts either after the commit or not as this call's run.
+The stores apply `merged_fields` in a write that conflicts with the task's claim, so a call is merged only into a run
+that starts afterwards. A call from an application's transaction is staged, and merged after its commit.
 """
 
 from __future__ import annotations
@@ -13,12 +13,55 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.effects.chunks import chunk_ids, is_large
 from outbox_core.effects.flow import large_queue
+from outbox_core.effects.model import Unique
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.effects.model import NewTask, Origin, Unique
+    from outbox_core.effects.model import NewTask, Origin
+
+STARTED = ("attempts", "retries", "waiting_since", "waits_for", "steps", "replacement")
+"""A waiting task that has none of these will run from its beginning, for the first time or after a release."""
+
+
+def unique_of(call: NewTask) -> Unique:
+    """Return the options of a call that is known to be unique."""
+    return cast("Unique", call.unique)
+
+
+def waits(task: Mapping[str, Any]) -> bool:
+    """Return whether a stored task has not started."""
+    return task["state"] not in (State.CLAIMED, State.DONE) and not any(task.get(name) for name in STARTED)
+
+
+def unique_fields(unique: Unique) -> dict[str, Any]:
+    """Return the options as they are stored with a call that is merged later."""
+    return {
+        "key": unique.key,
+        "until_finished": unique.until_finished,
+        "debounce": None if unique.debounce is None else unique.debounce.total_seconds(),
+        "debounce_max": unique.debounce_max.total_seconds(),
+        "copies_result": unique.copies_result,
+        "caller": unique.caller,
+    }
+
+
+def read_unique(fields: Mapping[str, Any]) -> Unique:
+    """Read the result of `unique_fields`. Raises LookupError or TypeError if it is damaged."""
+    texts = (fields["key"], fields.get("caller", ""), fields.get("expected", ""))
+    if not all(isinstance(text, str) for text in texts):
+        raise TypeError("a field is not text")
+    key, caller, expected = texts
+    return Unique(
+        key=key,
+        until_finished=bool(fields["until_finished"]),
+        debounce=None if fields["debounce"] is None else timedelta(seconds=fields["debounce"]),
+        debounce_max=timedelta(seconds=fields["debounce_max"]),
+        copies_result=bool(fields["copies_result"]),
+        caller=caller,
+        expected=expected,
+    )
 
 
 def receipt_key(call_id: str) -> str:

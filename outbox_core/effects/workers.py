@@ -100,6 +100,12 @@ class WorkerStore(Protocol):
     def all(self, without: Collection[str] = ()) -> Sequence[Worker]:
         """Return the readable records by name, and those of one name oldest first. Fields in `without` are not read."""
 
+    def relay_staged(self) -> bool:
+        """Return whether work may be staged, because no worker of release 0.4.0 or earlier is alive.
+
+        The answer is kept for a few seconds. Never raises.
+        """
+
 
 def current_workers(workers: Sequence[Worker]) -> list[Worker]:
     """Leave out each worker that is gone, if another has since taken its name."""

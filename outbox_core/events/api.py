@@ -16,6 +16,7 @@ from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import append_events, append_in_session, check_event, event_of_fields, new_event, traced
 from outbox_core.events.model import NewEvent, TenantEvent
+from outbox_core.events.staged import relay_tenant
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.events.unjoined import warn_if_in_transaction
 from outbox_core.tasks.api import TaskMethods
@@ -188,6 +189,7 @@ class EventMethods(TaskMethods):
         except TypeError:
             raise InvalidInputError(f"match: no such term among {', '.join(terms)}; see Outbox.subscribe") from None
         routed = subscribing.with_route(subscription, tasks)
+        relay_tenant(self.tenant(tenant), self.runtime)  # Earlier events must be in the log, so that they do not match.
         return subscribing.add_subscription(self.tenant(tenant), routed, partial(self._check_subscription, tasks)).rule
 
     def declare_subscriptions(self) -> None:

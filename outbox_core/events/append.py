@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -19,9 +17,11 @@ from outbox_core.effects.hints import hint_when
 from outbox_core.effects.model import APP, Attributes, Snapshot
 from outbox_core.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
 from outbox_core.events.model import Event, NewEvent
+from outbox_core.events.numbering import first_by_id, number_events, tombstone_unused_sequences, warn_if_reused
+from outbox_core.events.staged import allocate_after_staged, stage_if_others_wait
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from outbox_core.events.store import Allocation
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
-
-_log = logging.getLogger("outbox.append")
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,22 +116,32 @@ def append_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEven
     for event in events:
         check_event(event, runtime.limits)
     with runtime.spans.append(store.tenant_id, events) as carrier:
-        return _append(store, runtime, traced(events, carrier))
+        return _append(store, runtime, traced(events, carrier), partial(allocate_after_staged, store, runtime))
 
 
-def _append(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> Sequence[Appended]:
+def publish_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], *, may_stage: bool) -> None:
+    """Like `append_events`. Nobody waits for the numbers, so the events may be staged behind those that are."""
+    if not may_stage:
+        append_events(store, runtime, events)
+    elif not stage_if_others_wait(store, runtime, events):
+        _append(store, runtime, events, store.log.allocate)
+
+
+def _append(
+    store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], allocate: Callable[[int], Allocation]
+) -> Sequence[Appended]:
     by_id = first_by_id(events)
     appended: dict[str, Appended] = {}
     needs_hint = False
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     while missing := [event for event_id, event in by_id.items() if event_id not in appended]:
-        allocation = retry_transient(runtime.clock, deadline, lambda: store.log.allocate(len(missing)))
+        allocation = retry_transient(runtime.clock, deadline, lambda: allocate(len(missing)))
         needs_hint = needs_hint or not allocation.was_undrained
         appended |= _insert(store, runtime, number_events(store.tenant_id, missing, allocation), deadline)
     if needs_hint:
         # If the tenant was already undrained, a drain is already pending.
         runtime.hints.turn(store.tenant_id)
-    warn_if_reused(store, events, appended)
+    warn_if_reused(store, events, duplicate_ids(appended))
     return [appended[event.event_id] for event in events]
 
 
@@ -145,8 +153,8 @@ def _insert(store: TenantStore, runtime: Runtime, events: list[Event], deadline:
         retry_transient(runtime.clock, deadline, lambda: store.log.insert(events))
     except EventConflictError as conflict:
         # A duplicate with our sequence number is our own write, from an attempt whose response was lost.
-        duplicate_ids = conflict.duplicates
-        stored_seqs = retry_transient(runtime.clock, deadline, lambda: _find_all(store, allocated, duplicate_ids))
+        find = partial(_find_all, store, allocated, conflict.duplicates)
+        stored_seqs = retry_transient(runtime.clock, deadline, find)
         tombstone_unused_sequences(
             store, [seq for event_id, seq in allocated.items() if stored_seqs.get(event_id, seq) != seq]
         )
@@ -157,10 +165,10 @@ def _insert(store: TenantStore, runtime: Runtime, events: list[Event], deadline:
     return as_appended(allocated)
 
 
-def _find_all(store: TenantStore, event_ids: Iterable[str], duplicate_ids: frozenset[str]) -> Mapping[str, int]:
+def _find_all(store: TenantStore, event_ids: Iterable[str], duplicates: frozenset[str]) -> Mapping[str, int]:
     """Return the stored sequence numbers by event id. Raises TransientError if a reported duplicate is missing."""
     stored_seqs = store.log.find(event_ids)
-    if not_found := duplicate_ids - stored_seqs.keys():
+    if not_found := duplicates - stored_seqs.keys():
         # The document with this key has a different event id, so a new sequence number would conflict forever.
         raise TransientError(
             f"tenant {store.tenant_id}: the log reports event {min(not_found)!r} as a duplicate but cannot find it"
@@ -174,16 +182,25 @@ def append_in_session(
     """Append events in the caller's open transaction. They become visible only if it commits.
 
     Returns one `Appended` per event; an id that the transaction already sees gets its original sequence number.
-    Append last: the drain waits at the allocated sequence numbers until the transaction ends, or for GAP_GRACE if its
-    process dies. The hint is sent when the transaction has ended.
+    Append last: the drain waits at the allocated sequence numbers until the transaction ends, even if its process
+    dies. The hint is sent when the transaction has ended.
 
     Raises InvalidInputError for an invalid event or session, ContentionError if a conflict aborted the transaction and
     it must be retried, and TransientError. Allocated sequence numbers are then tombstoned immediately.
     """
     for event in events:
         check_event(event, runtime.limits)
+    append_own_staged(store, runtime, session)
     with runtime.spans.append(store.tenant_id, events) as carrier:
         return _append_in_session(store, runtime, traced(events, carrier), session)
+
+
+def append_own_staged(store: TenantStore, runtime: Runtime, session: object) -> None:
+    """Append the events that the session's transaction has staged, so that they precede those that it appends next."""
+    with store.transactions.adopt(session) as transaction:
+        earlier = transaction.take_staged(store.tenant_id)
+    if earlier:
+        _append_in_session(store, runtime, earlier, session)
 
 
 def _append_in_session(
@@ -197,7 +214,8 @@ def _append_in_session(
         appended = as_appended(stored_seqs, duplicate=True)
         new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
         if new_events:
-            numbered = number_events(store.tenant_id, new_events, store.log.allocate(len(new_events)))
+            allocation = allocate_after_staged(store, runtime, len(new_events))
+            numbered = number_events(store.tenant_id, new_events, allocation)
             fill = partial(tombstone_unused_sequences, store, [event.seq for event in numbered])
             try:
                 store.log.insert(numbered, transaction)
@@ -208,7 +226,7 @@ def _append_in_session(
             transaction.on_end(failed=fill)
             appended |= as_appended({event.event_id: event.seq for event in numbered})
             hint_when(runtime.hints, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
-    warn_if_reused(store, events, appended)
+    warn_if_reused(store, events, duplicate_ids(appended))
     return [appended[event.event_id] for event in events]
 
 
@@ -237,60 +255,6 @@ def as_appended(seqs: Mapping[str, int], *, duplicate: bool = False) -> dict[str
     return {event_id: Appended(event_id, seq, duplicate) for event_id, seq in seqs.items()}
 
 
-def first_by_id(events: Iterable[NewEvent]) -> dict[str, NewEvent]:
-    """Return the first event with each id, in order."""
-    first: dict[str, NewEvent] = {}
-    for event in events:
-        first.setdefault(event.event_id, event)
-    return first
-
-
-def number_events(tenant_id: str, events: Iterable[NewEvent], allocation: Allocation) -> list[Event]:
-    """Assign each event its sequence number and the server time."""
-    return [
-        Event(
-            tenant_id=tenant_id,
-            seq=seq,
-            event_id=event.event_id,
-            attributes=event.attributes,
-            data=event.data,
-            trace=event.trace,
-            occurred_at=event.occurred_at,
-            recorded_at=allocation.now,
-        )
-        for seq, event in zip(allocation.seqs, events, strict=True)
-    ]
-
-
-def tombstone_unused_sequences(store: TenantStore, seqs: Sequence[int]) -> None:
-    """Tombstone unused sequence numbers so that no drain waits GAP_GRACE for them. Best effort."""
-    if not seqs:
-        return
-    try:
-        store.log.fill(seqs)
-    except OutboxError as error:
-        _log.info(
-            "tenant %s: could not tombstone %d sequence numbers; the drain fills them after OUTBOX_GAP_GRACE: %s",
-            store.tenant_id,
-            len(seqs),
-            error,
-        )
-
-
-def warn_if_reused(store: TenantStore, events: Sequence[NewEvent], appended: Mapping[str, Appended]) -> None:
-    """Log each event that was discarded as a duplicate although its content differs. Never raises a store error."""
-    duplicates = [event_id for event_id, result in appended.items() if result.duplicate]
-    if not duplicates and len(appended) == len(events):
-        return
-    originals: dict[str, object] = {}
-    with suppress(OutboxError):
-        originals.update(store.log.get(duplicates) if duplicates else {})
-    for event in events:
-        first = originals.setdefault(event.event_id, event)
-        if isinstance(first, Event | NewEvent) and (first.attributes, first.data) != (event.attributes, event.data):
-            _log.warning(
-                "tenant %s: event_id %r was reused with different content, which was not stored; "
-                "give each event its own id",
-                store.tenant_id,
-                event.event_id,
-            )
+def duplicate_ids(appended: Mapping[str, Appended]) -> list[str]:
+    """Return the ids that were in the log already."""
+    return [event_id for event_id, result in appended.items() if result.duplicate]

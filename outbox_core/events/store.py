@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from outbox_core.events.model import Poison
 
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.model import NewTask
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.model import Event, Horizon, LogEntry, Mark, Undecodable
     from outbox_core.events.subscriptions import Route, Subscription
@@ -41,11 +42,61 @@ class Head:
     now: datetime
 
 
+class StagedEvent(NamedTuple):
+    """The effect that holds a published event until that is in the log."""
+
+    effect_id: str
+    tenant_id: str
+    message: str
+    published_at: datetime | None
+
+
+class Stop(NamedTuple):
+    """The first of a tenant's events that was not inserted. Unless it `is_refused`, its id or number was taken."""
+
+    event: Event
+    is_refused: bool
+
+
+class StagedEventStore(Protocol):
+    """The staged events of one tenant or several. Any call may raise TransientError and still have taken effect."""
+
+    def add(self, calls: Sequence[NewTask], transaction: Transaction | None = None) -> None:
+        """Insert the calls that hold the first tenant's events, after all that have committed. Safe to repeat.
+
+        Their positions are allocated outside the transaction, so it conflicts with no other.
+        """
+
+    def exist(self) -> bool:
+        """Return whether a committed event is staged."""
+
+    def waiting(self, limit: int) -> tuple[Sequence[StagedEvent], Sequence[str]]:
+        """Return about `limit` events, the first of each tenant in order, and the tenants that may have more."""
+
+    def allocate(self, counts: Mapping[str, int]) -> Mapping[str, Allocation]:
+        """Like `EventLog.allocate`, for each tenant. One whose numbers are not known afterwards is left out."""
+
+    def insert(self, events: Sequence[Event]) -> Sequence[Stop]:
+        """Store each tenant's events in the log in order, up to the first that is rejected."""
+
+    def end(self, effect_ids: Sequence[str]) -> None:
+        """Mark the effects as done, and remove their content. One that a worker has claimed is left to it."""
+
+    def set_aside(self, effect_id: str) -> None:
+        """Make an effect an ordinary task, for which no later event waits."""
+
+
 class EventLog(Protocol):
     """One consistency boundary: the counter, its undrained flag and the events.
 
     Any call may raise TransientError and still have taken effect.
     """
+
+    has_staged: bool
+    """Whether this handle has learned that the tenant stages events."""
+
+    def allocate_unless_staged(self, count: int) -> Allocation | None:
+        """Like `allocate`. If the tenant has ever staged an event, set `has_staged` and return None instead."""
 
     def allocate(self, count: int) -> Allocation:
         """Allocate `count` sequence numbers and set the undrained flag in one write, outside any transaction.

@@ -20,17 +20,17 @@ from outbox_core.effects.settling import settle_with
 from outbox_core.errors import ClaimLostError, ContentionError, EventConflictError, InvalidInputError
 from outbox_core.events.append import (
     Appended,
-    append_events,
     append_in_session,
+    append_own_staged,
     as_appended,
     check_event,
-    first_by_id,
+    duplicate_ids,
     new_event,
-    number_events,
-    tombstone_unused_sequences,
+    publish_events,
     traced,
-    warn_if_reused,
 )
+from outbox_core.events.numbering import first_by_id, number_events, tombstone_unused_sequences, warn_if_reused
+from outbox_core.events.staged import allocate_after_staged, stage_in_session
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -63,7 +63,7 @@ class _Appends:
     unused_seqs: Sequence[int] = ()
     needs_hint: bool = False
 
-    def insert(self, transaction: Transaction) -> None:
+    def insert(self, runtime: Runtime, transaction: Transaction) -> None:
         log = self.store.log
         by_id = first_by_id(self.events)
         stored_seqs = log.find(by_id) if by_id else {}
@@ -73,7 +73,7 @@ class _Appends:
         self.published |= as_appended(stored_seqs, duplicate=True)
         new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
         if new_events:
-            allocation = log.allocate(len(new_events))
+            allocation = allocate_after_staged(self.store, runtime, len(new_events))
             self.needs_hint = not allocation.was_undrained
             self.unused_seqs = allocation.seqs
             numbered = number_events(self.store.tenant_id, new_events, allocation)
@@ -170,7 +170,7 @@ class OutboxTransaction:
     def _write(self) -> None:
         self._takes_events = False
         for appends in self._appends.values():
-            appends.insert(self._transaction)
+            appends.insert(self._runtime, self._transaction)
         for write in self._last_writes:
             write(self._transaction)
 
@@ -179,7 +179,7 @@ class OutboxTransaction:
             appends.unused_seqs = ()
             if appends.needs_hint:
                 self._runtime.hints.turn(tenant_id)
-            warn_if_reused(appends.store, appends.events, appends.published)
+            warn_if_reused(appends.store, appends.events, duplicate_ids(appends.published))
         for callback in self._on_commit:
             callback()
 
@@ -201,17 +201,19 @@ def open_transaction(store: TenantStore, runtime: Runtime) -> Iterator[OutboxTra
 
 
 def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], within: object) -> None:
-    """Append published events. `within` is an OutboxTransaction, a MongoDB session or None."""
+    """Store published events. `within` is an OutboxTransaction, a MongoDB session or None."""
     by_tenant: dict[str, list[NewEvent]] = defaultdict(list)
     for one in events:
         by_tenant[one.tenant_id].append(one.event)
     for tenant_id, own in by_tenant.items():
         tenant = store.tenant(tenant_id)
         if within is None:
-            append_events(tenant, runtime, own)
+            publish_events(tenant, runtime, own, may_stage=tenant.log.has_staged and store.workers.relay_staged())
         elif isinstance(within, OutboxTransaction):
             for event in own:
                 within.append_event(event, store=tenant)
+        elif store.workers.relay_staged():
+            stage_in_session(tenant, runtime, own, within)
         else:
             append_in_session(tenant, runtime, own, within)
 
@@ -220,6 +222,7 @@ def run_in_session(
     store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T], session: object
 ) -> _T:
     """Run `body` once in a caller's transaction, which the caller commits. Raises as `append_in_session` does."""
+    append_own_staged(store, runtime, session)
     with store.transactions.adopt(session) as adopted:
         transaction = OutboxTransaction(store, runtime, adopted)
         adopted.on_end(failed=transaction._close)  # noqa: SLF001 - not for the body
@@ -341,7 +344,8 @@ def commit_outcomes(
                 follow_ons = [*follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, follow_ons)]
             finished.append(Finished(job, settled, follow_ons))
         if calls := settle_with(store.effects, runtime, opened, finished):
-            store.effects.enqueue(calls, opened)  # Second, because a replacement takes over the replaced task's id.
+            # Second, because a replacement takes over the replaced task's id.
+            store.effects.enqueue(calls, opened, in_application=True)
 
     transaction.commit(write_outcomes)
     for job in outcomes:

@@ -33,7 +33,7 @@ from outbox_core.events.transaction import OutboxTransaction, retry_transaction,
 from outbox_core.tasks import framework
 from outbox_core.tasks.running.stopping import revoke_tasks
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
-from outbox_core.tasks.sending.unique import resolve_results
+from outbox_core.tasks.sending.unique import confirm_results, resolve_results
 from outbox_core.tasks.sql.event_rows import text_of_events
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import encode_calls, encode_event, is_sql_session, texts_about, texts_of_keys
@@ -42,6 +42,7 @@ from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 
+    from outbox_core.common.transactions import CallersTransaction
     from outbox_core.effects.model import Enqueued, Revoked
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
@@ -121,7 +122,12 @@ class TaskMethods(OutboxBase):
         texts = texts_of_keys(tasks) if within is None else ()
         if texts and self._stored_behind_rows(texts, partial(encode_calls, tasks)):
             return None
+        if within is not None and any(task.unique for task in tasks) and self._may_stage_calls():
+            tasks = list(map(_staged_if_unique, tasks))
         return enqueue_tasks(self.store, self.runtime, tasks, within)
+
+    def _may_stage_calls(self) -> bool:
+        return self._has_relay and self.store.workers.relay_staged()
 
     def _uncommitted_check(self, session: object, tasks: Sequence[NewTask]) -> Callable[[], bool]:
         """Other SQL libraries cannot tell one transaction from the next, so a call is looked for instead."""
@@ -160,6 +166,10 @@ class TaskMethods(OutboxBase):
         return await self._in_thread(lambda _: self.revoke(*task_ids, tenant=tenant, terminate=terminate), None)
 
 
+def _staged_if_unique(task: NewTask) -> NewTask:
+    return replace(task, unique=replace(task.unique, is_staged=True)) if task.unique else task
+
+
 def enqueue_tasks(
     store: Store, runtime: Runtime, tasks: Sequence[NewTask], within: object = None
 ) -> frozenset[str] | None:
@@ -174,16 +184,24 @@ def enqueue_tasks(
         enqueue = _enqueue_unique if any(task.unique for task in tasks) else _enqueue_with_retries
         return enqueue(tenant, effects, runtime, tasks)
     if isinstance(within, OutboxTransaction):
-        stored = effects.enqueue(tasks, within.transaction)
+        stored = effects.enqueue(tasks, within.transaction, in_application=True)
         within.on_commit(partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, partial(_is_current, ref(within)))
+        on_commit = within.on_commit
     else:
         with tenant.transactions.adopt(within) as transaction:
-            stored = effects.enqueue(tasks, transaction)
+            stored = effects.enqueue(tasks, transaction, in_application=True)
         hint_when(runtime.hints, transaction.has_ended, partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, lambda: not transaction.has_ended())
-    resolve_results(tasks, stored.merged)
+        on_commit = partial(_after_commit, transaction)
+    results = resolve_results(tasks, stored.merged)
+    if expecting := {call_id: results[call_id] for call_id in stored.expected if call_id in results}:
+        on_commit(partial(confirm_results, store, effects, expecting))
     return stored.duplicates
+
+
+def _after_commit(transaction: CallersTransaction, callback: Callable[[], None]) -> None:
+    transaction.on_end(committed=callback)
 
 
 def _is_current(transaction: Callable[[], object]) -> bool:

@@ -58,6 +58,7 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import FAIL_CANVAS, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
+from outbox_core.effects.staged import RELAY
 from outbox_core.effects.steps import DELIVER, Signal
 from outbox_core.effects.unread import report_unread_signals
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
@@ -76,9 +77,9 @@ from outbox_core.tasks.running.claimed import UNKNOWN
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.selection import can_run_stored
 from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.sql.merged import COPY_RESULT
+from outbox_core.tasks.sql.merged import COPY_RESULT, followed
 from outbox_core.tasks.sql.relay import row_set_aside, store_set_aside
-from outbox_core.tasks.sql.rows import RELAY, STORE_CHUNK
+from outbox_core.tasks.sql.rows import STORE_CHUNK
 from outbox_core.tasks.steps.calls import RESUME, end_call
 from outbox_core.tasks.steps.errors import decode_error
 from outbox_core.tasks.steps.signalling import deliver_signal
@@ -331,7 +332,10 @@ def _deliver(self: _OwnTask, task_id: str, *fields: str) -> None:
     """Pass a signal to its task, now that the transaction that sent it has committed."""
     run = self.attempt.run
     signal = Signal(*fields)
-    if deliver_signal(run.store, task_id, signal):
+    is_delivered = deliver_signal(run.store, task_id, signal)
+    if not is_delivered and (merged := followed(self.app.outbox.store.results, task_id, run.effect.tenant_id)):
+        is_delivered = deliver_signal(run.store, merged.task_id, signal)
+    if is_delivered:
         run.announce(run.effect.queue)
     else:
         _logger.warning("task %s finished before its signal %r was delivered", task_id, signal.name)
@@ -382,7 +386,7 @@ def _store_revoked(self: _OwnTask, *tasks: list[str]) -> None:
 
 
 def _relay(self: _OwnTask, age_s: float, packed: str) -> None:
-    """Store a row of a SQL transaction that the relay could not."""
+    """Store a row of a SQL transaction, or a staged event, that the relay could not."""
     run = self.attempt.run
     outbox = self.app.outbox
     store_set_aside(outbox.store, outbox.runtime, row_set_aside(age_s, packed, run.now() - run.effect.created_at))

@@ -61,15 +61,24 @@ class WorkerMethods(Wiring):
     def drain_tenant(self, tenant: object, token: object = None) -> DrainReport | None:
         """Drain one tenant for about SLICE_TIME. Returns None if it is paused or an argument is invalid."""
         from outbox_core.events.drain import drain_tenant
+        from outbox_core.events.staged import relay_tenant
 
-        return self._for_tenant("drain_tenant", "a drain", drain_tenant, tenant, token)
+        def work(store: TenantStore, runtime: Runtime) -> DrainReport | None:
+            if self._has_relay:
+                relay_tenant(store, runtime)
+            return drain_tenant(store, runtime)
+
+        return self._for_tenant("drain_tenant", "a drain", work, tenant, token)
 
     def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
         from outbox_core.effects.admission import Admission
+        from outbox_core.tasks.sending.staged import unblock_and_relay
         from outbox_core.worker.slice import run_slice
 
         def work(store: TenantStore, runtime: Runtime) -> SliceReport | None:
+            if self._has_relay:
+                unblock_and_relay(self.store, runtime, [store.tenant_id])
             runtime.controls.update(self.store.limiters.controls(), self.store.maintenance.estimated_now())
             runtime.controls.note_new_calls()
             return run_slice(store, runtime, queue, Admission.of(self.store, runtime, queue))

@@ -25,6 +25,7 @@ from outbox_core.worker.dispatch.members import Members
 from outbox_core.worker.dispatch.messages import PermitFreed, RunEnded
 from outbox_core.worker.dispatch.poller import Poller
 from outbox_core.worker.dispatch.settler import Settler
+from outbox_core.worker.dispatch.staged import StagedRelay
 from outbox_core.worker.dispatch.unblocker import Unblocker
 from outbox_core.worker.upkeep.leases import Leases
 from outbox_core.worker.upkeep.oversight import Oversight
@@ -56,7 +57,10 @@ class Dispatcher:
         self._settler = Settler(self.held, runtime, pool)
         self.unblocker = Unblocker(store, runtime, pool, members)
         self.claimer = Claimer(store, finder, runtime, self.held, pool, members, poller, self._settler)
-        listener = QueueListener(finder.announcing, pool, members, poller, self.claimer, self.unblocker, watch=watch)
+        self.relay = StagedRelay(store, runtime, pool, members)
+        listener = QueueListener(
+            finder.announcing, pool, members, poller, self.claimer, self.unblocker, self.relay, watch=watch
+        )
         self.inserting_runtime = replace(runtime, hints=InsertHints(runtime.hints, listener.note_stored))
         self.direct = DirectClaims(self.claimer, poller, finder.now, self.held, runtime, pool)
         self.held.writer.commit_calls = self.direct.commit_calls
@@ -80,6 +84,7 @@ class Dispatcher:
             *self._settler.loops,
             *self.leases.loops,
             self.unblocker.loop,
+            self.relay.loop,
             self.drainer.loop,
             self._oversight.loop,
             listener.watcher,

@@ -22,11 +22,13 @@ from outbox_core.worker.upkeep.relaying import Relaying
 from outbox_core.worker.upkeep.scheduler import Scheduler
 from outbox_core.worker.upkeep.schema import after_step, completing
 from outbox_core.worker.upkeep.ticker import Ticker
+from outbox_core.worker.upkeep.ticks import unblock_tenants
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.effects.retention import Pass
+    from outbox_core.effects.staged import StagedKey
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.worker.api import WorkerMethods
@@ -94,6 +96,8 @@ class WorkerService:
     def _start_when_ready(self) -> float:
         self.outbox.require_schema()
         self.ticker.run_first("subscriptions")
+        if self.dispatcher is not None:  # Before any claim, so that a waiting task takes the calls staged meanwhile.
+            unblock_tenants(self.outbox.store, self.outbox.runtime)
         self._starter.stop()
         for loop in reversed(self._loops):  # The first poll opens the streams of the watchers.
             loop.start()
@@ -179,6 +183,11 @@ class WorkerService:
         """Pass on a tenant's free ordering keys."""
         if self.dispatcher is not None:
             self.dispatcher.unblocker.add(tenant_id)
+
+    def staged(self, key: StagedKey) -> None:
+        """Complete staged work."""
+        if self.dispatcher is not None:
+            self.dispatcher.relay.note_found(key)
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:
         """Submit a consumer's poll to the pool."""

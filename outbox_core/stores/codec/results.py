@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_key
 from outbox_core.effects.model import TASK
+from outbox_core.effects.staged import RELAYED
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
@@ -21,6 +22,9 @@ TASK_FIELDS = (
     "traceback", "updated_at", "waits_for", "done_at",
 )  # fmt: skip
 
+NOT_RELAYED = {"outcome": {"$ne": RELAYED}}
+"""Leaves out a staged call that was merged, so that its id leads to its receipt."""
+
 FORGET = [{"$set": {"result": {"$literal": ""}}}]
 
 
@@ -32,8 +36,12 @@ def result_key(task_id: str) -> str:
 def tasks_filter(task_ids: Sequence[str], tenant_id: str | None) -> dict[str, Any]:
     """Return a filter for the tasks with these ids, in one tenant or in all."""
     if tenant_id is None:
-        return {"kind": TASK, "event_id": {"$in": list(task_ids)}}
-    return {"_id": {"$in": [task_key(tenant_id, task_id) for task_id in task_ids]}, "tenant_id": tenant_id}
+        return {"kind": TASK, "event_id": {"$in": list(task_ids)}, **NOT_RELAYED}
+    return {
+        "_id": {"$in": [task_key(tenant_id, task_id) for task_id in task_ids]},
+        "tenant_id": tenant_id,
+        **NOT_RELAYED,
+    }
 
 
 def forget_filter(tenant_id: str, task_id: str) -> dict[str, Any]:

@@ -27,6 +27,7 @@ def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list
     lists["batches"] = [[bot_id, *batch] for bot_id, batch in report.batches.items()]
     values = asdict(report) | lists
     fields = {name: {"$literal": value} for name, value in values.items() if name not in {"worker_id", *unchanged}}
+    fields["relays_staged"] = {"$literal": True}
     return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
 
 

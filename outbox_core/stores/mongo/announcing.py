@@ -14,6 +14,7 @@ import pymongo
 from outbox_core.common.ids import is_id, split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import queue_prefixes
+from outbox_core.effects.staged import EVENTS_KEY, StagedKey, staged_key
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.steps import WOKEN
 from outbox_core.stores.codec.transitions import DUE
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 _STREAM_BATCH = 500
 _WOKEN = f"updateDescription.updatedFields.{WOKEN}"
-_EFFECT_FIELDS = ("tenant_id", "queue", "state", "not_before", "created_at", "unique_key")
+_EFFECT_FIELDS = ("tenant_id", "queue", "state", "not_before", "created_at", "unique_key", "ordering_key")
 _OVERFLOW = "*"
 """Begins a value of WOKEN that is meant for all of a queue's listeners."""
 
@@ -62,6 +63,7 @@ class Inserted:
     effect_id: str = ""
     overflow: bool = False
     is_unique: bool = False
+    staged: StagedKey | None = None
 
 
 class Announcing:
@@ -74,10 +76,20 @@ class Announcing:
         self._database = database
         self._await_ms = max(1, int(timeout.total_seconds() * 1000 / 2))
 
-    def watch_effects(self, shares: QueueShares) -> Generator[Sequence[Inserted]]:
-        """Yield the new and the woken effects in each share of its queues, and any overflow in those queues."""
-        waiting = {"operationType": "insert", "fullDocument.state": {"$in": [State.PENDING.value, State.BLOCKED.value]}}
+    def watch_effects(self, shares: QueueShares, events: Share | None = None) -> Generator[Sequence[Inserted]]:
+        """Yield the new and the woken effects in each share of its queues, and any overflow in those queues.
+
+        Staged events belong to no queue. They are divided by tenant, like the `events` in the log.
+        """
+        waiting = {
+            "operationType": "insert",
+            "fullDocument.state": {"$in": [State.PENDING.value, State.BLOCKED.value]},
+            "fullDocument.ordering_key": {"$ne": EVENTS_KEY.name},
+        }
         wanted: list[dict[str, Any]] = []
+        if events is not None:
+            staged = {"operationType": "insert", "fullDocument.ordering_key": EVENTS_KEY.name}
+            wanted.append({**staged, **_in_share("$fullDocument.tenant_id", events)})
         for share, queues in shares.items():
             own = _in_share("$documentKey._id", share)
             stored = [*stored_queues(queues), *([None] if "" in queues else [])]
@@ -147,4 +159,5 @@ def _inserted(change: Mapping[str, Any]) -> Inserted:
         blocked=change.get("state") == State.BLOCKED,
         effect_id=key,
         is_unique=bool(change.get("unique_key")),
+        staged=staged_key(change),
     )

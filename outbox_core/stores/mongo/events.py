@@ -6,7 +6,7 @@ from datetime import UTC
 from typing import TYPE_CHECKING, Any
 
 import pymongo
-from pymongo import ReturnDocument, UpdateOne
+from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import FILL_TIME, MAX_COMMAND_ROWS, MAX_EVENT_BATCH
@@ -30,13 +30,14 @@ from outbox_core.stores.codec.events import (
 )
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw, whole_number
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.inserts import Rejection, insert_all
+from outbox_core.stores.mongo.inserts import Rejection, insert_all, upserted
 from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from bson.raw_bson import RawBSONDocument
+    from pymongo.collection import Collection
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
@@ -61,20 +62,20 @@ class MongoEventLog:
         self._database = database
         self._sequences = database["event_sequences"]
         self._events = database["board_events"]
+        self.has_staged = False
 
     def allocate(self, count: int) -> Allocation:
-        update = {
-            "tenant_id": self._tenant,
-            "last_seq": {"$add": [{"$ifNull": ["$last_seq", 0]}, count]},
-            "was_undrained": {"$eq": ["$undrained", True]},
-            "undrained": True,
-            "numbered_at": "$$NOW",
-        }
-        with translated():
-            found = self._sequences.find_one_and_update(
-                {"_id": self._tenant}, [{"$set": update}], upsert=True, return_document=ReturnDocument.AFTER
-            )
-        return decode_allocation(self._tenant, found, count)
+        counter = update_counter(self._sequences, self._tenant, allocating(self._tenant, count))
+        return decode_allocation(self._tenant, counter, count)
+
+    def allocate_unless_staged(self, count: int) -> Allocation | None:
+        fields = allocating(self._tenant, count)
+        unless_staged = {name: {"$cond": ["$staged", f"${name}", value]} for name, value in fields.items()}
+        counter = update_counter(self._sequences, self._tenant, unless_staged)
+        if counter.get("staged"):
+            self.has_staged = True
+            return None
+        return decode_allocation(self._tenant, counter, count)
 
     def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
         documents = [encode_event(self._tenant, event) for event in events]
@@ -171,6 +172,23 @@ class MongoEventLog:
                 {"_id": self._tenant, "undrained": {"$ne": True}}, {"$set": {"undrained": True}}
             )
         return flagged.modified_count == 1
+
+
+def allocating(tenant_id: str, count: int) -> dict[str, Any]:
+    """Return the fields that allocate sequence numbers in a tenant's counter."""
+    return {
+        "tenant_id": tenant_id,
+        "last_seq": {"$add": [{"$ifNull": ["$last_seq", 0]}, count]},
+        "was_undrained": {"$eq": ["$undrained", True]},
+        "undrained": True,
+        "numbered_at": "$$NOW",
+    }
+
+
+def update_counter(sequences: Collection[dict[str, Any]], tenant_id: str, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Set fields of a tenant's counter, which is created if necessary, and return it."""
+    (counter,) = upserted(sequences, {tenant_id: [{"$set": fields}]})
+    return dict(counter)
 
 
 def _id_hint(event_ids: Sequence[str]) -> str | None:

@@ -22,6 +22,7 @@ from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.events import CURSOR_FIELDS, MongoDrainProgress, decode_entry
 from outbox_core.stores.mongo.inserts import insert_all
+from outbox_core.stores.mongo.staged_events import MongoStagedEvents
 from outbox_core.stores.mongo.subscriptions import decode_subscription
 
 if TYPE_CHECKING:
@@ -56,8 +57,13 @@ class MongoGroup:
         self._database = database
         self._tenants = tenants
         self._pauses = pauses
+        self._entropy = entropy
         self._cursors = database["trigger_cursors"]
         self._sequences = database["event_sequences"]
+
+    @cached_property
+    def staged(self) -> MongoStagedEvents:
+        return MongoStagedEvents(self._database, self._tenants, self._entropy)
 
     @cached_property
     def _progress(self) -> dict[str, MongoDrainProgress]:

@@ -57,6 +57,11 @@ def options_of(session: object) -> object:
     return getattr(getattr(session, "_transaction", None), "opts", None)
 
 
+def is_starting(session: object) -> bool:
+    """Return whether a session's transaction has sent no command yet. `in_transaction` does not tell."""
+    return bool(getattr(session, "_starting_transaction", False))
+
+
 def note_aborted(session: Any) -> None:
     """Tell the driver that the server has aborted a session's transaction, so that it sends no command to do so."""
     if options_of(session) is not None:
@@ -78,6 +83,8 @@ class TransactionEnd:
     def __init__(self, session: Any) -> None:
         self.committed: list[Callable[[], None]] = []
         self.failed: list[Callable[[], None]] = []
+        self.staged: dict[str, list[Any]] = {}
+        """The events that the transaction has staged, by tenant."""
         self._session = session
         end = self._end_async if inspect.iscoroutinefunction(session.commit_transaction) else self._end
         session.commit_transaction = partial(end, session.commit_transaction, self.committed)

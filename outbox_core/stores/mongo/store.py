@@ -23,6 +23,7 @@ from outbox_core.stores.mongo.results import MongoResults
 from outbox_core.stores.mongo.schedules import MongoSchedules
 from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.stores.mongo.sessions import CallersSessions
+from outbox_core.stores.mongo.staged_events import MongoStagedEvents
 from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
 from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
 from outbox_core.stores.mongo.transactions import MongoTransactions
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Clock, Entropy
 
 _CACHED_HANDLES = 1_024
-"""Handles are stateless, but each builds about twenty driver objects."""
+"""Each handle builds about twenty driver objects."""
 
 
 class MongoStore:
@@ -65,7 +66,7 @@ class MongoStore:
         self.schedules = MongoSchedules(database)
         self.task_schedules = MongoTaskSchedules(database)
         self.declarations = MongoDeclarations(database)
-        self.workers = MongoWorkers(database)
+        self.workers = MongoWorkers(database, clock)
         self.maintenance = MongoMaintenance(database, limits)
         self.metrics = MongoMetricsStore(database)
         self.pauses = MongoPauses(database, limits, clock, entropy, self._transactions)
@@ -79,6 +80,7 @@ class MongoStore:
         return TenantStore(
             tenant_id=tenant_id,
             log=MongoEventLog(database, tenant_id),
+            staged=MongoStagedEvents(database, [tenant_id], self._entropy),
             progress=MongoDrainProgress(database, tenant_id),
             effects=MongoEffectStore(database, tenant_id, self._limits, self._clock, self._entropy),
             subscriptions=MongoSubscriptions(database, tenant_id, self._history, self.pauses),

@@ -10,12 +10,15 @@ import pymongo
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
 
+from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.errors import (
     ContentionError,
     EventConflictError,
     InvalidInputError,
     InvariantError,
+    TransientError,
     UnclearCommitError,
+    UnreachableError,
 )
 from outbox_core.stores.mongo.client import database_of
 from outbox_core.stores.mongo.errors import (
@@ -26,11 +29,11 @@ from outbox_core.stores.mongo.errors import (
     is_too_large_for_cache,
     translated,
 )
-from outbox_core.stores.mongo.internals import TransactionEnd
+from outbox_core.stores.mongo.internals import TransactionEnd, is_starting
 from outbox_core.stores.mongo.sessions import transaction_options, unwrapped
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
@@ -96,6 +99,12 @@ class AdoptedTransaction:
             end.committed.append(committed)
         if failed is not None:
             end.failed.append(failed)
+
+    def note_staged(self, tenant_id: str, events: Sequence[Any]) -> None:
+        TransactionEnd.of(unwrapped(self.session)).staged.setdefault(tenant_id, []).extend(events)
+
+    def take_staged(self, tenant_id: str) -> Sequence[Any]:
+        return TransactionEnd.of(unwrapped(self.session)).staged.pop(tenant_id, [])
 
     def commit(self) -> None:
         raise InvariantError("only the caller can commit a transaction that it started")
@@ -163,6 +172,28 @@ def transacted(
                 raise
         clock.sleep(delay * entropy.jitter())
         delay = min(2 * delay, _MAX_RETRY_DELAY)
+
+
+def take_snapshot(transaction: Transaction | None) -> None:
+    """Make a transaction take its snapshot, unless it has. Call this before a position is allocated outside it.
+
+    The position is then above those of all the transactions whose writes this one can see.
+    """
+    if transaction is not None and is_starting(unwrapped(transaction.session)):
+        with translated():
+            transaction.database["ordering_keys"].find_one({"_id": ""}, session=transaction.session)
+
+
+@contextmanager
+def blocked_as_contention() -> Iterator[None]:
+    """Limit the time of a write beside a transaction. Running out of it then counts as a conflict of that one."""
+    try:
+        with pymongo.timeout(BLOCKED_WRITE_TIME.total_seconds()):
+            yield
+    except TransientError as error:
+        if getattr(error.__cause__, "timeout", False) and not isinstance(error, UnreachableError):
+            raise ContentionError(f"another transaction may have locked a key: {error}") from error
+        raise
 
 
 def collection_in(transaction: Transaction | None, collection: Collection[Any]) -> Collection[Any]:

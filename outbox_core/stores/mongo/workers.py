@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.workers import CODE_FIELDS
+from outbox_core.effects.workers import CODE_FIELDS, SILENT_AFTER
+from outbox_core.errors import TransientError
 from outbox_core.stores.codec.workers import WORKERS, decode_workers, report_update
-from outbox_core.stores.mongo.client import TOLERANT, server_now
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
@@ -14,13 +17,19 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
+    from outbox_core.common.system import Clock
     from outbox_core.effects.workers import Worker, WorkerReport
+
+_ANSWER_KEPT_S = 5.0
 
 
 class MongoWorkers:
     """A `WorkerStore` on MongoDB."""
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
+    def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
+        self._clock = clock
+        self._relay_staged = True
+        self._checked_at = -math.inf
         self._database = database
         self._workers = database.get_collection(WORKERS, codec_options=TOLERANT)
         self._last: WorkerReport | None = None
@@ -38,3 +47,15 @@ class MongoWorkers:
         with translated():
             documents = list(self._workers.find({}, dict.fromkeys(without, 0) or None))
         return decode_workers(documents, server_now(self._database))
+
+    def relay_staged(self) -> bool:
+        if self._clock.monotonic() - self._checked_at >= _ANSWER_KEPT_S:
+            with suppress(TransientError):  # A role may lack the collection, and the next write reports an outage.
+                self._relay_staged = not self._has_earlier_release()
+            self._checked_at = self._clock.monotonic()
+        return self._relay_staged
+
+    def _has_earlier_release(self) -> bool:
+        live = {"seen_at": {"$gt": estimated_now(self._database) - SILENT_AFTER}, "stopped": {"$ne": True}}
+        with translated():
+            return self._workers.find_one({**live, "relays_staged": {"$ne": True}}, ["_id"]) is not None

@@ -20,6 +20,7 @@ from outbox_core.effects.chunks import Chunk, chunk_ids, is_large, joined, packe
 from outbox_core.effects.hints import hint_queue, hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
 from outbox_core.effects.running import acting_for
+from outbox_core.effects.staged import RELAY
 from outbox_core.errors import (
     ConfigurationError,
     ContentionError,
@@ -32,7 +33,7 @@ from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
 from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.sql.merged import copying_results
-from outbox_core.tasks.sql.rows import RELAY, STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
+from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.steps.signalling import send_signal
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
         if isinstance(error, TransientError) and not _may_be_refusal(error, row):
             raise RetryLater(timedelta(seconds=5), "MongoDB is unavailable") from None
         raise DefinitiveError(
-            f"{describe_row(row.payload)} from a SQL transaction was not stored: {_reason(error)}; "
+            f"{describe_row(row.payload)} from a transaction was not stored: {_reason(error)}; "
             "retry this task once that is fixed, or cancel it"
         ) from None
 

@@ -13,9 +13,11 @@ from outbox_core.common.limits import MAX_CANVAS_BYTES
 from outbox_core.effects.chords import ChordStarted, Member, MemberAdded
 from outbox_core.effects.chunks import Chunk, distinct, is_large, packed, split, unpacked
 from outbox_core.effects.flow import OrderingKey, broker_queue, large_queue
-from outbox_core.effects.model import NewTask, Unique
+from outbox_core.effects.model import NewTask
 from outbox_core.effects.places import Place
+from outbox_core.effects.staged import RELAY
 from outbox_core.effects.steps import Signal, plain_message, require_name
+from outbox_core.effects.unique import read_unique, unique_fields
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
 from outbox_core.events.model import TenantEvent
 from outbox_core.tasks.sql.event_rows import decode_event, event_fields
@@ -25,9 +27,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
     from outbox_core.effects.chords import ChordWrite
-
-RELAY = "outbox.relay"
-"""The task that holds a row which could not be stored. It tries once more, and otherwise becomes a dead letter."""
 
 STORE_CHUNK = "outbox.store_chunk"
 FORMAT = 1
@@ -213,10 +212,15 @@ def describe_row(payload: str) -> str:
     if isinstance(content, SqlSignal):
         return f"the signal {content.signal.name!r:.80} for task {content.task_id}"
     if isinstance(content, TenantEvent):
-        return f"the event {content.event.event_id} of tenant {content.tenant_id}"
+        return describe_event(content)
     if chord := next((task.chord_write for task in content if task.chord_write), None):
         return f"the chord {chord.chord_id:.200}"
     return f"the call {content[0].bot_id}[{content[0].task_id}]"
+
+
+def describe_event(published: TenantEvent) -> str:
+    """Say which event this is, without its data."""
+    return f"the event {published.event.event_id} of tenant {published.tenant_id}"
 
 
 def _payload(**content: object) -> str:
@@ -238,7 +242,7 @@ def _call_fields(task: NewTask) -> dict[str, Any]:
         "members": task.members,
         "chord": task.chord_write and _chord_fields(task.chord_write),
         "key": task.key and [task.key.name, task.key.blocks],
-        "unique": task.unique and _unique_fields(task.unique),
+        "unique": task.unique and unique_fields(task.unique),
         "place": task.place and task.place._asdict(),
         "trace": dict(task.trace),
     }
@@ -255,17 +259,6 @@ def _chord_fields(write: ChordWrite) -> dict[str, Any]:
             return {"id": chord_id, "added": task_id}
         case _:
             raise InvariantError("a chord's outcome cannot be stored in a SQL transaction")
-
-
-def _unique_fields(unique: Unique) -> dict[str, Any]:
-    return {
-        "key": unique.key,
-        "until_finished": unique.until_finished,
-        "debounce": None if unique.debounce is None else unique.debounce.total_seconds(),
-        "debounce_max": unique.debounce_max.total_seconds(),
-        "copies_result": unique.copies_result,
-        "caller": unique.caller,
-    }
 
 
 def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | TenantEvent:
@@ -325,7 +318,7 @@ def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
         members=tuple(Member(*member) for member in fields.get("members", ())),
         chord_write=_chord_write(fields["chord"]) if "chord" in fields else None,
         key=OrderingKey(*fields["key"]) if "key" in fields else None,
-        unique=_unique(fields["unique"]) if "unique" in fields else None,
+        unique=read_unique(fields["unique"]) if "unique" in fields else None,
         place=_place(fields["place"]) if "place" in fields else None,
         trace=dict(fields.get("trace", {})),
     )
@@ -351,17 +344,6 @@ def _chord_write(fields: dict[str, Any]) -> ChordWrite:
 def _place(fields: dict[str, Any]) -> Place:
     values: dict[str, Any] = {name: tuple(one) if isinstance(one, list) else one for name, one in fields.items()}
     return Place(**values)
-
-
-def _unique(fields: dict[str, Any]) -> Unique:
-    return Unique(
-        key=_text(fields["key"]),
-        until_finished=bool(fields["until_finished"]),
-        debounce=None if fields["debounce"] is None else timedelta(seconds=fields["debounce"]),
-        debounce_max=timedelta(seconds=fields["debounce_max"]),
-        copies_result=bool(fields["copies_result"]),
-        caller=_text(fields.get("caller", "")),
-    )
 
 
 def _text(value: object) -> str:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from zlib import crc32
 
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import DueEffect
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
-from outbox_core.worker.dispatch.members import queue_topic
+from outbox_core.worker.dispatch.members import EVENTS, queue_topic
 from outbox_core.worker.dispatch.messages import Expected, Found, OthersPolled
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import POLL_S
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.worker.dispatch.claimer import Claimer
     from outbox_core.worker.dispatch.members import Members
     from outbox_core.worker.dispatch.poller import Poller
+    from outbox_core.worker.dispatch.staged import StagedRelay
     from outbox_core.worker.dispatch.unblocker import Unblocker
     from outbox_core.worker.pool import Pool
 
@@ -56,10 +57,17 @@ class InsertHints:
         return True
 
 
+class _Shares(NamedTuple):
+    """What a worker listens for: a share of each of its queues, and of the tenants that stage events."""
+
+    queues: QueueShares
+    events: Share | None
+
+
 class QueueListener:
     """Leaves an effect that has only just become due to the worker whose share it is in."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the dispatcher's parts
         self,
         announcing: Announcing,
         pool: Pool,
@@ -67,6 +75,7 @@ class QueueListener:
         poller: Poller,
         claimer: Claimer,
         unblocker: Unblocker,
+        relay: StagedRelay,
         *,
         watch: bool,
     ) -> None:
@@ -75,11 +84,12 @@ class QueueListener:
         self._poller = poller
         self._claimer = claimer
         self._unblocker = unblocker
+        self._relay = relay
         self._watch = watch
         self.watcher = Watcher(
             Watched.EFFECTS,
             select=self._shares,
-            watch=announcing.watch_effects,
+            watch=lambda shares: announcing.watch_effects(shares.queues, shares.events),
             on_insert=self._note_insert,
             on_missed=poller.poll_now,
             is_busy=lambda: bool(claimer.planner.due),
@@ -96,12 +106,13 @@ class QueueListener:
     def _topics(self) -> list[str]:
         return list(map(queue_topic, self._queues())) if self._watch and not self.watcher.refused else []
 
-    def _shares(self) -> QueueShares | None:
+    def _shares(self) -> _Shares | None:
         shares: dict[Share, list[str]] = defaultdict(list)
         for queue in sorted(self._queues()):
             if share := self._members.share(queue_topic(queue)):
                 shares[share].append(queue)
-        return shares or None
+        events = None if self._pool.is_stopping() else self._members.share(EVENTS, needs_process=False)
+        return _Shares(shares, events) if shares or events else None
 
     def _is_watched(self, queue: str) -> bool:
         return bool(self._members.listeners(queue_topic(broker_queue(queue))))
@@ -110,6 +121,8 @@ class QueueListener:
         if inserted.overflow:
             if not self._claimer.planner.capacity.backlog or not self._claimer.planner.due:
                 self._poller.poll_now()
+        elif inserted.staged:
+            self._relay.announce(inserted.staged)
         elif inserted.blocked:
             self._unblocker.add(inserted.tenant_id)
         else:

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import MAX_SHARED_TENANTS, TICK_SHARE
 from outbox_core.effects.admission import is_closed
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.hints import hint_queue, hint_unblock, unblock
+from outbox_core.effects.hints import hint_queue, hint_unblock
 from outbox_core.effects.pausing import release_paused, resumable_subscriptions, sweep_lifted
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.scheduling import fire_schedules
+from outbox_core.tasks.sending.staged import unblock_and_relay
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
@@ -58,18 +59,19 @@ def dispatch_slices(store: Store, runtime: Runtime) -> int:
     """
     if not store.maintenance.tick_due("sweep", runtime.limits.sweep_tick * TICK_SHARE):
         return 0
-    _unblock_tenants(store, runtime)
+    unblock_tenants(store, runtime)
     dispatched = _dispatch_due(store, runtime)
     sweep_lifted(store, runtime)
     fire_schedules(store, runtime)
     return dispatched
 
 
-def _unblock_tenants(store: Store, runtime: Runtime) -> None:
+def unblock_tenants(store: Store, runtime: Runtime) -> None:
+    """Pass on all free ordering keys and complete staged work, for about SLICE_TIME. The rest is announced."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     remaining = list(store.maintenance.tenants_to_unblock())
     while remaining and runtime.clock.monotonic() < deadline:
-        unblock(store.group(remaining[:MAX_SHARED_TENANTS]).effects, runtime.hints)
+        unblock_and_relay(store, runtime, remaining[:MAX_SHARED_TENANTS])
         del remaining[:MAX_SHARED_TENANTS]
     for tenant_id in remaining:
         hint_unblock(runtime.hints, tenant_id)

@@ -6,9 +6,10 @@ first blocked effect has tried to take it. The sweep finds the flags that a cras
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter, defaultdict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pymongo import UpdateMany, UpdateOne
 
@@ -17,16 +18,18 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import LAUNCH_KEYS
 from outbox_core.effects.model import DueEffect, Unblocked
 from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.staged import StagedKey, is_staging_key, staged_key
 from outbox_core.effects.states import JOIN_CLAIM, UNBLOCK, State
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.effects import EFFECTS, decode_effect
+from outbox_core.stores.codec.staged import next_positions, staged_filter
 from outbox_core.stores.codec.transitions import DUE, NOW, edge_filter, edge_update
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections, first_of_tenant
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.inserts import upserted, write_unless_duplicate
-from outbox_core.stores.mongo.transactions import session_of
+from outbox_core.stores.mongo.transactions import blocked_as_contention, session_of, take_snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -41,24 +44,29 @@ _BY_ID = {"_id": 1}
 _IN_ORDER = [("position", 1), ("_id", 1)]
 
 
+class _Counter(NamedTuple):
+    """The counter of positions of a tenant's ordering key."""
+
+    tenant_id: str
+    key: str
+
+
 class Ordering(EffectCollections):
     """Passes each ordering key to its next effect."""
 
     def unblock(
         self, effect_ids: Collection[str] = (), announce: Callable[[DueEffect], object] = lambda _: None
     ) -> Unblocked:
-        limit = self._limits.command_rows
-        effects = self._effects.with_options(codec_options=TOLERANT)
         named = {"_id": {"$in": list(effect_ids)}} if effect_ids else {}
         # The session keeps each read at least as recent as the first, across a failover.
         with translated(), self._database.client.start_session(causal_consistency=True) as session:
-            query = {**named, "tenant_id": self._tenants, "key_changed": True}
-            found = effects.find(query, ["tenant_id", "ordering_key", "state", "claims", "erased"], session=session)
-            changed = list(found.hint("_id_" if named else "key_changed").limit(limit).batch_size(limit))
+            changed, staged = self._changed(named, session)
             heads = self._next_of_free_keys(changed, session)
-        locked = self._locked(heads)
-        postponed = [_key_of(one) for one in heads if one["_id"] in locked]  # Their flags stay for the sweep.
-        heads = [one for one in heads if one["_id"] not in locked]
+        locked = self._locked(one for one in heads if not staged_key(one))
+        waiting = [one for one in heads if one["_id"] in locked or staged_key(one)]
+        postponed = list(map(_key_of, waiting))  # Their flags stay for the next check.
+        staged.update(filter(None, map(staged_key, waiting)))
+        heads = [one for one in heads if _key_of(one) not in postponed]
         update = edge_update(UNBLOCK, TransitionValues())
         writes = [UpdateOne(edge_filter(UNBLOCK, one["tenant_id"], [one["_id"]]), update, hint=_BY_ID) for one in heads]
         held = write_unless_duplicate(self._effects, writes)
@@ -67,8 +75,28 @@ class Ordering(EffectCollections):
             announce(one)
         cleared = {one.effect_id for one in pending}
         self._clear_flags([one for one in changed if _key_of(one) not in postponed and str(one["_id"]) not in cleared])
-        has_more = len(changed) == limit and not postponed
-        return Unblocked(frozenset(one.queue for one in pending), [self._tenant, *self._others] if has_more else ())
+        has_more = len(changed) == self._limits.command_rows and not postponed
+        more = [self._tenant, *self._others] if has_more else []
+        return Unblocked(frozenset(one.queue for one in pending), more, sorted(staged))
+
+    def _changed(self, named: Mapping[str, Any], session: ClientSession) -> tuple[list[Any], set[StagedKey]]:
+        """Return the effects whose keys must be checked, and the staged work among those with the flag.
+
+        Staged work keeps its flag, so a backlog of it is left out of a further read. Otherwise it would hide the rest.
+        """
+        limit = self._limits.command_rows
+        effects = self._effects.with_options(codec_options=TOLERANT)
+        query = {**named, "tenant_id": self._tenants, "key_changed": True}
+        fields = ["tenant_id", "ordering_key", "unique_key", "state", "claims", "erased"]
+        staged: set[StagedKey] = set()
+        while True:
+            cursor = effects.find(query, fields, session=session).hint("_id_" if named else "key_changed")
+            found = list(cursor.limit(limit).batch_size(limit))
+            new = set(filter(None, map(staged_key, found))) - staged
+            staged |= new
+            if len(found) < limit or not new or len(staged) >= limit:
+                return [one for one in found if not staged_key(one)], staged
+            query["$nor"] = list(map(staged_filter, sorted(staged)))
 
     def _next_of_free_keys(self, changed: Sequence[Mapping[str, Any]], session: ClientSession) -> list[dict[str, Any]]:
         keys = sorted({key for key in map(_key_of, changed) if all(key)})
@@ -82,7 +110,7 @@ class Ordering(EffectCollections):
             stages.append(first_of_tenant(EFFECTS, "holder", joined, [{"$match": {"key_held": True}}], ["_id"]))
             stages.append({"$match": {"holder": []}})
         in_order: list[dict[str, Any]] = [{"$match": {"state": State.BLOCKED.value}}, {"$sort": dict(_IN_ORDER)}]
-        stages.append(first_of_tenant(EFFECTS, "next", joined, in_order, ["queue", "unique_key"]))
+        stages.append(first_of_tenant(EFFECTS, "next", joined, in_order, ["queue", "unique_key", "state"]))
         found = self._database.with_options(codec_options=TOLERANT).aggregate(
             stages, session=session, batchSize=len(keys) + 1
         )
@@ -131,6 +159,33 @@ class Ordering(EffectCollections):
             update = edge_update(JOIN_CLAIM, TransitionValues(claim_id=claim.claim_id, worker=claim.worker))
             self._update_all(edge_filter(JOIN_CLAIM, self._tenant, effect_ids), update, transaction)
 
+    def _positions(
+        self, tasks: Sequence[NewTask], transaction: Transaction | None, *, in_application: bool
+    ) -> list[int]:
+        """Return each task's position in its ordering key, or 0.
+
+        An application's transaction must not lock a counter, so its positions are allocated outside it, as are those
+        of staged calls. The outbox's own transactions are short, and must fail at once if a counter is locked.
+        """
+        counters = [_Counter(task.tenant_id, task.key.name) if task.key else None for task in tasks]
+        counts = Counter(filter(None, counters))
+        if transaction is None:
+            first = _advance(self._database, counts, None)
+        else:
+            outside = {one: count for one, count in counts.items() if in_application or is_staging_key(one.key)}
+            inside = {one: count for one, count in counts.items() if one not in outside}
+            first = self._advance_beside(transaction, outside)
+            first |= _advance(transaction.database, inside, session_of(transaction))
+        positions = {counter: itertools.count(position) for counter, position in first.items()}
+        return [next(positions[counter]) if counter else 0 for counter in counters]
+
+    def _advance_beside(self, transaction: Transaction, counts: Mapping[_Counter, int]) -> dict[_Counter, int]:
+        if not counts:
+            return {}
+        take_snapshot(transaction)
+        with blocked_as_contention():
+            return _advance(self._database, counts, None)
+
     def key_holder(self, key: str) -> Mapping[str, Any] | None:
         query = {"tenant_id": self._tenant, "ordering_key": key, "key_held": True}
         with translated():
@@ -148,30 +203,16 @@ def _due_effect(effect: Mapping[str, Any]) -> DueEffect:
     )
 
 
-def task_positions(
-    database: Database[dict[str, Any]], tasks: Sequence[NewTask], session: ClientSession | None
-) -> list[int]:
-    """Number the tasks of each ordering key, above those of every call that has returned. Others get 0.
-
-    A counter never lags the time in microseconds, so it stays monotonic after it has expired.
-    """
-    ids = [(task.tenant_id, join_key(task.tenant_id, task.key.name)) if task.key else None for task in tasks]
-    remaining = Counter(filter(None, ids))
-    if not remaining:
-        return [0] * len(tasks)
-    stored = {"$convert": {"input": "$last", "to": "long", "onError": 0, "onNull": 0}}
-    last = {"$max": [stored, {"$multiply": [{"$toLong": NOW}, 1000]}]}
-    updates = {
-        key: [{"$set": {"tenant_id": {"$literal": tenant_id}, "last": {"$add": [last, count]}, "at": NOW}}]
-        for (tenant_id, key), count in remaining.items()
-    }
-    counters = database.get_collection("ordering_keys", read_concern=LOCAL)
-    reached = {one["_id"]: one["last"] for one in upserted(counters, updates, session)}
-    positions = []
-    for counter in ids:
-        if counter is None:
-            positions.append(0)
-        else:
-            positions.append(reached[counter[1]] - remaining[counter])
-            remaining[counter] -= 1
-    return positions
+def _advance(
+    database: Database[dict[str, Any]], counts: Mapping[_Counter, int], session: ClientSession | None
+) -> dict[_Counter, int]:
+    """Allocate positions above those of every call that has returned, and return the first of each counter."""
+    if not counts:
+        return {}
+    updates = {}
+    for counter, count in counts.items():
+        fields = {"tenant_id": {"$literal": counter.tenant_id}, "last": next_positions("$last", count), "at": NOW}
+        updates[join_key(*counter)] = [{"$set": fields}]
+    documents = database.get_collection("ordering_keys", read_concern=LOCAL)
+    reached = {one["_id"]: one["last"] for one in upserted(documents, updates, session)}
+    return {counter: reached[join_key(*counter)] - count for counter, count in counts.items()}

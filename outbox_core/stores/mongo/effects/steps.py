@@ -15,7 +15,7 @@ from outbox_core.errors import ClaimLostError, InvalidInputError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.results import RESULTS, value_document
+from outbox_core.stores.codec.results import NOT_RELAYED, RESULTS, value_document
 from outbox_core.stores.codec.steps import (
     CONTINUED,
     WORKFLOW_FIELDS,
@@ -66,7 +66,7 @@ class StepWrites(EffectCollections):
     def recipient(
         self, task_id: str, transaction: Transaction | None = None, *, signal_id: str = ""
     ) -> Recipient | None:
-        task = self._read_inbox(self._task(task_id), signal_id, transaction)
+        task = self._read_inbox(self._task(task_id) | NOT_RELAYED, signal_id, transaction)
         if task is None:
             return None
         received = task.get("received", 0)

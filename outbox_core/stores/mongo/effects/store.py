@@ -12,7 +12,7 @@ from outbox_core.effects.model import Effect, Enqueued, Holder
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
-from outbox_core.stores.codec.effects import EFFECTS, claimed_fields, decode_effect, effect_document, task_document
+from outbox_core.stores.codec.effects import claimed_fields, decode_effect, effect_document, task_document
 from outbox_core.stores.codec.steps import WORKFLOW_FIELDS
 from outbox_core.stores.mongo.client import database_of, estimated_now, is_stand_in
 from outbox_core.stores.mongo.effects.changes import Changes
@@ -20,16 +20,16 @@ from outbox_core.stores.mongo.effects.chords import Chords, write_chords
 from outbox_core.stores.mongo.effects.claiming import Claiming
 from outbox_core.stores.mongo.effects.listing import Listing
 from outbox_core.stores.mongo.effects.operations import Operations
-from outbox_core.stores.mongo.effects.ordering import Ordering, task_positions
+from outbox_core.stores.mongo.effects.ordering import Ordering
 from outbox_core.stores.mongo.effects.pausing import Pausing
 from outbox_core.stores.mongo.effects.reclaiming import Reclaiming
 from outbox_core.stores.mongo.effects.settling import OutcomeWrites
+from outbox_core.stores.mongo.effects.staged import StagedCalls
 from outbox_core.stores.mongo.effects.steps import StepWrites
-from outbox_core.stores.mongo.effects.unique import UniqueWrites
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all, insert_in_order, insert_missing
-from outbox_core.stores.mongo.transactions import session_of
+from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
-    from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import NewEffect, NewTask
@@ -49,7 +48,7 @@ class MongoEffectStore(
     OutcomeWrites,
     Ordering,
     Pausing,
-    UniqueWrites,
+    StagedCalls,
     StepWrites,
     Chords,
     Listing,
@@ -63,6 +62,8 @@ class MongoEffectStore(
         tasks: Sequence[NewTask],
         transaction: Transaction | None = None,
         holders: Mapping[str, Holder] | None = None,
+        *,
+        in_application: bool = False,
     ) -> Enqueued:
         for tenant_id in {task.tenant_id for task in tasks}.difference(self._others):
             require_own(self._tenant, tenant_id, "a task")
@@ -75,30 +76,31 @@ class MongoEffectStore(
         if any(task.chord_write for task in tasks):
             write_chords(database, tasks, now, session)
             tasks = without_needless_checks(tasks)
-        tasks, merged = self._merge(tasks, now, transaction)
+        tasks, merging = self._merge(tasks, now, transaction)
         duplicates: set[str] = set()
         claimed: list[Effect] = []
         size = self._limits.command_rows
         for start in range(0, len(tasks), size):
-            inserted = self._insert_tasks(database, tasks[start : start + size], now, transaction, holders or {})
+            some = tasks[start : start + size]
+            positions = self._positions(some, transaction, in_application=in_application)
+            inserted = self._insert_tasks(some, positions, now, transaction, holders or {})
             duplicates |= inserted.duplicates
             claimed += inserted.claimed
         if parts := self._parts_of_duplicates(tasks, duplicates):
             self.enqueue(parts, transaction)
-        return Enqueued(now, frozenset(duplicates), merged, claimed)
+        return Enqueued(now, frozenset(duplicates), merging.merged, claimed, merging.expected)
 
     def _insert_tasks(
         self,
-        database: Database[dict[str, Any]],
         tasks: Sequence[NewTask],
+        positions: Sequence[int],
         now: datetime,
         transaction: Transaction | None,
         holders: Mapping[str, Holder],
     ) -> Enqueued:
         session = session_of(transaction)
-        effects = self._effects if session is None else database[EFFECTS]
+        effects = collection_in(transaction, self._effects)
         revocations = self._revocations(tasks)
-        positions = task_positions(database, tasks, session)
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
         held = [index for index, task in enumerate(tasks) if task.task_id in holders]
         for index in held:

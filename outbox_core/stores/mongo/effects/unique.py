@@ -3,18 +3,20 @@
 A transaction writes its key's document in `unique_keys`, so two with one key conflict and never both add a
 task. No index is unique, and only its state decides whether a task takes further calls: workers free nothing.
 
+A staged call writes neither, and while its key has one, later calls are staged too, so that they keep their order.
+
 The sender of a relayed call knows only the call's own id. If it is merged, a receipt leads from that id to the task.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, launch_key, task_key
 from outbox_core.common.limits import RUN_TTL
@@ -22,98 +24,78 @@ from outbox_core.common.payload import stored_text
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.model import Enqueued, Origin
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
-from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.unique import expires_of, merged_fields, receipt_key
+from outbox_core.effects.staged import StagedKey, key_of_calls
+from outbox_core.effects.unique import expires_of, merged_fields, receipt_key, unique_of, waits
 from outbox_core.errors import InvariantError, TransientError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.effects.base import first_of_tenant
 from outbox_core.stores.mongo.effects.chunks import ChunkWrites
-from outbox_core.stores.mongo.effects.relatives import RelativeWrites
+from outbox_core.stores.mongo.effects.unique_keys import RECEIPTS, UNIQUE_KEYS, KeyState, UniqueKeys, stored_receipts
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.model import NewTask, Unique
+    from outbox_core.effects.model import NewTask
 
     Document = Mapping[str, Any]
 
-UNIQUE_KEYS = "unique_keys"
-
-_RECEIPTS = 100
-"""A key remembers this many writes, so that one that is repeated after a lost response changes nothing."""
-
-_STARTED = ("attempts", "retries", "waiting_since", "waits_for", "steps", "replacement")
-"""A waiting task that has none of these will run from its beginning, for the first time or after a release."""
-
-_FIELDS = [
-    "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
-    "revoked", "claims", "outcome", "done_at", "replaced_by", "origin", *_STARTED,
-]  # fmt: skip
 _AT_ONCE_TRIES = 3
 _STARTS_SOON = timedelta(minutes=1)
 """A newer task that is due within this time could finish before an older one's retry does."""
 
 
-class UniqueWrites(RelativeWrites, ChunkWrites):
+@dataclass
+class Merging:
+    """What becomes of the unique calls of one write. Each mapping is by the call's id."""
+
+    merged: dict[str, str] = field(default_factory=dict)
+    """The task that runs for a call, if that has another id."""
+    expected: dict[str, str] = field(default_factory=dict)
+    """See `Enqueued.expected`."""
+    inserts: dict[str, NewTask] = field(default_factory=dict)
+    """The calls that are stored, in the form in which they are."""
+    key_changes: list[Document] = field(default_factory=list)
+    task_changes: list[Document] = field(default_factory=list)
+
+
+class UniqueWrites(UniqueKeys, ChunkWrites):
     """The part of `enqueue` that merges calls. It needs a transaction."""
 
     def _merge(
         self, tasks: Sequence[NewTask], now: datetime, transaction: Transaction | None
-    ) -> tuple[Sequence[NewTask], dict[str, str]]:
-        """Return the tasks that remain to be inserted, and for each merged call's id that of its task."""
+    ) -> tuple[Sequence[NewTask], Merging]:
+        """Return the tasks that remain to be inserted, and what has become of the unique calls."""
         tasks = self._still_to_merge(tasks, transaction)
-        by_key: dict[str, list[NewTask]] = defaultdict(list)
+        merging = Merging()
+        by_key: dict[StagedKey, list[NewTask]] = defaultdict(list)
         for task in tasks:
             if task.unique:
-                by_key[join_key(task.tenant_id, task.unique.key)].append(task)
+                by_key[StagedKey(task.tenant_id, task.unique.key)].append(task)
         if not by_key:
-            return tasks, {}
-        query = {"_id": {"$in": list(by_key)}, "tenant_id": self._tenants}
-        keys = {one["_id"]: one for one in self._find_in(transaction, UNIQUE_KEYS, query, ["receipts"])}
+            return tasks, merging
+        if transaction is None:
+            raise InvariantError("a unique call needs a transaction")
+        states = self._key_states(by_key, transaction)
         existing = self._existing(tasks, transaction)
-        unfinished = self._unfinished(by_key, keys, transaction)
-        merged: dict[str, str] = {}
-        inserts: dict[str, NewTask] = {}
-        key_changes = []
-        task_changes = []
+        if searched := [state for state in states.values() if _needs_search(state, by_key[state.key])]:
+            self._search_tasks(searched, transaction)
         for key, given in by_key.items():
-            receipts = _stored_receipts(keys.get(key, {}))
             write_id = sha256(" ".join(call.task_id for call in given).encode()).hexdigest()[:32]
-            if task_id := dict(receipts).get(write_id):
-                merged |= {call.task_id: task_id for call in given}
-                continue
-            calls = [call for call in given if task_key(call.tenant_id, call.task_id) not in existing]
-            if not calls:
-                continue
-            # The strictest call decides, because all of them go to one task.
-            may_have_started = all(_unique(call).until_finished for call in calls)
-            callers = {_unique(call).caller for call in calls}
-            others = (one for one in unfinished[key] if one["event_id"] not in callers)
-            stored = next((one for one in others if may_have_started or _waits(one)), None)
-            if stored is None:
-                task_id = calls[0].task_id
-                inserts[task_id] = _combined(calls, now)
-            else:
-                task_id = stored["event_id"]
-                if _waits(stored):  # A write to a running task would abort its transaction, or delay its outcome.
-                    task_changes.append(_changes(stored, calls, now))
-            merged |= {call.task_id: task_id for call in calls if call.task_id != task_id}
-            receipts = [*receipts, [write_id, task_id]][-_RECEIPTS:]
-            fields = {"receipts": receipts, "newest": task_id, "at": now}
-            key_changes.append({"_id": key, "tenant_id": calls[0].tenant_id, **fields})
-        self._set_in(transaction, UNIQUE_KEYS, key_changes)
-        self._set_in(transaction, EFFECTS, task_changes)
-        self._set_in(transaction, RUNS, _launch_results(tasks, merged))
-        self._set_in(transaction, RESULTS, _receipts(tasks, merged, now))
-        remaining = [task for task in tasks if task.task_id not in merged]
-        return [inserts.get(task.task_id, task) for task in remaining], merged
+            if task_id := dict(states[key].receipts).get(write_id):
+                merging.merged |= {call.task_id: task_id for call in given}
+            elif calls := [call for call in given if task_key(call.tenant_id, call.task_id) not in existing]:
+                _merge_key(merging, states[key], calls, write_id, now)
+        self._set_in(transaction, UNIQUE_KEYS, merging.key_changes)
+        self._set_in(transaction, EFFECTS, merging.task_changes)
+        self._set_in(transaction, RUNS, launch_results(tasks, merging.merged))
+        self._set_in(transaction, RESULTS, _receipts(tasks, merging.merged, now))
+        remaining = [task for task in tasks if task.task_id in merging.inserts or task.task_id not in merging.merged]
+        return [merging.inserts.get(task.task_id, task) for task in remaining], merging
 
     def _still_to_merge(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> Sequence[NewTask]:
         """Leave out the relayed calls that have a receipt. One that was revoked becomes a task of its own."""
@@ -140,42 +122,16 @@ class UniqueWrites(RelativeWrites, ChunkWrites):
         query = {"_id": {"$in": ids}, "tenant_id": self._tenants}
         return {one["_id"] for one in self._find_in(transaction, EFFECTS, query, ["_id"])} if ids else set()
 
-    def _unfinished(
-        self, by_key: Mapping[str, Sequence[NewTask]], keys: Mapping[str, Document], transaction: Transaction | None
-    ) -> dict[str, list[Document]]:
-        """Return the tasks that may take each key's calls, newest first.
-
-        That is the task of the key's last write. The others are searched only if that one has ended and they could
-        take the calls, or if the key has expired, so that a call does not read all the tasks that are retrying.
-        """
-        newest = {key: task_id for key in keys if (task_id := _newest_task(keys[key]))}
-        ids = [task_key(by_key[key][0].tenant_id, task_id) for key, task_id in newest.items()]
-        found = self._find_in(transaction, EFFECTS, self._with_ids(ids), _FIELDS) if ids else ()
-        with_key = (task for task in found if task.get("unique_key") and not task.get("revoked"))
-        unfinished = _by_key(task for task in with_key if self._has_unfinished(task, transaction))
-        searched = [
-            _unique(calls[0]).key
-            for key, calls in by_key.items()
-            if key not in newest or (not unfinished[key] and _unique(calls[0]).until_finished)
-        ]
-        if searched:
-            query = {
-                "tenant_id": self._tenants,
-                "unique_key": {"$in": searched, "$gt": ""},
-                "state": {"$in": [state.value for state in UNFINISHED]},
-                "revoked": {"$ne": True},
-            }
-            unfinished |= _by_key(self._find_in(transaction, EFFECTS, query, _FIELDS))
-        return unfinished
-
     def merge_at_once(self, call: NewTask) -> Enqueued | None:
         """Transactions on one key abort each other. These writes are only made in turn."""
-        unique = _unique(call)
+        unique = unique_of(call)
+        key = StagedKey(self._tenant, unique.key)
         for _ in range(_AT_ONCE_TRIES):
-            task = self._newest(unique.key)
-            if task is None or task.get("claims") or task.get("unique_key") != unique.key or task.get("revoked"):
+            state = self._key_states([key], None)[key]
+            if state.staged_id or not state.tasks:
                 return None
-            if task["state"] not in UNFINISHED or not _waits(task):
+            (task,) = state.tasks
+            if task.get("claims") or task["unique_key"] != unique.key or not waits(task):
                 return None
             self.store_chunks(call.chunks)
             now = self._now()
@@ -197,7 +153,7 @@ class UniqueWrites(RelativeWrites, ChunkWrites):
             return any(call_id in task.get("merged_ids", ()) for task in tasks)
 
     def newer_call(self, task_id: str, key: str) -> str | None:
-        newest_first = dict.fromkeys(pair[1] for pair in reversed(_stored_receipts(self._key(key, "receipts"))))
+        newest_first = dict.fromkeys(pair[1] for pair in reversed(stored_receipts(self._key(key, "receipts"))))
         ids = [task_key(self._tenant, one) for one in takewhile(lambda one: one != task_id, newest_first)]
         fields = ["debounce_key", "message", "revoked", "outcome", "claims", "not_before"]
         tasks = {task["_id"]: task for task in self._read(self._with_ids(ids), fields)} if ids else {}
@@ -208,21 +164,9 @@ class UniqueWrites(RelativeWrites, ChunkWrites):
                 return stored_text(task, "message")
         return None
 
-    def _newest(self, key: str) -> Document | None:
-        """Earlier releases do not write `newest`. The task that it then names has started, and takes no call."""
-        newest = {"$cond": [{"$eq": [{"$type": "$newest"}, "string"]}, "$newest", ""]}
-        pipeline: list[dict[str, Any]] = [
-            {"$match": {"_id": {"$in": [join_key(self._tenant, key)]}, "tenant_id": self._tenant}},
-            {"$project": {"tenant_id": 1, "effect_id": {"$concat": [task_key(self._tenant, ""), newest]}}},
-            first_of_tenant(EFFECTS, "tasks", ("effect_id", "_id"), (), _FIELDS),
-        ]
-        with translated():
-            found = self._database.get_collection(UNIQUE_KEYS, codec_options=TOLERANT).aggregate(pipeline, hint="_id_")
-            return next((task for one in found for task in one["tasks"]), None)
-
-    def _key(self, key: str, field: str) -> Document:
+    def _key(self, key: str, name: str) -> Document:
         query = {"_id": {"$in": [join_key(self._tenant, key)]}, "tenant_id": self._tenant}
-        return next(iter(self._find(UNIQUE_KEYS, query, [field], hint=BY_ID)), {})
+        return next(iter(self._find(UNIQUE_KEYS, query, [name], hint=BY_ID)), {})
 
     def _find_in(
         self,
@@ -231,54 +175,73 @@ class UniqueWrites(RelativeWrites, ChunkWrites):
         query: Mapping[str, Any],
         fields: Sequence[str],
     ) -> Sequence[Mapping[str, Any]]:
-        """Return the documents that match a filter, as a transaction sees them."""
-        hint = BY_ID if "_id" in query else None  # Other indexes are missing until the schema is applied.
+        """Return the documents that match a filter on `_id`, as a transaction sees them."""
         if transaction is None:
             raise InvariantError("a unique call needs a transaction")
         with translated():
-            return list(self._in(transaction, collection).find(query, fields, hint=hint, session=transaction.session))
+            return list(self._in(transaction, collection).find(query, fields, hint=BY_ID, session=transaction.session))
 
 
-def _newest_task(key: Document) -> str:
-    receipts = _stored_receipts(key)
-    return receipts[-1][1] if receipts else ""
+def _needs_search(state: KeyState, calls: Sequence[NewTask]) -> bool:
+    """The task of the last write usually decides, so that a call does not read all the tasks that are retrying."""
+    return not state.knows_newest or (not state.tasks and unique_of(calls[0]).until_finished)
 
 
-def _by_key(tasks: Iterable[Document]) -> dict[str, list[Document]]:
-    by_key = defaultdict(list)
-    for task in sorted(tasks, key=lambda task: task["created_at"], reverse=True):
-        by_key[join_key(task["tenant_id"], task["unique_key"])].append(task)
-    return by_key
+def _merge_key(merging: Merging, state: KeyState, calls: Sequence[NewTask], write_id: str, now: datetime) -> None:
+    """Decide what becomes of the calls of one key. The strictest call decides, because all go to one task."""
+    stored = next((task for task in state.tasks if _takes_all(task, calls)), None)
+    has_started = stored is not None and not waits(stored)
+    is_staged = any(unique_of(call).is_staged for call in calls)
+    if (is_staged or state.staged_id) and not has_started:
+        _stage(merging, calls, stored["event_id"] if stored else state.staged_id or calls[0].task_id)
+        return
+    task_id = stored["event_id"] if stored else calls[0].task_id
+    if stored is None:
+        merging.inserts[task_id] = _combined(calls, now)
+    elif not has_started:  # A write to a running task would abort its transaction, or delay its outcome.
+        merging.task_changes.append(_changes(stored, calls, now))
+    merging.merged |= {call.task_id: task_id for call in calls if call.task_id != task_id}
+    if not is_staged:
+        merging.key_changes.append(state.after_write(write_id, task_id, now))
+
+
+def _takes_all(task: Document, calls: Sequence[NewTask]) -> bool:
+    return all(unique_of(call).may_join(task["event_id"], is_waiting=waits(task)) for call in calls)
+
+
+def _stage(merging: Merging, calls: Sequence[NewTask], task_id: str) -> None:
+    """Store calls for a worker to merge. A sender that does not have its id yet gets that of the likely task."""
+    for call in calls:
+        unique = replace(unique_of(call), is_staged=True)
+        keeps_own_id = call.relayed or call.origin or call.is_occurrence
+        if call.task_id != task_id and not keeps_own_id:
+            unique = replace(unique, expected=task_id)
+            merging.merged[call.task_id] = task_id
+            if not unique.until_finished:
+                merging.expected[call.task_id] = task_id
+        merging.inserts[call.task_id] = replace(call, unique=unique, key=call.key or key_of_calls(unique.key))
 
 
 def _concurrent_update(fields: Document, call: NewTask) -> list[Document]:
     """Return an update that sets `merged_fields`, without undoing those of a call that was merged meanwhile."""
     values: dict[str, Any] = {name: {"$literal": value} for name, value in fields.items()}
-    unique = _unique(call)
+    unique = unique_of(call)
     earlier = {"$ifNull": ["$merged_ids", []]}
-    values["merged_ids"] = {"$slice": [{"$concatArrays": [earlier, [{"$literal": call.task_id}]]}, -_RECEIPTS]}
+    values["merged_ids"] = {"$slice": [{"$concatArrays": [earlier, [{"$literal": call.task_id}]]}, -RECEIPTS]}
     values["merged_calls"] = {"$add": [{"$ifNull": ["$merged_calls", 0]}, 1]}
     if "not_before" in fields and unique.debounce != timedelta(0):
         values["not_before"] = {"$max" if unique.debounce else "$min": ["$not_before", fields["not_before"]]}
     return [{"$set": values}]
 
 
-def _unique(call: NewTask) -> Unique:
-    return cast("Unique", call.unique)
-
-
-def _waits(task: Document) -> bool:
-    return task["state"] not in (State.CLAIMED, State.DONE) and not any(task.get(name) for name in _STARTED)
-
-
 def _changes(task: Document, calls: Sequence[NewTask], now: datetime) -> Document:
     changes = {"_id": task["_id"], "tenant_id": task["tenant_id"]}
     for call in calls:
-        changes |= merged_fields({**task, **changes}, call, _unique(call), now)
+        changes |= merged_fields({**task, **changes}, call, unique_of(call), now)
     return changes
 
 
-def _launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list[Document]:
+def launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list[Document]:
     """Make the run records of launches name the tasks that their calls were merged into."""
     return [
         {
@@ -292,14 +255,17 @@ def _launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list
 
 
 def _receipts(tasks: Sequence[NewTask], merged: Mapping[str, str], now: datetime) -> list[Document]:
-    receipts: list[Document] = []
-    for call in tasks:
-        task_id = merged.get(call.task_id, call.task_id)
-        if call.relayed and task_id != call.task_id:
-            value = StoredValue(task_key(call.tenant_id, task_id), "")
-            receipt = value_document(receipt_key(call.task_id), value, now, RUN_TTL)
-            receipts.append({**receipt, "tenant_id": call.tenant_id})
-    return receipts
+    return [
+        receipt_document(call, merged[call.task_id], now, RUN_TTL)
+        for call in tasks
+        if call.relayed and merged.get(call.task_id, call.task_id) != call.task_id
+    ]
+
+
+def receipt_document(call: NewTask, task_id: str, now: datetime, keep: timedelta) -> Document:
+    """Return the stored value that leads from a merged call's id to its task."""
+    value = StoredValue(task_key(call.tenant_id, task_id), "")
+    return {**value_document(receipt_key(call.task_id), value, now, keep), "tenant_id": call.tenant_id}
 
 
 def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
@@ -308,11 +274,3 @@ def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
     document |= _changes(document, calls[1:], now)
     origin = Origin(**document["origin"]) if document.get("origin") else None
     return replace(calls[0], message=document["message"], due=document["not_before"], origin=origin)
-
-
-def _stored_receipts(key: Document) -> list[list[str]]:
-    """Return a key's pairs of a write's id and its task's id, without those that are malformed."""
-    stored = key.get("receipts")
-    if not isinstance(stored, list):
-        return []
-    return [pair for pair in stored if isinstance(pair, list) and list(map(type, pair)) == [str, str]]

@@ -1,0 +1,223 @@
+"""Merging the unique calls that were staged, after their transactions have committed."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from pymongo import UpdateMany, UpdateOne
+
+from outbox_core.common.ids import task_key
+from outbox_core.common.limits import RUN_TTL
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.ending import was_stopped
+from outbox_core.effects.model import DueEffect, MergedCalls
+from outbox_core.effects.staged import StagedKey, is_staging_key, staged_key, unmerged
+from outbox_core.effects.states import RELAY_STAGED, UNFINISHED, State
+from outbox_core.effects.unique import merged_fields, unique_of, waits
+from outbox_core.stores.codec.effects import EFFECTS, RUNS
+from outbox_core.stores.codec.results import RESULTS
+from outbox_core.stores.codec.staged import decode_staged_call, relayed_update, unstage_update
+from outbox_core.stores.codec.transitions import NOW, edge_filter
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.effects.unique import UniqueWrites, launch_results, receipt_document
+from outbox_core.stores.mongo.effects.unique_keys import TASK_FIELDS, UNIQUE_KEYS, KeyState
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.model import NewTask
+
+    Document = Mapping[str, Any]
+
+_BATCH = 200
+_EXPECTED_RECEIPT = timedelta(hours=1)
+"""How long a receipt is kept if the sender of its call has the task's own id."""
+
+_DAMAGE = (LookupError, TypeError, ValueError, AttributeError)
+
+
+class _Merge(NamedTuple):
+    """A call, the task that takes it, and the fields of that task which change."""
+
+    call: NewTask
+    task: dict[str, Any]
+    fields: Document
+
+
+@dataclass
+class _Plan:
+    """What one transaction writes."""
+
+    keys: list[Document] = field(default_factory=list)
+    tasks: list[UpdateOne] = field(default_factory=list)
+    due: list[DueEffect] = field(default_factory=list)
+    ordered_tenants: set[str] = field(default_factory=set)
+    ended: list[Document] = field(default_factory=list)
+    calls: list[NewTask] = field(default_factory=list)
+    merged: dict[str, str] = field(default_factory=dict)
+
+
+class StagedCalls(UniqueWrites):
+    """The methods of `EffectWriter` for staged calls."""
+
+    def merge_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> MergedCalls:
+        found = self._read_staged(keys, transaction)
+        by_key: dict[StagedKey, list[Document]] = defaultdict(list)
+        for document in found:
+            if key := staged_key(document):
+                by_key[key].append(document)
+        now = self._now()
+        plan = _Plan()
+        states = self._key_states(by_key, transaction) if by_key else {}
+        for key, documents in by_key.items():
+            self._plan(plan, states[key], documents, now, transaction)
+        self._write_plan(plan, now, transaction)
+        return MergedCalls(
+            calls=plan.calls,
+            merged=plan.merged,
+            due=plan.due,
+            ordered_tenants=plan.ordered_tenants,
+            is_complete=len(found) < _BATCH,
+        )
+
+    def _read_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> list[dict[str, Any]]:
+        names = {"$in": [unmerged(key.unique_key) for key in keys], "$gt": ""}
+        query = {"tenant_id": self._tenants, "unique_key": names, "state": State.BLOCKED.value}
+        effects = self._effects.with_options(codec_options=TOLERANT)
+        with translated():
+            found = effects.find(query, session=transaction.session, hint="by_unique_key").sort("position")
+            return list(found.limit(_BATCH).batch_size(_BATCH + 1))
+
+    def _plan(
+        self, plan: _Plan, state: KeyState, documents: Sequence[Document], now: datetime, transaction: Transaction
+    ) -> None:
+        """Apply the calls in order. One that no task takes becomes the task for those that follow."""
+        expected = self._expected_tasks(state, documents, transaction)
+        tasks = [dict(task) for task in (*state.tasks, *filter(_may_take_calls, expected.values()))]
+        changes: dict[str, dict[str, Any]] = defaultdict(dict)
+        receiver = None
+        for document in documents:
+            merge = _merge_of(document, tasks, expected)
+            if merge is None:
+                receiver = dict(document)
+                tasks.insert(0, receiver)
+                _plan_own_task(plan, document)
+                continue
+            merge.task.update(merge.fields)
+            changes[merge.task["_id"]] |= merge.fields
+            plan.ended.append(document)
+            plan.calls.append(merge.call)
+            plan.merged[merge.call.task_id] = merge.task["event_id"]
+        for task in tasks:
+            if fields := changes.pop(task["_id"], {}):
+                own = {"_id": task["_id"], "tenant_id": task["tenant_id"]}
+                plan.tasks.append(UpdateOne(own, {"$set": {**fields, "updated_at": now}}, hint=BY_ID))
+            if fields or task.get("merge"):
+                _plan_announcement(plan, task, now)
+        if receiver is not None:
+            plan.keys.append(state.after_write(receiver["event_id"], receiver["event_id"], now))
+
+    def _expected_tasks(
+        self, state: KeyState, documents: Sequence[Document], transaction: Transaction
+    ) -> dict[str, Document]:
+        """Read the tasks whose ids the senders have got, unless they are known already."""
+        known = {task["event_id"] for task in (*state.tasks, *documents)}
+        expected = {_expected_id(document) for document in documents} - known - {""}
+        ids = [task_key(state.key.tenant_id, task_id) for task_id in sorted(expected)]
+        found = self._read(self._with_ids(ids), TASK_FIELDS, transaction) if ids else ()
+        return {task["event_id"]: task for task in found}
+
+    def _write_plan(self, plan: _Plan, now: datetime, transaction: Transaction) -> None:
+        """A new task writes its key, so that it conflicts with any other transaction that adds one."""
+        writes: list[UpdateOne | UpdateMany] = [*plan.tasks]
+        for has_own_key in (False, True):
+            ids = [one["_id"] for one in plan.ended if _has_own_key(one) == has_own_key]
+            if ids:
+                query = edge_filter(RELAY_STAGED, self._tenants, ids)
+                writes.append(UpdateMany(query, relayed_update(has_own_key=has_own_key), hint=BY_ID))
+        receipts = []
+        for call in plan.calls:
+            task_id = plan.merged[call.task_id]
+            keep = _EXPECTED_RECEIPT if task_id == unique_of(call).expected else RUN_TTL
+            receipts.append(receipt_document(call, task_id, now, keep))
+        self._set_in(transaction, UNIQUE_KEYS, plan.keys)
+        if writes:
+            with translated():
+                self._effects.bulk_write(writes, session=transaction.session)
+        self._set_in(transaction, RUNS, launch_results(plan.calls, plan.merged))
+        self._set_in(transaction, RESULTS, receipts)
+
+    def still_waiting(self, task_ids: Collection[str]) -> Collection[str]:
+        ids = [task_key(tenant_id, task_id) for tenant_id in (self._tenant, *self._others) for task_id in task_ids]
+        fields = [name for name in TASK_FIELDS if name != "message"]
+        found = self._find(EFFECTS, self._with_ids(ids), fields, hint=BY_ID, batch_size=len(ids) + 1)
+        return {task["event_id"] for task in found if waits(task) or _was_stopped_early(task)}
+
+
+def _merge_of(document: Document, tasks: Sequence[dict[str, Any]], expected: Mapping[str, Document]) -> _Merge | None:
+    """Return how a staged call is merged, or None if it must be a task of its own."""
+    if document.get("received"):  # Its signals would be lost.
+        return None
+    with suppress(*_DAMAGE):
+        call = decode_staged_call(document)
+        unique = unique_of(call)
+        if unique.expected in expected and _was_stopped_early(expected[unique.expected]):
+            return _Merge(call, dict(expected[unique.expected]), {})  # That has stopped this call too.
+        for task in tasks:
+            if unique.may_join(task["event_id"], is_waiting=waits(task)):
+                return _joining(call, task, document["created_at"])
+    return None
+
+
+def _joining(call: NewTask, task: dict[str, Any], called_at: datetime) -> _Merge:
+    """A debounce and an expiry count from the call. A task that has started is not changed."""
+    unique = unique_of(call)
+    fields = merged_fields(task, call, unique, called_at) if waits(task) else {}
+    if task.get("claims"):  # The sender may have seen it start, and returned to the call's own id.
+        call = replace(call, unique=replace(unique, expected=""))
+    return _Merge(call, task, fields)
+
+
+def _plan_own_task(plan: _Plan, document: Document) -> None:
+    key = cast("StagedKey", staged_key(document))
+    update = [] if _has_own_key(document) else unstage_update()
+    fields = {"unique_key": {"$literal": key.unique_key}, "merge": "$$REMOVE", "updated_at": NOW}
+    own = {"_id": document["_id"], "tenant_id": document["tenant_id"]}
+    plan.tasks.append(UpdateOne(own, [*update, {"$set": fields}], hint=BY_ID))
+
+
+def _plan_announcement(plan: _Plan, task: Document, now: datetime) -> None:
+    """No change stream announces an update."""
+    if _has_own_key(task):
+        plan.ordered_tenants.add(task["tenant_id"])
+        return
+    with suppress(*_DAMAGE):
+        delay_s = max(0.0, (task["not_before"] - now).total_seconds())
+        plan.due.append(DueEffect(task["tenant_id"], stored_text(task, "queue"), delay_s, task["_id"]))
+
+
+def _has_own_key(task: Document) -> bool:
+    ordering_key = stored_text(task, "ordering_key")
+    return bool(ordering_key) and not is_staging_key(ordering_key)
+
+
+def _expected_id(document: Document) -> str:
+    merge = document.get("merge")
+    return stored_text(merge, "expected") if isinstance(merge, dict) else ""
+
+
+def _may_take_calls(task: Document) -> bool:
+    return task.get("state") in UNFINISHED and bool(task.get("unique_key")) and not task.get("revoked")
+
+
+def _was_stopped_early(task: Document) -> bool:
+    """Return whether a task was revoked or cancelled before it could start."""
+    return was_stopped(task) and task.get("state") != State.CLAIMED and not task.get("ran")

@@ -1,0 +1,66 @@
+"""Complete staged work after its commit: merge unique calls, and move events to the log."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.hints import hint_due, hint_staged, hint_tasks, hint_unblock, unblock
+from outbox_core.effects.staged import StagedKey
+from outbox_core.effects.unique import unique_of
+from outbox_core.errors import OutboxError
+from outbox_core.events.staged import EventRelay
+from outbox_core.tasks.sql.merged import copying_results
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+
+_log = logging.getLogger("outbox.relay")
+
+
+def relay_staged(
+    store: Store, runtime: Runtime, keys: Collection[StagedKey], *, is_retry: bool = False
+) -> set[StagedKey]:
+    """Complete one batch of these keys' work, and return the keys that need another. Raises TransientError."""
+    more: set[StagedKey] = set()
+    if tenant_ids := sorted(key.tenant_id for key in keys if not key.unique_key):
+        relay = EventRelay(store.group(tenant_ids).staged, store.tenant, runtime)
+        more |= set(map(StagedKey, relay.move(may_exist=is_retry)))
+    if of_calls := [key for key in keys if key.unique_key]:
+        more |= _merge_calls(store, runtime, of_calls)
+    return more
+
+
+def _merge_calls(store: Store, runtime: Runtime, keys: Sequence[StagedKey]) -> set[StagedKey]:
+    effects = store.group(sorted({key.tenant_id for key in keys})).effects
+    with store.tenant(keys[0].tenant_id).transactions.begin() as transaction:
+        done = effects.merge_staged(keys, transaction)
+        # The sender of such a call waits for the result under the call's own id.
+        unexpected = [call for call in done.calls if unique_of(call).expected != done.merged[call.task_id]]
+        if copying := copying_results(unexpected, done.merged):
+            effects.enqueue(copying, transaction)
+        transaction.commit()
+    hint_due(runtime.hints, done.due)
+    hint_tasks(runtime.hints, copying, store.maintenance.estimated_now())
+    for tenant_id in sorted(done.ordered_tenants):
+        hint_unblock(runtime.hints, tenant_id)
+    return set() if done.is_complete else set(keys)
+
+
+def unblock_and_relay(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> None:
+    """Pass on the tenants' free ordering keys, and complete their staged work for about SLICE_TIME."""
+    deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+    remaining: list[StagedKey] = []
+    unblock(store.group(tenant_ids).effects, runtime.hints, on_staged=remaining.append)
+    while remaining and runtime.clock.monotonic() < deadline:
+        key = remaining.pop(0)
+        try:
+            remaining += relay_staged(store, runtime, [key], is_retry=True)
+        except OutboxError as error:
+            _log.info("tenant %s: committed work could not be relayed, and will be retried: %s", key.tenant_id, error)
+            hint_staged(runtime.hints, key)
+    for key in remaining:
+        hint_staged(runtime.hints, key)
