@@ -151,7 +151,7 @@ RUN_NOW = Edge(name="run_now", sources=_PENDING, target=State.PENDING, fence=Fen
 TERMINATE = Edge(name="terminate", sources=_CLAIMED, target=State.CLAIMED, fence=Fence.NONE, remembered=True, promise="O12")  # noqa: E501
 BORN_BLOCKED = Edge(name="born_blocked", sources=(), target=State.BLOCKED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="F03")  # noqa: E501
 UNBLOCK = Edge(name="unblock", sources=_BLOCKED, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.AT_LEAST_NOW, promise="F03")  # noqa: E501
-UNSTAGE = Edge(name="unstage", sources=_BLOCKED, target=State.PENDING, fence=Fence.NONE, promise="T27")
+UNSTAGE = Edge(name="unstage", sources=_BLOCKED, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.AT_LEAST_NOW, promise="T27")  # noqa: E501
 RELAY_STAGED = Edge(name="relay_staged", sources=_BLOCKED + _PENDING, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, promise="T27")  # noqa: E501
 BLOCK = Edge(name="block", sources=_CLAIMED, target=State.BLOCKED, not_before=NotBefore.DUE_AT, promise="F04")
 REROUTE = Edge(name="reroute", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DUE_AT, promise="F04")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from outbox_core.effects.chunks import chunk_ids, is_large
 from outbox_core.effects.flow import large_queue
 from outbox_core.effects.model import Unique
+from outbox_core.effects.staged import unmerged
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
@@ -33,6 +34,19 @@ def unique_of(call: NewTask) -> Unique:
 def waits(task: Mapping[str, Any]) -> bool:
     """Return whether a stored task has not started."""
     return task["state"] not in (State.CLAIMED, State.DONE) and not any(task.get(name) for name in STARTED)
+
+
+def key_fields(call: NewTask, now: datetime) -> dict[str, Any]:
+    """Return the fields that a unique call has when it is stored. A staged one keeps what its merge will need."""
+    unique = unique_of(call)
+    fields: dict[str, Any] = {"unique_key": unique.key}
+    if unique.debounce is not None:
+        fields["debounce_key"] = unique.key
+    if unique.is_staged:
+        requested = now + replace(call, unique=None).delay(now)
+        fields["unique_key"] = unmerged(unique.key)
+        fields["merge"] = {**unique_fields(unique), "expected": unique.expected, "due": requested}
+    return fields
 
 
 def unique_fields(unique: Unique) -> dict[str, Any]:

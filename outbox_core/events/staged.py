@@ -44,7 +44,7 @@ _log = logging.getLogger("outbox.relay")
 def stage_in_session(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], session: object) -> None:
     """Stage events in the caller's open transaction. Raises as `append_in_session` does."""
     with store.transactions.adopt(session) as transaction:
-        store.staged.add(_calls(store, runtime, events), transaction)
+        store.staged.add(staging_calls(store.tenant_id, runtime, events), transaction)
     transaction.note_staged(store.tenant_id, events)
     hint_when(runtime.hints, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
 
@@ -54,21 +54,24 @@ def stage_if_others_wait(store: TenantStore, runtime: Runtime, events: Sequence[
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     if not retry_transient(runtime.clock, deadline, store.staged.exist):
         return False
-    calls = _calls(store, runtime, events)
+    calls = staging_calls(store.tenant_id, runtime, events)
     retry_transient(runtime.clock, deadline, lambda: store.staged.add(calls))
     runtime.hints.turn(store.tenant_id)
     return True
 
 
-def _calls(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> list[NewTask]:
-    """The ids are random, so that a transaction which stays open does not hold up another with the same event id."""
+def staging_calls(tenant_id: str, runtime: Runtime, events: Sequence[NewEvent]) -> list[NewTask]:
+    """Return the calls that hold events.
+
+    Their ids are random, so that a transaction which stays open does not hold up another with the same event id.
+    """
     calls = []
     for event in events:
-        published = TenantEvent(store.tenant_id, event)
+        published = TenantEvent(tenant_id, event)
         request = {"args": [0, packed(encode_event(published))], "kwargs": {}}
         message = json.dumps({**request, "argsrepr": f"({describe_event(published)})"})
         task_id = f"event:{runtime.entropy.token()}"
-        calls.append(NewTask(tenant_id=store.tenant_id, task_id=task_id, bot_id=RELAY, message=message, key=EVENTS_KEY))
+        calls.append(NewTask(tenant_id=tenant_id, task_id=task_id, bot_id=RELAY, message=message, key=EVENTS_KEY))
     return calls
 
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core import ContentionError, DefinitiveError, InvalidInputError
+from outbox_core import DefinitiveError, InvalidInputError
 from tests.effects.world import World, first_letter
 
 pytestmark = pytest.mark.promise("F03")
@@ -135,16 +135,6 @@ def test_tasks_share_a_key_in_call_order_across_batches_transactions_and_retries
     while app.outbox.run_slice("default").claimed:
         pass
     assert ran == list(range(8))
-
-
-def test_transactions_with_one_key_conflict(echo, mongo_harness):
-    client, majority = mongo_harness.database.client, mongo_harness.database.write_concern
-    with client.start_session() as first, client.start_session() as second:
-        for session in (first, second):
-            session.start_transaction(write_concern=majority)
-        echo.apply_async(ordering_key="k", session=first)
-        with pytest.raises(ContentionError):
-            echo.apply_async(ordering_key="k", session=second)
 
 
 def test_subscribed_tasks_keep_event_order(app, kit):

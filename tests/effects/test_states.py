@@ -42,7 +42,7 @@ BY_OPERATORS = (lifecycle.RESUME, lifecycle.REPLAY, lifecycle.REMATCH, lifecycle
 
 def comes_back(edge: Edge) -> set[NotBefore]:
     """Return where a row that an edge makes pending again may have its due time from."""
-    if edge is lifecycle.UNBLOCK:
+    if edge in (lifecycle.UNBLOCK, lifecycle.UNSTAGE):
         return {NotBefore.AT_LEAST_NOW}
     match edge:
         case lifecycle.RESUME:

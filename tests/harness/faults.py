@@ -15,7 +15,7 @@ from outbox_core.effects.pauses import PauseStore
 from outbox_core.effects.store import EffectStore, EffectWriter
 from outbox_core.errors import TransientError
 from outbox_core.events.schedules import ScheduleStore
-from outbox_core.events.store import DrainProgress, EventLog, SubscriptionStore
+from outbox_core.events.store import DrainProgress, EventLog, StagedEventStore, SubscriptionStore
 from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
 from outbox_core.store import AuditLog, Maintenance, TenantGroup, TenantStore
 from outbox_core.telemetry.metrics import MetricsStore
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 PORTS: dict[str, type] = {
     "log": EventLog,
+    "staged": StagedEventStore,
     "progress": DrainProgress,
     "effects": EffectStore,
     "subscriptions": SubscriptionStore,
@@ -143,6 +144,7 @@ class FaultyStore:
         group = self._store.group(tenant_ids)
         proxy = self._proxy("group", TenantGroup, group)
         proxy.effects = self._proxy("effects", EffectWriter, group.effects)
+        proxy.staged = self._proxy("staged", StagedEventStore, group.staged)
         return proxy
 
     def foreign(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -151,6 +153,8 @@ class FaultyStore:
 
     def _proxy(self, name: str, protocol: type, port: object) -> Any:
         def made(method: str) -> Callable[..., Any]:
+            if method in getattr(protocol, "__annotations__", ()):  # An attribute, which is no call.
+                return getattr(port, method)
             if not hasattr(protocol, method):
                 raise AttributeError(f"{protocol.__name__} has no {method}")
             return self._call(f"{name}.{method}", getattr(port, method))

@@ -66,7 +66,7 @@ def test_a_bad_event_is_refused_at_once_and_the_rest_of_its_batch_is_stored(app,
     assert log_of(app.outbox) == ["good"]
 
 
-def test_an_abort_discards_the_event_and_fills_its_number_at_once(app, session):
+def test_an_abort_discards_the_event_and_uses_no_number(app, session):
     with suppress(LookupError), session.start_transaction():
         app.outbox.publish("undone", session=session)
         raise LookupError
@@ -75,7 +75,8 @@ def test_an_abort_discards_the_event_and_fills_its_number_at_once(app, session):
     session.start_transaction()
     app.outbox.publish("abandoned", session=session)
     session.end_session()
-    assert log_of(app.outbox) == [None, "kept", None]
+    app.outbox.drain_tenant("default")
+    assert log_of(app.outbox) == ["kept"]
 
 
 def test_an_asynchronous_session(app, mongo_server):
@@ -88,7 +89,7 @@ def test_an_asynchronous_session(app, mongo_server):
         await app.outbox.apublish("alone")
 
     asyncio.run(main())
-    assert log_of(app.outbox) == [None, "kept", "alone"]
+    assert log_of(app.outbox) == ["kept", "alone"]
 
 
 def test_a_change_of_a_card_shares_the_fate_of_its_session(app, session):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -14,10 +13,9 @@ from outbox_core.effects.chords import stored_members
 from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import LAUNCH, TASK, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.effects.order import EPOCH
-from outbox_core.effects.staged import unmerged
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
-from outbox_core.effects.unique import unique_fields
+from outbox_core.effects.unique import key_fields
 from outbox_core.stores.codec.base import (
     StoredAttributes,
     StoredDocument,
@@ -190,13 +188,7 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
     if task.key:
         document |= task.key.fields(position)
     if task.unique:
-        document["unique_key"] = task.unique.key
-        if task.unique.debounce is not None:
-            document["debounce_key"] = task.unique.key
-        if task.unique.is_staged:
-            requested = now + replace(task, unique=None).delay(now)
-            document["unique_key"] = unmerged(task.unique.key)
-            document["merge"] = {**unique_fields(task.unique), "expected": task.unique.expected, "due": requested}
+        document |= key_fields(task, now)
     if task.place:
         document |= task.place.fields()
     if task.origin:

@@ -29,7 +29,7 @@ from outbox_core.stores.mongo.inserts import insert_all, insert_in_order
 from outbox_core.stores.mongo.transactions import collection_in, session_of, take_snapshot
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from pymongo.database import Database
 
@@ -111,6 +111,10 @@ class MongoStagedEvents:
             more = [tenant_id for tenant_id in self._tenant_ids if tenant_id >= taken[-1]["tenant_id"]]
         return [_staged_event(one) for one in (*holders, *taken)], more
 
+    def _require_own(self, tenant_ids: Iterable[str]) -> None:
+        for tenant_id in set(tenant_ids).difference(self._tenant_ids):
+            require_own(self._tenant_ids[0], tenant_id, "an event")
+
     def _blocked(self) -> dict[str, Any]:
         return {"tenant_id": self._tenants, "ordering_key": EVENTS_KEY.name, "state": State.BLOCKED.value}
 
@@ -120,6 +124,7 @@ class MongoStagedEvents:
         return {"$unionWith": {"coll": EFFECTS, "pipeline": [{"$match": holders}]}}
 
     def allocate(self, counts: Mapping[str, int]) -> Mapping[str, Allocation]:
+        self._require_own(counts)
         if len(counts) > 1:
             return self._allocate_together(counts)
         ((tenant_id, count),) = counts.items()
@@ -148,6 +153,7 @@ class MongoStagedEvents:
         return allocations
 
     def insert(self, events: Sequence[Event]) -> Sequence[Stop]:
+        self._require_own(event.tenant_id for event in events)
         stops = []
         remaining = list(events)
         while remaining:

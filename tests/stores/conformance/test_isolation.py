@@ -17,6 +17,7 @@ from outbox_core.effects.leases import Held
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.effects.staged import EVENTS_KEY, StagedKey
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import Signal, StepKind, StoredStep
 from outbox_core.effects.store import Settled
@@ -177,6 +178,8 @@ def _commit_others(acme: TenantStore, victim: Victim) -> bool:
 Attack = tuple["Callable[[TenantStore, Victim], object]", object]
 
 _TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due=timedelta(days=1))
+_STAGED_EVENT = replace(_TASK, task_id="staged-event", key=EVENTS_KEY)
+_STAGED_CALL = replace(_TASK, task_id="staged-call", unique=Unique(key="k", is_staged=True))
 _STEP = StoredStep(name="step", kind=StepKind.RUN, at=EPOCH, value="1")
 _HELD = "other|e2|sub"
 _FAILED = "other|e3|sub"
@@ -201,6 +204,19 @@ ATTACKS: dict[str, Attack] = {
     "log.horizon": (lambda acme, _: acme.log.horizon(0), Horizon(0)),
     "log.clear_undrained": (lambda acme, _: acme.log.clear_undrained(2), True),
     "log.flag_undrained": (lambda acme, _: acme.log.flag_undrained(), False),
+    "log.allocate_unless_staged": (lambda acme, _: acme.log.allocate_unless_staged(1).first_seq, 1),
+    "staged.add": (lambda acme, _: _raises(InvariantError, lambda: acme.staged.add([_STAGED_EVENT])), True),
+    "staged.exist": (lambda acme, _: acme.staged.exist(), False),
+    "staged.waiting": (lambda acme, _: acme.staged.waiting(10), ([], [])),
+    "staged.allocate": (lambda acme, _: _raises(InvariantError, lambda: acme.staged.allocate({"other": 1})), True),
+    "staged.insert": (lambda acme, v: _raises(InvariantError, lambda: acme.staged.insert([_others_event(v)])), True),
+    "staged.end": (lambda acme, _: acme.staged.end(["other|#task|staged-event"]), None),
+    "staged.set_aside": (lambda acme, _: acme.staged.set_aside("other|#task|staged-event"), None),
+    "effects.merge_staged": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.merge_staged([StagedKey("other", "k")], t).due),
+        [],
+    ),
+    "effects.still_waiting": (lambda acme, _: acme.effects.still_waiting(["t"]), set()),
     "progress.load": (lambda acme, _: acme.progress.load().seq, 0),
     "progress.commit": (_commit_others, False),
     "progress.journal": (lambda acme, _: list(acme.progress.journal(0, 9, 9)), []),
@@ -534,6 +550,8 @@ def test_every_call_of_every_port_is_tried() -> None:
 def test_a_handle_neither_returns_nor_changes_what_is_another_tenants(harness: Harness, call: str) -> None:
     victim = Victim(harness)
     harness.other.effects.enqueue([_TASK])
+    harness.other.staged.add([_STAGED_EVENT])
+    _in_transaction(harness.other, lambda t: harness.other.effects.enqueue([_STAGED_CALL], t))
     before = victim.everything()
     attack, answer = ATTACKS[call]
     assert attack(harness.acme, victim) == answer

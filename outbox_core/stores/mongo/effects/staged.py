@@ -16,7 +16,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.ending import was_stopped
 from outbox_core.effects.model import DueEffect, MergedCalls
 from outbox_core.effects.staged import StagedKey, is_staging_key, staged_key, unmerged
-from outbox_core.effects.states import RELAY_STAGED, UNFINISHED, State
+from outbox_core.effects.states import RELAY_STAGED, State
 from outbox_core.effects.unique import merged_fields, unique_of, waits
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.results import RESULTS
@@ -101,7 +101,8 @@ class StagedCalls(UniqueWrites):
     ) -> None:
         """Apply the calls in order. One that no task takes becomes the task for those that follow."""
         expected = self._expected_tasks(state, documents, transaction)
-        tasks = [dict(task) for task in (*state.tasks, *filter(_may_take_calls, expected.values()))]
+        unfinished = [task for task in expected.values() if self._takes_calls(task, transaction)]
+        tasks = [dict(task) for task in (*state.tasks, *unfinished)]
         changes: dict[str, dict[str, Any]] = defaultdict(dict)
         receiver = None
         for document in documents:
@@ -212,10 +213,6 @@ def _has_own_key(task: Document) -> bool:
 def _expected_id(document: Document) -> str:
     merge = document.get("merge")
     return stored_text(merge, "expected") if isinstance(merge, dict) else ""
-
-
-def _may_take_calls(task: Document) -> bool:
-    return task.get("state") in UNFINISHED and bool(task.get("unique_key")) and not task.get("revoked")
 
 
 def _was_stopped_early(task: Document) -> bool:

@@ -84,6 +84,7 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         existing = self._existing(tasks, transaction)
         if searched := [state for state in states.values() if _needs_search(state, by_key[state.key])]:
             self._search_tasks(searched, transaction)
+        self._refresh([states[key] for key, calls in by_key.items() if unique_of(calls[0]).is_staged])
         for key, given in by_key.items():
             write_id = sha256(" ".join(call.task_id for call in given).encode()).hexdigest()[:32]
             if task_id := dict(states[key].receipts).get(write_id):

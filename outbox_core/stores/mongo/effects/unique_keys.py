@@ -86,8 +86,7 @@ class UniqueKeys(RelativeWrites):
             state.receipts = stored_receipts(document)
             # Release 0.3.0 does not write `newest`.
             state.knows_newest = bool(state.receipts) and state.receipts[-1][1] == document.get("newest")
-            with_key = [task for task in document["tasks"] if task.get("unique_key") and not task.get("revoked")]
-            state.tasks = [task for task in with_key if self._has_unfinished(task, transaction)]
+            state.tasks = [task for task in document["tasks"] if self._takes_calls(task, transaction)]
             state.staged_id = next((call["event_id"] for call in document["staged"]), "")
         return {state.key: state for state in by_id.values()}
 
@@ -115,6 +114,23 @@ class UniqueKeys(RelativeWrites):
                 state_of_task.staged_id = task["event_id"]
             else:
                 state_of_task.tasks.append(task)
+
+    def _refresh(self, states: Sequence[KeyState]) -> None:
+        """Read the keys' tasks again, outside a transaction whose snapshot may be old and which will not write them."""
+        ids = [task["_id"] for state in states for task in state.tasks]
+        ids += [task_key(state.key.tenant_id, state.staged_id) for state in states if state.staged_id]
+        if not ids:
+            return
+        current = {task["_id"]: task for task in self._read(self._with_ids(ids), TASK_FIELDS)}
+        for state in states:
+            tasks = [current.get(task["_id"], task) for task in state.tasks]
+            state.tasks = [task for task in tasks if self._takes_calls(task, None)]
+            staged = current.get(task_key(state.key.tenant_id, state.staged_id))
+            if staged is not None and not self._takes_calls(staged, None):
+                state.staged_id = ""
+
+    def _takes_calls(self, task: Document, transaction: Transaction | None) -> bool:
+        return bool(task.get("unique_key")) and not task.get("revoked") and self._has_unfinished(task, transaction)
 
     def _unfinished(
         self, unique_keys: Sequence[str], transaction: Transaction, *, limit: int = 0, only: Document | None = None

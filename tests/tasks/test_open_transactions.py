@@ -1,0 +1,397 @@
+"""An application's MongoDB transaction only inserts, so it neither conflicts with another nor holds up any work."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from itertools import count
+from unittest import mock
+
+import pytest
+from pymongo import MongoClient
+from pymongo.errors import PyMongoError
+from pymongo.monitoring import CommandListener
+
+from outbox_core import ContentionError
+from outbox_core.effects.staged import StagedKey
+from outbox_core.tasks.sending.staged import relay_staged
+from tests.harness.faults import Death, Fault, FaultyStore, When
+from tests.harness.workers import report
+from tests.tasks.test_canvas import OPERATOR
+from tests.tasks.test_publishing_events import log_of
+from tests.tasks.test_unique import Site
+
+pytestmark = [pytest.mark.quick, pytest.mark.promise("T27")]
+
+NOW = {"debounce": 0}
+"""The last call's arguments win, and nothing waits."""
+
+
+@pytest.fixture
+def site(app):
+    return Site(app)
+
+
+@pytest.fixture
+def commands():
+    return mock.Mock(CommandListener)
+
+
+@pytest.fixture
+def begin(mongo_server, commands):
+    """Returns a context manager for a transaction that is not retried."""
+    with MongoClient(mongo_server.url, event_listeners=[commands], maxPoolSize=60) as client:
+
+        @contextmanager
+        def transaction():
+            with client.start_session() as session, session.start_transaction():
+                yield session
+
+        yield transaction
+
+
+@pytest.fixture
+def committed(begin):
+    def call(task, *args, **options):
+        with begin() as session:
+            return task.apply_async(args, session=session, **options)
+
+    return call
+
+
+@pytest.fixture
+def outbox_backend(app):
+    app.backend_cls = "outbox"
+    vars(app._local).pop("backend", None)
+
+
+def test_fifty_concurrent_transactions_commit_at_once_and_keep_their_order(app, site, begin):
+    debounced = site.task("debounced", **NOW)
+    ordered = site.task("ordered", unique_key=None, ordering_key=lambda *_: "shared")
+    together = threading.Barrier(50)
+
+    def request(number):
+        with begin() as session, app.outbox.using(session):
+            for part in "ab":
+                app.outbox.publish(f"{number}{part}")
+                ordered.delay(f"{number}{part}")
+            debounced.delay("shared", number)
+            together.wait(30)
+
+    with ThreadPoolExecutor(50) as pool:
+        list(pool.map(request, range(50)))
+    app.outbox.publish("last")
+    ordered.delay("last")
+    debounced.delay("shared", "last")
+    app.outbox.drain_tenant("default")
+    site.work()
+    assert [run for run in site.runs if len(run) == 2] == [("shared", "last")]
+    events = [entry.attributes.type for entry in app.outbox.tenant("default").log.read_after(0, 999)]
+    for names in (events, [run[0] for run in site.runs if len(run) == 1]):
+        assert len(names) == len(set(names)) == 101
+        assert all(names.index(f"{number}a") < names.index(f"{number}b") for number in range(50))
+        assert names[-1] == "last"
+
+
+@pytest.mark.parametrize("options", [NOW, {}, {"unique_until": "finished"}, {"ordering_key": "k"}], ids=str)
+def test_a_transaction_writes_nothing_but_new_documents(app, site, begin, commands, options):
+    task = site.task(**options)
+    waiting = task.delay("a", 1)
+    with begin() as session, app.outbox.using(session):
+        task.delay("a", 2)
+        task.delay("b", 3)
+        app.outbox.publish("order")
+        app.outbox.signal(waiting.id, "go")
+        sent = [call.args[0].command for call in commands.started.call_args_list]
+    in_transaction = [command for command in sent if "txnNumber" in command and "autocommit" in command]
+    assert not [command for command in in_transaction if "findAndModify" in command]
+    updates = [one["u"] for command in in_transaction for one in command.get("updates", ())]
+    assert all(update.keys() == {"$setOnInsert"} for update in updates)
+
+
+@pytest.mark.parametrize("options", [NOW, {}, {"unique_key": None, "ordering_key": "k"}], ids=str)
+def test_a_transaction_that_stays_open_delays_no_work_of_its_key_or_tenant(app, site, begin, committed, options):
+    task = site.task(**options)
+    task.delay("a", "waiting")
+    with begin() as session:
+        task.apply_async(("a", "open"), session=session)
+        app.outbox.publish("open", session=session)
+        site.work()
+        task.delay("a", "direct")
+        site.work()
+        committed(task, "a", "committed")
+        site.work()
+        app.outbox.publish("direct")
+        assert app.outbox.drain_tenant("default").reached_seq == 1
+    site.work()
+    assert [value for _, value in site.runs] == ["waiting", "direct", "committed", "open"]
+
+
+def test_a_plain_call_is_one_insert(site, committed, commands):
+    task = site.task(unique_key=None)
+    committed(task)
+    commands.reset_mock()
+    committed(task)
+    assert [call.args[0].command_name for call in commands.started.call_args_list] == ["insert", "commitTransaction"]
+
+
+def test_a_transaction_that_can_see_anothers_writes_has_the_later_position(app, site, begin, committed, monkeypatch):
+    """Another transaction commits just after this one's position is allocated, before its insert."""
+    task = site.task(unique_key=None, ordering_key="k")
+    effects = type(site.effects)
+    insert = effects._insert_tasks
+
+    def overtaken(*args):
+        monkeypatch.undo()
+        committed(task, "other")
+        return insert(*args)
+
+    monkeypatch.setattr(effects, "_insert_tasks", overtaken)
+    with begin() as session:
+        task.apply_async(("first",), session=session)
+        stored = session.client[app.outbox.settings.mongo_db]["trigger_effects"]
+        assert stored.count_documents({}, session=session) == 1
+
+
+def test_a_key_that_another_release_has_locked_makes_the_transaction_run_again(app, site, begin, monkeypatch):
+    monkeypatch.setattr("outbox_core.stores.mongo.transactions.BLOCKED_WRITE_TIME", timedelta(milliseconds=200))
+    task = site.task(unique_key=None, ordering_key="k")
+    task.delay()
+    with begin() as holder, begin() as session:
+        keys = holder.client[app.outbox.settings.mongo_db]["ordering_keys"]
+        keys.update_many({}, {"$inc": {"last": 1}}, session=holder)
+        with pytest.raises(ContentionError) as raised:
+            task.apply_async(session=session)
+    assert isinstance(raised.value, PyMongoError)
+    assert raised.value.has_error_label("TransientTransactionError")
+
+
+@pytest.mark.parametrize("first_is_direct", [False, True])
+def test_a_call_gets_the_id_of_the_task_that_waits(site, begin, committed, first_is_direct):
+    task = site.task(**NOW)
+    first = task.delay("a", 1) if first_is_direct else committed(task, "a", 1)
+    with begin() as session:
+        later = [task.apply_async(("a", number), session=session) for number in (2, 3)]
+    later.append(task.delay("a", 4))
+    assert first.duplicate is False
+    assert [(one.id, one.duplicate) for one in later] == [(first.id, True)] * 3
+    site.work()
+    assert (site.runs, first.get(1)) == ([("a", 4)], 4)
+    assert site.row(first)["merged_calls"] == 3
+
+
+def test_calls_in_one_transaction_share_their_id(site, begin):
+    task = site.task()
+    with begin() as session:
+        results = [task.apply_async(("a", number), session=session) for number in range(15)]
+    assert [one.duplicate for one in results] == [False] + [True] * 14
+    site.work()
+    assert site.runs == [("a", 0)]
+    assert {one.get(1) for one in results} == {0}
+
+
+@pytest.mark.parametrize("backend", ["cache", "outbox"])
+def test_overlapping_calls_become_one_task_whose_result_both_get(request, app, begin, backend):
+    if backend == "outbox":
+        request.getfixturevalue("outbox_backend")
+    site = Site(app)
+    task = site.task(**NOW)
+    with begin() as one, begin() as other:
+        results = [task.apply_async(("a", number), session=session) for number, session in enumerate((one, other))]
+    assert results[0].id != results[1].id
+    site.work()
+    assert site.runs == [("a", 1)]
+    assert [result.get(5) for result in results] == [1, 1]
+    assert app.outbox.task(results[1].id).task.task_id == results[0].id
+    assert [one.task_id for one in app.outbox.find_tasks().page().tasks] == [results[0].id]
+
+
+@pytest.mark.parametrize("options", [NOW, {}], ids=str)
+def test_a_result_never_comes_from_a_run_that_began_before_the_commit(site, begin, options):
+    task = site.task(**options)
+    first = task.delay("a", 1)
+    with begin() as session:
+        second = task.apply_async(("a", 2), session=session)
+        assert second.id == first.id
+        site.work()
+    site.work()
+    assert (first.get(1), second.get(1)) == (1, 2)
+
+
+def test_a_debounce_counts_from_the_last_call_and_up_to_its_maximum(site, committed, mongo_harness):
+    task = site.task(debounce="10m", debounce_max="15m")
+    first = committed(task, "a", 1)
+    for minutes, expected in ((2, 12), (6, 15)):
+        mongo_harness.advance(timedelta(minutes=minutes))
+        committed(task, "a", minutes)
+        site.work()
+        row = site.row(first)
+        assert round((row["not_before"] - row["created_at"]) / timedelta(minutes=1)) == expected
+
+
+def test_a_call_is_merged_into_a_running_task_if_it_is_unique_until_finished(site, committed):
+    task = site.task(unique_until="finished")
+    first = task.delay("a", 1)
+    site.claim()
+    second = committed(task, "a", 2)
+    assert (second.id, second.duplicate) == (first.id, True)
+    assert len(site.effects.list()) == 1
+
+
+def test_a_unique_call_keeps_its_place_in_its_ordering_key(site, committed):
+    task = site.task(ordering_key="k")
+    for key, number in (("a", 1), (None, 2), ("a", 3), ("b", 4), (None, 5)):
+        committed(task, key, number)
+    site.work()
+    assert [number for _, number in site.runs] == [1, 2, 4, 5]
+    assert site.outbox.store.maintenance.tenants_to_unblock() == []
+
+
+@pytest.mark.parametrize("stop", ["revoke", "cancel"])
+def test_stopping_a_task_stops_the_calls_that_have_got_its_id(site, committed, stop):
+    task = site.task(**NOW)
+    task.delay("a", 1)
+    second = committed(task, "a", 2)
+    if stop == "revoke":
+        site.outbox.revoke(second.id)
+    else:
+        site.outbox.cancel(f"default|#task|{second.id}", **OPERATOR)
+    task.delay("a", 3)
+    site.work()
+    assert site.runs == [("a", 3)]
+
+
+def test_a_call_runs_if_its_transaction_has_revoked_the_waiting_task_before(site, begin):
+    task = site.task(**NOW)
+    first = task.delay("a", 1)
+    with begin() as session:
+        task.apply_async(("takes the snapshot", 0), session=session)
+        site.outbox.revoke(first.id)
+        second = task.apply_async(("a", 2), session=session)
+    site.work()
+    assert (second.duplicate, second.get(1)) == (False, 2)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.usefixtures("outbox_backend")
+def test_a_signal_reaches_the_task_that_runs_for_a_call(app, site, begin, in_transaction):
+    task = app.task(name="approve", bind=True, unique_key="k")(lambda self: self.step.wait_for("go"))
+    with begin() as one, begin() as other:
+        task.apply_async(session=one)
+        result = task.apply_async(session=other)
+        if in_transaction:
+            app.outbox.signal(result.id, "go", "yes", session=other)
+    if not in_transaction:
+        app.outbox.signal(result.id, "go", "yes")
+    site.work()
+    assert result.get(1) == "yes"
+
+
+def test_a_transactional_task_locks_no_key_and_conflicts_with_no_call(app, site):
+    ordered = site.task("ordered", unique_key=None, ordering_key="k")
+    unique = site.task("unique")
+
+    @app.task(name="close", transactional=True)
+    def close():
+        ordered.delay("inside")
+        unique.delay("a", "inside")
+        with app.outbox.outside_transaction():
+            ordered.delay("outside")
+            unique.delay("a", "outside")
+
+    result = (close.si() | ordered.si("next")).delay()
+    site.work()
+    assert result.get(1) == "next"
+    assert [run for run in site.runs if len(run) == 1] == [("inside",), ("outside",), ("next",)]
+    assert site.row(result.parent)["claims"] == 1
+
+
+def test_a_damaged_staged_call_is_a_task_of_its_own(site, committed, mongo_harness):
+    task = site.task()
+    task.delay("a", 1)
+    committed(task, "a", 2)
+    (staged,) = mongo_harness.raw("trigger_effects", state="blocked")
+    mongo_harness.change("trigger_effects", staged["_id"], merge="damaged")
+    site.work()
+    assert sorted(site.runs) == [("a", 1), ("a", 2)]
+
+
+def test_a_backlog_of_staged_calls_hides_no_ordered_call(app, site, begin):
+    staged, ordered = site.task("staged", **NOW), site.task("ordered", unique_key=None, ordering_key="k")
+    with begin() as session, app.outbox.batch(session):
+        for number in range(app.outbox.runtime.limits.command_rows + 1):
+            staged.delay("a", number)
+    result = ordered.delay("ordered")
+    assert len(site.effects.unblock().staged) == 1
+    assert site.row(result)["state"] == "pending"
+    while not site.runs[1:]:
+        site.work()
+    assert site.runs[-1] == ("a", 1000)
+
+
+@pytest.mark.parametrize("when", When)
+def test_a_merge_that_dies_at_any_call_leaves_one_run(app, site, committed, when):
+    task = site.task(**NOW)
+    for number in count(1):
+        for value in (1, 2):
+            committed(task, number, value)
+        (key,) = site.effects.unblock().staged
+        store = FaultyStore(app.outbox.store, Fault(number, when))
+        with suppress(Death):
+            relay_staged(store, app.outbox.runtime, [key])
+        site.work()
+        assert [run for run in site.runs if run[0] == number] == [(number, 2)]
+        if not store.struck:
+            break
+    assert number > 3
+
+
+def test_two_workers_do_not_both_add_a_task_for_one_key(app, site, begin):
+    task = site.task()
+    with begin() as slow:
+        task.apply_async(("a", 1), session=slow)
+        with begin() as quick:
+            task.apply_async(("a", 2), session=quick)
+        (key,) = site.effects.unblock().staged
+        with site.outbox.tenant("default").transactions.begin() as merging:
+            site.effects.merge_staged([key], merging)
+            with pytest.raises(ContentionError), site.outbox.tenant("default").transactions.begin() as rival:
+                site.effects._set_in(rival, "unique_keys", [{"_id": "|".join(key), "tenant_id": "default"}])
+            merging.commit()
+    site.work()
+    assert site.runs == [("a", 2)]
+    assert relay_staged(app.outbox.store, app.outbox.runtime, [StagedKey(*key)]) == set()
+
+
+def test_events_of_one_transaction_keep_their_order_however_they_are_stored(app, begin):
+    boards = app.outbox.boards("default")
+    boards.create_board("bugs", ["todo"])
+    with begin() as session:
+        app.outbox.publish("first", session=session)
+        assert app.outbox.append("default", type="second", session=session).seq == 2
+        app.outbox.publish("third", session=session)
+        boards.create_card("bugs", "A card", session=session)
+        app.outbox.publish("last", session=session)
+    app.outbox.drain_tenant("default")
+    assert list(filter(None, log_of(app.outbox))) == ["first", "second", "third", "card", "last"]
+
+
+def test_a_subscription_does_not_match_an_event_that_committed_before_it(app, site, begin):
+    task = site.task(unique_key=None)
+    with begin() as session:
+        app.outbox.publish("order", session=session)
+    app.outbox.subscribe("default", "late", task)
+    assert app.outbox.drain_tenant("default").rows == 0
+
+
+@pytest.mark.parametrize(("age_s", "is_staged"), [(0, False), (31, True)])
+def test_nothing_is_staged_while_a_worker_of_an_earlier_release_is_alive(
+    app, site, begin, mongo_harness, age_s, is_staged
+):
+    app.outbox.store.workers.record(report("new"))
+    mongo_harness.put_raw("workers", {"_id": "old", "seen_at": datetime.now(UTC) - timedelta(seconds=age_s)})
+    with begin() as session:
+        app.outbox.publish("order", session=session)
+        result = site.task().apply_async(("a",), session=session)
+    assert log_of(app.outbox) == ([] if is_staged else ["order"])
+    assert site.row(result)["state"] == ("blocked" if is_staged else "pending")
