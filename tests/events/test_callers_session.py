@@ -128,7 +128,7 @@ def test_an_event_id_that_the_transaction_sees_gives_its_number_and_takes_none(c
 def test_a_transaction_that_goes_on_to_see_what_another_wrote_has_the_higher_number(caller: Caller) -> None:
     """The other one commits right after our number was taken; our first read, before that, keeps it out of sight."""
     with caller.client.start_session() as session, session.start_transaction():
-        hidden = with_calls(caller.store, "log", allocate=lambda count: _then(caller, count))
+        hidden = with_calls(caller.store, "log", allocate_unless_staged=lambda count: _then(caller, count))
         (ours,) = append_in_session(hidden, caller.runtime, [new_event("ours")], session)
         seen = caller.orders.find_one({"_id": "shared"}, session=session)
     assert caller.log() == ["ours", "theirs"]
@@ -148,7 +148,7 @@ def _then(caller: Caller, count: int) -> Any:
 @pytest.mark.promise("E02")
 def test_a_transaction_that_would_overwrite_what_another_wrote_meanwhile_is_undone(caller: Caller) -> None:
     def appends_and_writes(session: ClientSession) -> None:
-        hidden = with_calls(caller.store, "log", allocate=lambda count: _then(caller, count))
+        hidden = with_calls(caller.store, "log", allocate_unless_staged=lambda count: _then(caller, count))
         append_in_session(hidden, caller.runtime, [new_event("ours")], session)
         caller.orders.update_one({"_id": "shared"}, {"$inc": {"version": 1}}, session=session)
 
@@ -220,7 +220,7 @@ def test_with_transaction_runs_again_by_itself_after_a_duplicate_that_raced_past
     def places(session: ClientSession) -> Appended:
         runs.append(1)
         caller.orders.insert_one({"_id": "17"}, session=session)
-        hidden = with_calls(caller.store, "log", allocate=raced)
+        hidden = with_calls(caller.store, "log", allocate_unless_staged=raced)
         return append_in_session(hidden, caller.runtime, [new_event("twice")], session)[0]
 
     with caller.client.start_session() as session:
@@ -255,7 +255,7 @@ def test_a_number_that_cannot_be_had_leaves_the_callers_transaction_as_it_was(ca
     """The outbox's own connection failed, not the session's: the caller may go on without the event, or run again."""
     with caller.client.start_session() as session, session.start_transaction():
         caller.orders.insert_one({"_id": "17"}, session=session)
-        silent = with_calls(caller.store, "log", allocate=_silent)
+        silent = with_calls(caller.store, "log", allocate_unless_staged=_silent)
         with pytest.raises(TransientError, match="no answer") as raised:
             append_in_session(silent, caller.runtime, [new_event("a")], session)
         assert not isinstance(raised.value, ContentionError)

@@ -3,6 +3,7 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import count
 from unittest import mock
@@ -13,7 +14,7 @@ from pymongo.errors import PyMongoError
 from pymongo.monitoring import CommandListener
 
 from outbox_core import ContentionError
-from outbox_core.effects.staged import StagedKey
+from outbox_core.stores.codec.staged import decode_staged_call
 from outbox_core.tasks.sending.staged import relay_staged
 from tests.harness.faults import Death, Fault, FaultyStore, When
 from tests.harness.workers import report
@@ -25,6 +26,10 @@ pytestmark = [pytest.mark.quick, pytest.mark.promise("T27")]
 
 NOW = {"debounce": 0}
 """The last call's arguments win, and nothing waits."""
+
+
+def one_key(*_args):
+    return "shared"
 
 
 @pytest.fixture
@@ -67,7 +72,7 @@ def outbox_backend(app):
 
 def test_fifty_concurrent_transactions_commit_at_once_and_keep_their_order(app, site, begin):
     debounced = site.task("debounced", **NOW)
-    ordered = site.task("ordered", unique_key=None, ordering_key=lambda *_: "shared")
+    ordered = site.task("ordered", unique_key=None, ordering_key=one_key)
     together = threading.Barrier(50)
 
     def request(number):
@@ -93,7 +98,7 @@ def test_fifty_concurrent_transactions_commit_at_once_and_keep_their_order(app, 
         assert names[-1] == "last"
 
 
-@pytest.mark.parametrize("options", [NOW, {}, {"unique_until": "finished"}, {"ordering_key": "k"}], ids=str)
+@pytest.mark.parametrize("options", [NOW, {}, {"unique_until": "finished"}, {"ordering_key": one_key}])
 def test_a_transaction_writes_nothing_but_new_documents(app, site, begin, commands, options):
     task = site.task(**options)
     waiting = task.delay("a", 1)
@@ -109,7 +114,7 @@ def test_a_transaction_writes_nothing_but_new_documents(app, site, begin, comman
     assert all(update.keys() == {"$setOnInsert"} for update in updates)
 
 
-@pytest.mark.parametrize("options", [NOW, {}, {"unique_key": None, "ordering_key": "k"}], ids=str)
+@pytest.mark.parametrize("options", [NOW, {}, {"unique_key": None, "ordering_key": one_key}])
 def test_a_transaction_that_stays_open_delays_no_work_of_its_key_or_tenant(app, site, begin, committed, options):
     task = site.task(**options)
     task.delay("a", "waiting")
@@ -137,7 +142,7 @@ def test_a_plain_call_is_one_insert(site, committed, commands):
 
 def test_a_transaction_that_can_see_anothers_writes_has_the_later_position(app, site, begin, committed, monkeypatch):
     """Another transaction commits just after this one's position is allocated, before its insert."""
-    task = site.task(unique_key=None, ordering_key="k")
+    task = site.task(unique_key=None, ordering_key=one_key)
     effects = type(site.effects)
     insert = effects._insert_tasks
 
@@ -155,7 +160,7 @@ def test_a_transaction_that_can_see_anothers_writes_has_the_later_position(app, 
 
 def test_a_key_that_another_release_has_locked_makes_the_transaction_run_again(app, site, begin, monkeypatch):
     monkeypatch.setattr("outbox_core.stores.mongo.transactions.BLOCKED_WRITE_TIME", timedelta(milliseconds=200))
-    task = site.task(unique_key=None, ordering_key="k")
+    task = site.task(unique_key=None, ordering_key=one_key)
     task.delay()
     with begin() as holder, begin() as session:
         keys = holder.client[app.outbox.settings.mongo_db]["ordering_keys"]
@@ -206,7 +211,7 @@ def test_overlapping_calls_become_one_task_whose_result_both_get(request, app, b
     assert [one.task_id for one in app.outbox.find_tasks().page().tasks] == [results[0].id]
 
 
-@pytest.mark.parametrize("options", [NOW, {}], ids=str)
+@pytest.mark.parametrize("options", [NOW, {}])
 def test_a_result_never_comes_from_a_run_that_began_before_the_commit(site, begin, options):
     task = site.task(**options)
     first = task.delay("a", 1)
@@ -239,7 +244,7 @@ def test_a_call_is_merged_into_a_running_task_if_it_is_unique_until_finished(sit
 
 
 def test_a_unique_call_keeps_its_place_in_its_ordering_key(site, committed):
-    task = site.task(ordering_key="k")
+    task = site.task(ordering_key=one_key)
     for key, number in (("a", 1), (None, 2), ("a", 3), ("b", 4), (None, 5)):
         committed(task, key, number)
     site.work()
@@ -288,7 +293,7 @@ def test_a_signal_reaches_the_task_that_runs_for_a_call(app, site, begin, in_tra
 
 
 def test_a_transactional_task_locks_no_key_and_conflicts_with_no_call(app, site):
-    ordered = site.task("ordered", unique_key=None, ordering_key="k")
+    ordered = site.task("ordered", unique_key=None, ordering_key=one_key)
     unique = site.task("unique")
 
     @app.task(name="close", transactional=True)
@@ -317,16 +322,17 @@ def test_a_damaged_staged_call_is_a_task_of_its_own(site, committed, mongo_harne
 
 
 def test_a_backlog_of_staged_calls_hides_no_ordered_call(app, site, begin):
-    staged, ordered = site.task("staged", **NOW), site.task("ordered", unique_key=None, ordering_key="k")
+    staged, ordered = site.task("staged", **NOW), site.task("ordered", unique_key=None, ordering_key=one_key)
     with begin() as session, app.outbox.batch(session):
         for number in range(app.outbox.runtime.limits.command_rows + 1):
             staged.delay("a", number)
     result = ordered.delay("ordered")
     assert len(site.effects.unblock().staged) == 1
     assert site.row(result)["state"] == "pending"
-    while not site.runs[1:]:
-        site.work()
-    assert site.runs[-1] == ("a", 1000)
+    while relay_staged(app.outbox.store, app.outbox.runtime, site.effects.unblock().staged):
+        pass
+    site.work()
+    assert sorted(site.runs) == [("a", 1000), ("ordered",)]
 
 
 @pytest.mark.parametrize("when", When)
@@ -346,21 +352,18 @@ def test_a_merge_that_dies_at_any_call_leaves_one_run(app, site, committed, when
     assert number > 3
 
 
-def test_two_workers_do_not_both_add_a_task_for_one_key(app, site, begin):
+def test_a_merge_and_a_direct_call_do_not_both_add_a_task(app, site, begin):
     task = site.task()
-    with begin() as slow:
-        task.apply_async(("a", 1), session=slow)
-        with begin() as quick:
-            task.apply_async(("a", 2), session=quick)
+    transactions = site.outbox.tenant("default").transactions
+    with transactions.begin() as direct:
+        with begin() as session:
+            task.apply_async(("a", 1), session=session)
+            direct.database["results"].find_one(session=direct.session)
+        (staged,) = site.effects.list()
         (key,) = site.effects.unblock().staged
-        with site.outbox.tenant("default").transactions.begin() as merging:
-            site.effects.merge_staged([key], merging)
-            with pytest.raises(ContentionError), site.outbox.tenant("default").transactions.begin() as rival:
-                site.effects._set_in(rival, "unique_keys", [{"_id": "|".join(key), "tenant_id": "default"}])
-            merging.commit()
-    site.work()
-    assert site.runs == [("a", 2)]
-    assert relay_staged(app.outbox.store, app.outbox.runtime, [StagedKey(*key)]) == set()
+        assert relay_staged(app.outbox.store, app.outbox.runtime, [key]) == set()
+        with pytest.raises(ContentionError):
+            site.effects.enqueue([replace(decode_staged_call(staged), task_id="direct")], direct)
 
 
 def test_events_of_one_transaction_keep_their_order_however_they_are_stored(app, begin):

@@ -16,6 +16,7 @@ from pymongo.errors import PyMongoError
 from outbox_core import install
 from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError, UnclearCommitError
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
+from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.testing import OutboxTest
 from tests.tasks.test_canvas import OPERATOR
 from tests.waiting import wait_until
@@ -72,6 +73,12 @@ def site(request, app):
 def client(mongo_server):
     with MongoClient(mongo_server.url) as client:
         yield client
+
+
+@pytest.fixture
+def locking(monkeypatch):
+    """Transactions merge their calls themselves, and lock the tasks, as they do beside a worker of release 0.4.0."""
+    monkeypatch.setattr(MongoWorkers, "relay_staged", lambda _: False)
 
 
 @pytest.mark.parametrize("backend", ["cache+memory://", "outbox"])
@@ -255,6 +262,7 @@ def test_a_call_that_something_waits_for_is_a_task_of_its_own(site):
             signature.delay()
 
 
+@pytest.mark.usefixtures("locking")
 def test_an_open_transaction_holds_back_only_its_task_and_an_abort_changes_nothing(site):
     sync, other = site.task(), site.task("other", unique_key=None)
     held = [sync.delay(key) for key in range(20)]
@@ -268,6 +276,7 @@ def test_an_open_transaction_holds_back_only_its_task_and_an_abort_changes_nothi
     assert len(site.claim(50).effects) == 20
 
 
+@pytest.mark.usefixtures("locking")
 def test_many_locked_tasks_do_not_hold_back_other_work(app):
     site = Site(app)
     sync, limited = site.task(), site.task("limited", concurrency=1)
@@ -329,6 +338,7 @@ def test_a_write_that_is_repeated_after_a_lost_response_adds_no_run(site, monkey
 
 
 @pytest.mark.parametrize("rival", ["call", "claim"])
+@pytest.mark.usefixtures("locking")
 def test_a_transaction_with_an_old_snapshot_is_told_to_run_again(app, client, rival):
     site = Site(app)
     sync = site.task()
@@ -371,7 +381,13 @@ def test_each_committed_update_is_seen_by_the_run_that_took_its_call(app, client
     site = Site(app)
     updates = client[app.outbox.settings.mongo_db].create_collection("updates")
     seen = {}
-    sync = site.task(during=lambda task, *_: seen.update({task.request.id: updates.distinct("_id")}), **options)
+    returned = {}
+
+    def note(task, _key, number):
+        returned[task.request.id] = number
+        seen[task.request.id] = updates.distinct("_id")
+
+    sync = site.task(during=note, **options)
     stop = threading.Event()
 
     def work():
@@ -390,21 +406,26 @@ def test_each_committed_update_is_seen_by_the_run_that_took_its_call(app, client
         with client.start_session() as session:
             return session.with_transaction(update)
 
+    def task_id_of(result):
+        return app.outbox.task(result.id).task.task_id
+
     with ThreadPoolExecutor(8) as pool:
         workers = [pool.submit(work) for _ in range(2)]
         try:
             results = list(pool.map(send, range(300)))
-            wait_until(lambda: {result.id for result in results} <= seen.keys(), 30)
+            wait_until(lambda: set(map(task_id_of, results)) <= seen.keys(), 30)
         finally:
             stop.set()
         for worker in workers:
             worker.result()
-    assert [number for number, result in enumerate(results) if number not in seen[result.id]] == []
-    assert 3 < len(site.runs) == sum(not result.duplicate for result in results) < 300
-    assert all(results[result.get(1)].id == result.id for result in results)
+    task_ids = list(map(task_id_of, results))
+    assert [number for number, task_id in enumerate(task_ids) if number not in seen[task_id]] == []
+    assert 3 < len(site.runs) == len(seen) < 300
+    assert [result.get(1) for result in results] == [returned[task_id] for task_id in task_ids]
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("locking")
 def test_a_real_worker_runs_the_last_call_while_a_sender_holds_another_key(deploy):
     shop = deploy()
     shop.use_default_limits()

@@ -173,7 +173,7 @@ class Blocking:
 
     def _wrap(self, value: object) -> object:
         if inspect.iscoroutine(value):
-            return asyncio.run_coroutine_threadsafe(value, self._loop).result()
+            value = asyncio.run_coroutine_threadsafe(value, self._loop).result()
         asynchronous = inspect.ismethod(value) or type(value).__module__.startswith("pymongo.asynchronous")
         return Blocking(value, self._loop) if asynchronous else value
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+from collections import deque
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.hints import hint_due, hint_staged, hint_tasks, hint_unblock, unblock
+from outbox_core.effects.hints import hint_due, hint_tasks, hint_unblock, unblock
 from outbox_core.effects.staged import StagedKey
 from outbox_core.effects.unique import unique_of
 from outbox_core.errors import OutboxError
@@ -53,14 +54,15 @@ def _merge_calls(store: Store, runtime: Runtime, keys: Sequence[StagedKey]) -> s
 def unblock_and_relay(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> None:
     """Pass on the tenants' free ordering keys, and complete their staged work for about SLICE_TIME."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
-    remaining: list[StagedKey] = []
-    unblock(store.group(tenant_ids).effects, runtime.hints, on_staged=remaining.append)
+    effects = store.group(tenant_ids).effects
+    found: list[StagedKey] = []
+    unblock(effects, runtime.hints, on_staged=found.append)
+    remaining = deque(found)
     while remaining and runtime.clock.monotonic() < deadline:
-        key = remaining.pop(0)
+        key = remaining.popleft()
         try:
             remaining += relay_staged(store, runtime, [key], is_retry=True)
         except OutboxError as error:
             _log.info("tenant %s: committed work could not be relayed, and will be retried: %s", key.tenant_id, error)
-            hint_staged(runtime.hints, key)
-    for key in remaining:
-        hint_staged(runtime.hints, key)
+    if found:  # This passes keys to the new tasks, and announces the staged work that is left.
+        unblock(effects, runtime.hints)
