@@ -11,11 +11,13 @@ import statistics
 import sys
 import time
 from contextlib import nullcontext
+from functools import partial
 from itertools import count, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from celery import Celery, chain, chord
+from pymongo import MongoClient
 
 from benchmarks.ledger import FOLDER
 from outbox_core import Batch, Match, bot, install
@@ -96,6 +98,27 @@ def _to_start_s(send: Callable[[int], object]) -> float:
     return statistics.median(delays)
 
 
+def _from_transaction_s(send: Callable[[], object], *, since_commit: bool) -> float:
+    """Measure from the call, or from the return of the commit. The transaction has written before the call."""
+    delays = []
+    times: list[float] = []
+
+    def request(_number: int) -> None:
+        with client.start_session() as session, session.start_transaction(), app.outbox.using(session):
+            client["shop"]["orders"].insert_one({}, session=session)
+            times.append(time.time())
+            send()
+        times.append(time.time())
+
+    with MongoClient[dict[str, Any]](os.environ["OUTBOX_MONGO_URL"]) as client:
+        for _ in range(5):
+            time.sleep(0.8)
+            started_at = _runs(request, 1, 1)[0][0]
+            called_at, committed_at = times[-2:]
+            delays.append(started_at - (committed_at if since_commit else called_at))
+    return statistics.median(delays)
+
+
 def _gaps_s(send: Callable[[int], object], calls: int, runs: int) -> list[float]:
     return [later[0] - earlier[1] for earlier, later in pairwise(_runs(send, calls, runs))]
 
@@ -123,6 +146,12 @@ def _to_body_s() -> float:
     return statistics.median(_gaps_s(lambda _: chord(_jobs(2, 0), plain.si()).delay(), 1, 3)[-1] for _ in range(3))
 
 
+_IN_TRANSACTIONS: dict[str, Callable[[], object]] = {
+    "an ordering key": ordered.delay,
+    "a unique key": unique.delay,
+    "an event for a bot": lambda: app.outbox.publish("for-bot", {}),
+}
+
 MEASURES: dict[str, dict[str, Callable[[], float]]] = {
     "trips": {
         "Call to start": lambda: _to_start_s(lambda _: plain.delay()),
@@ -134,6 +163,13 @@ MEASURES: dict[str, dict[str, Callable[[], float]]] = {
         "One step.call to the next": lambda: statistics.median(_gaps_s(lambda _: calling.delay(0, 5), 1, 5)),
         "Event to a bot": lambda: _to_start_s(lambda _: app.outbox.publish("for-bot", {})),
         "Event to a subscribed task": lambda: _to_start_s(lambda _: app.outbox.publish("for-task", {})),
+        **{
+            f"In a transaction, {origin} to start: {kind}": partial(
+                _from_transaction_s, send, since_commit=origin == "commit"
+            )
+            for origin in ("call", "commit")
+            for kind, send in _IN_TRANSACTIONS.items()
+        },
     },
     "busy": {
         "Tasks": lambda: _share(lambda _: plain.delay(JOB_S)),

@@ -283,7 +283,7 @@ def test_a_delivery_that_another_process_took_meanwhile_brings_no_label_back(pla
 
 
 @pytest.mark.promise("E46")
-@pytest.mark.parametrize("call", ["cards.get", "log.find", "transactions.begin", "log.allocate"])
+@pytest.mark.parametrize("call", ["cards.get", "log.find", "transactions.begin", "log.allocate_unless_staged"])
 def test_a_store_that_does_not_answer_for_a_moment_costs_no_delivery(place: Place, call: str) -> None:
     """A forge does not send twice by itself."""
     store = FaultyStore(place.store, transient_at(call, times=2))

@@ -36,6 +36,7 @@ FULL = replace(
     place=Place(root="r", parent="p", later=("a", "b")),
     trace={"traceparent": "00-1-2-01"},
 )
+ONLY_IN_MONGODB = {"is_staged", "expected"}
 NOT_CARRIED = {
     "may_exist",  # Any row may be moved twice.
     "follows",  # A follow-on is stored with an outcome, in MongoDB.
@@ -50,7 +51,7 @@ NOT_CARRIED = {
 
 
 def test_a_row_carries_every_field():
-    for value, skipped in ((FULL, NOT_CARRIED), (FULL.unique, ()), (FULL.key, ()), (FULL.chord_write, ())):
+    for value, skipped in ((FULL, NOT_CARRIED), (FULL.unique, ONLY_IN_MONGODB), (FULL.key, ()), (FULL.chord_write, ())):
         for field in fields(value):
             default = field.default if field.default_factory is MISSING else field.default_factory()
             assert field.name in skipped or getattr(value, field.name) != default, f"set {field.name} in FULL"

@@ -37,7 +37,7 @@ class _ActorOutbox(TaskMethods, SignalMethods):
     store = property(lambda _: _actor.get().faulty)
     runtime = property(lambda _: _actor.get().runtime)
     settings = SimpleNamespace(task_retention=DONE_TTL)
-    _has_store = True
+    _has_store = _has_relay = True
     _waiting_rows = WaitingRows()
     _in_thread = _sql_calls = None
 
