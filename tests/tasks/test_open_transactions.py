@@ -321,6 +321,7 @@ def test_a_damaged_staged_call_is_a_task_of_its_own(site, committed, mongo_harne
     assert sorted(site.runs) == [("a", 1), ("a", 2)]
 
 
+@pytest.mark.long
 def test_a_backlog_of_staged_calls_hides_no_ordered_call(app, site, begin):
     staged, ordered = site.task("staged", **NOW), site.task("ordered", unique_key=None, ordering_key=one_key)
     with begin() as session, app.outbox.batch(session):
@@ -398,3 +399,38 @@ def test_nothing_is_staged_while_a_worker_of_an_earlier_release_is_alive(
         result = site.task().apply_async(("a",), session=session)
     assert log_of(app.outbox) == ([] if is_staged else ["order"])
     assert site.row(result)["state"] == ("blocked" if is_staged else "pending")
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_a_call_reads_neither_its_keys_staged_calls_nor_another_keys(
+    app, site, begin, committed, mongo_harness, has_key
+):
+    task = site.task(**NOW)
+    if has_key:
+        task.delay("a", 0)
+    with begin() as session, app.outbox.batch(session):
+        for number in range(600):
+            task.delay("a" if number % 2 else number, number)
+    database = mongo_harness.database
+    database.command("profile", 2)
+    try:
+        committed(task, "a", 1)
+        task.delay("a", 2)
+        task.delay("new", 3)
+    finally:
+        database.command("profile", 0)
+    examined = [one.get("docsExamined", 0) for one in database["system.profile"].find()]
+    database.drop_collection("system.profile")
+    assert 0 < max(examined) < 20
+
+
+def test_the_first_call_of_a_key_becomes_a_task_in_four_commands(site, committed, counting_harness):
+    task = site.task()
+    task.delay("a", 0)
+    site.work()
+    committed(task, "a", 1)
+    keys = site.effects.unblock().staged
+    counting_harness.store.maintenance.estimated_now()
+    before = counting_harness.sent()
+    relay_staged(counting_harness.store, counting_harness.runtime(), keys)
+    assert counting_harness.sent() - before == 4

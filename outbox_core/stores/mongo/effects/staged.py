@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from pymongo import UpdateMany, UpdateOne
 
-from outbox_core.common.ids import task_key
+from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.ending import was_stopped
@@ -23,8 +23,9 @@ from outbox_core.stores.codec.results import RESULTS
 from outbox_core.stores.codec.staged import decode_staged_call, relayed_update, unstage_update
 from outbox_core.stores.codec.transitions import NOW, edge_filter
 from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.effects.base import first_of_tenant
 from outbox_core.stores.mongo.effects.unique import UniqueWrites, launch_results, receipt_document
-from outbox_core.stores.mongo.effects.unique_keys import TASK_FIELDS, UNIQUE_KEYS, KeyState
+from outbox_core.stores.mongo.effects.unique_keys import TASK_FIELDS, UNIQUE_KEYS, KeyState, KeyWrite, newest_task
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 
@@ -56,7 +57,7 @@ class _Merge(NamedTuple):
 class _Plan:
     """What one transaction writes."""
 
-    keys: list[Document] = field(default_factory=list)
+    keys: list[KeyWrite] = field(default_factory=list)
     tasks: list[UpdateOne] = field(default_factory=list)
     due: list[DueEffect] = field(default_factory=list)
     ordered_tenants: set[str] = field(default_factory=set)
@@ -76,9 +77,10 @@ class StagedCalls(UniqueWrites):
                 by_key[key].append(document)
         now = self._now()
         plan = _Plan()
-        states = self._key_states(by_key, transaction) if by_key else {}
+        with_tasks = [key for key, documents in by_key.items() if documents[0]["key_in_use"]]
+        states = self._key_states(with_tasks, transaction) if with_tasks else {}
         for key, documents in by_key.items():
-            self._plan(plan, states[key], documents, now, transaction)
+            self._plan(plan, states.get(key) or KeyState(key), documents, now, transaction)
         self._write_plan(plan, now, transaction)
         return MergedCalls(
             calls=plan.calls,
@@ -89,12 +91,24 @@ class StagedCalls(UniqueWrites):
         )
 
     def _read_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> list[dict[str, Any]]:
+        """Return the first staged calls. Each has `key_in_use` if its key's newest task may be unfinished.
+
+        Most calls become a task at once, and so their keys need no further read.
+        """
         names = {"$in": [unmerged(key.unique_key) for key in keys], "$gt": ""}
-        query = {"tenant_id": self._tenants, "unique_key": names, "state": State.BLOCKED.value}
+        unique_key = {"$convert": {"input": "$merge.key", "to": "string", "onError": "", "onNull": ""}}
+        in_use = [*newest_task([{"$match": {"done_at": None}}], ["_id"]), {"$match": {"tasks": {"$ne": []}}}]
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"tenant_id": self._tenants, "unique_key": names, "state": State.BLOCKED.value}},
+            {"$sort": {"position": 1}},
+            {"$limit": _BATCH},
+            {"$set": {"key_id": {"$concat": ["$tenant_id", join_key("", ""), unique_key]}}},
+            first_of_tenant(UNIQUE_KEYS, "key_in_use", ("key_id", "_id"), in_use, ["_id"]),
+        ]
         effects = self._effects.with_options(codec_options=TOLERANT)
         with translated():
-            found = effects.find(query, session=transaction.session, hint="by_unique_key").sort("position")
-            return list(found.limit(_BATCH).batch_size(_BATCH + 1))
+            options: dict[str, Any] = {"hint": "by_unique_key", "batchSize": _BATCH + 1}
+            return list(effects.aggregate(pipeline, session=transaction.session, **options))
 
     def _plan(
         self, plan: _Plan, state: KeyState, documents: Sequence[Document], now: datetime, transaction: Transaction
@@ -124,7 +138,7 @@ class StagedCalls(UniqueWrites):
             if fields or task.get("merge"):
                 _plan_announcement(plan, task, now)
         if receiver is not None:
-            plan.keys.append(state.after_write(receiver["event_id"], receiver["event_id"], now))
+            plan.keys.append(KeyWrite(state.key, receiver["event_id"], receiver["event_id"]))
 
     def _expected_tasks(
         self, state: KeyState, documents: Sequence[Document], transaction: Transaction
@@ -149,7 +163,7 @@ class StagedCalls(UniqueWrites):
             task_id = plan.merged[call.task_id]
             keep = _EXPECTED_RECEIPT if task_id == unique_of(call).expected else RUN_TTL
             receipts.append(receipt_document(call, task_id, now, keep))
-        self._set_in(transaction, UNIQUE_KEYS, plan.keys)
+        self._note_writes(plan.keys, now, transaction)
         if writes:
             with translated():
                 self._effects.bulk_write(writes, session=transaction.session)

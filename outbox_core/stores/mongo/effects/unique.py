@@ -31,7 +31,14 @@ from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
 from outbox_core.stores.mongo.effects.chunks import ChunkWrites
-from outbox_core.stores.mongo.effects.unique_keys import RECEIPTS, UNIQUE_KEYS, KeyState, UniqueKeys, stored_receipts
+from outbox_core.stores.mongo.effects.unique_keys import (
+    RECEIPTS,
+    UNIQUE_KEYS,
+    KeyState,
+    KeyWrite,
+    UniqueKeys,
+    stored_receipts,
+)
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 
@@ -59,7 +66,7 @@ class Merging:
     """See `Enqueued.expected`."""
     inserts: dict[str, NewTask] = field(default_factory=dict)
     """The calls that are stored, in the form in which they are."""
-    key_changes: list[Document] = field(default_factory=list)
+    key_writes: list[KeyWrite] = field(default_factory=list)
     task_changes: list[Document] = field(default_factory=list)
 
 
@@ -91,7 +98,7 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
                 merging.merged |= {call.task_id: task_id for call in given}
             elif calls := [call for call in given if task_key(call.tenant_id, call.task_id) not in existing]:
                 _merge_key(merging, states[key], calls, write_id, now)
-        self._set_in(transaction, UNIQUE_KEYS, merging.key_changes)
+        self._note_writes(merging.key_writes, now, transaction)
         self._set_in(transaction, EFFECTS, merging.task_changes)
         self._set_in(transaction, RUNS, launch_results(tasks, merging.merged))
         self._set_in(transaction, RESULTS, _receipts(tasks, merging.merged, now))
@@ -203,7 +210,7 @@ def _merge_key(merging: Merging, state: KeyState, calls: Sequence[NewTask], writ
         merging.task_changes.append(_changes(stored, calls, now))
     merging.merged |= {call.task_id: task_id for call in calls if call.task_id != task_id}
     if not is_staged:
-        merging.key_changes.append(state.after_write(write_id, task_id, now))
+        merging.key_writes.append(KeyWrite(state.key, write_id, task_id))
 
 
 def _takes_all(task: Document, calls: Sequence[NewTask]) -> bool:

@@ -1,19 +1,23 @@
-"""Reading what a unique key holds: its last writes, the tasks that may take its calls, and its staged calls."""
+"""What a unique key holds: its last writes, the tasks that may take its calls, and its staged calls."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.effects.staged import UNMERGED, StagedKey, staged_key, unmerged
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.unique import STARTED
 from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.transitions import own_entry
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.effects.base import first_of_tenant
 from outbox_core.stores.mongo.effects.relatives import RelativeWrites
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
@@ -51,30 +55,49 @@ class KeyState:
     staged_id: str = ""
     """The id of one of its staged calls, if it has any."""
 
-    def after_write(self, write_id: str, task_id: str, now: datetime) -> dict[str, Any]:
-        """Return the key's document after a write whose calls have gone to this task."""
-        receipts = [*self.receipts, [write_id, task_id]][-RECEIPTS:]
-        own = {"_id": join_key(*self.key), "tenant_id": self.key.tenant_id}
-        return {**own, "receipts": receipts, "newest": task_id, "at": now}
+
+class KeyWrite(NamedTuple):
+    """A write whose calls have gone to one task."""
+
+    key: StagedKey
+    write_id: str
+    task_id: str
+
+
+def newest_task(stages: Sequence[Document], fields: Sequence[str]) -> list[dict[str, Any]]:
+    """Return the stages that join the task of a key's last write to the key's document, as `tasks`."""
+    newest = {"$cond": [{"$eq": [{"$type": "$newest"}, "string"]}, "$newest", ""]}
+    return [
+        {"$set": {"effect_id": {"$concat": ["$tenant_id", task_key("", ""), newest]}}},
+        first_of_tenant(EFFECTS, "tasks", ("effect_id", "_id"), stages, fields),
+    ]
 
 
 class UniqueKeys(RelativeWrites):
-    """The reads of unique keys."""
+    """The reads and writes of unique keys."""
+
+    def _note_writes(self, writes: Sequence[KeyWrite], now: datetime, transaction: Transaction) -> None:
+        """Write the keys, which makes the transaction conflict with any other that does."""
+        earlier = {"$cond": [{"$isArray": "$receipts"}, "$receipts", []]}
+        updates = []
+        for key, write_id, task_id in writes:
+            receipts = {"$slice": [{"$concatArrays": [earlier, {"$literal": [[write_id, task_id]]}]}, -RECEIPTS]}
+            fields = {"receipts": receipts, "newest": {"$literal": task_id}, "at": now}
+            own = {"_id": join_key(*key), "tenant_id": key.tenant_id}
+            updates.append(UpdateOne(own, [{"$set": fields}], upsert=True, hint=BY_ID))
+        if updates:
+            with translated():
+                self._in(transaction, UNIQUE_KEYS).bulk_write(updates, session=session_of(transaction))
 
     def _key_states(self, keys: Collection[StagedKey], transaction: Transaction | None) -> dict[StagedKey, KeyState]:
         """Read each key with the task of its last write and its first staged call, in one command."""
         by_id = {join_key(*key): KeyState(key) for key in keys}
-        newest = {"$cond": [{"$eq": [{"$type": "$newest"}, "string"]}, "$newest", ""]}
-        names = {"$literal": [unmerged(state.key.unique_key) for state in by_id.values()]}
-        joined = {
-            "effect_id": {"$concat": ["$tenant_id", task_key("", ""), newest]},
-            "unmerged": {"$arrayElemAt": [names, {"$indexOfArray": [{"$literal": list(by_id)}, "$_id"]}]},
-        }
+        names = {join_key(*key): unmerged(key.unique_key) for key in keys}
         is_staged = {"$match": {"unique_key": {"$gt": ""}, "state": State.BLOCKED.value}}
         pipeline: list[dict[str, Any]] = [
             {"$match": {"_id": {"$in": list(by_id)}, "tenant_id": self._tenants}},
-            {"$set": joined},
-            first_of_tenant(EFFECTS, "tasks", ("effect_id", "_id"), (), TASK_FIELDS),
+            *newest_task((), TASK_FIELDS),
+            {"$set": {"unmerged": own_entry(names)}},
             first_of_tenant(EFFECTS, "staged", ("unmerged", "unique_key"), [is_staged], ["event_id"]),
         ]
         documents = self._in(transaction, UNIQUE_KEYS).with_options(codec_options=TOLERANT)
