@@ -21,6 +21,7 @@ from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.declaring import remove_declared
+from outbox_core.events.staged import relay_tenant
 from outbox_core.events.subscribing import (
     add_subscription,
     check_handler,
@@ -133,6 +134,7 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
         if not allow_unknown_bot:
             load_handlers(outbox)
         check = (lambda _: None) if allow_unknown_bot else partial(_require_bot, outbox)
+        relay_tenant(outbox.tenant(tenant), outbox.runtime)
         added = add_subscription(outbox.tenant(tenant), with_route(sub, outbox.tasks), check)
     stored = added.rule
     state = "matches" if stored.enabled else "is disabled; once enabled, it matches"
@@ -231,6 +233,7 @@ def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     JSON: {"sub_id", "changed": true or false}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
+        relay_tenant(outbox.tenant(tenant), outbox.runtime)
         changed = enable_subscription(outbox.tenant(tenant), sub_id)
     _print_changed(sub_id, "enabled", changed=changed, as_json=as_json)
 

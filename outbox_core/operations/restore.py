@@ -14,6 +14,7 @@ from outbox_core.events.scheduling import fire_schedules
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.tasks.periodic.saving import readable, write
 from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
+from outbox_core.tasks.sending.staged import relay_staged
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -53,6 +54,7 @@ def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, reque
     _fire_task_schedules(store, runtime)
     for tenant in map(store.tenant, writer.tenants()):
         writer.lift_counters(tenant.tenant_id)  # A schedule may have created the tenant.
+        _relay(store, runtime, tenant)
         _drain(tenant, replace(runtime, limits=limits))
         counts["effects"] += writer.quarantine(tenant.tenant_id, request)
         for consumer in tenant.consumers.all():
@@ -69,6 +71,12 @@ def _fire_task_schedules(store: Store, runtime: Runtime) -> None:
         for read in store.task_schedules.due(app, None, store.maintenance.now(), MAX_ENTRIES, ()):
             if (schedule := readable(read)) and schedule.definition.is_local:
                 write(store, runtime, read, replace(schedule, paused="by outbox: the database was restored"))
+
+
+def _relay(store: Store, runtime: Runtime, tenant: TenantStore) -> None:
+    """Complete the tenant's staged work, so that its events are drained and its unique calls are merged."""
+    while staged := tenant.effects.unblock().staged:
+        relay_staged(store, runtime, staged, is_retry=True)
 
 
 def _drain(store: TenantStore, runtime: Runtime) -> None:

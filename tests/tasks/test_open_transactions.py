@@ -434,3 +434,21 @@ def test_the_first_call_of_a_key_becomes_a_task_in_four_commands(site, committed
     before = counting_harness.sent()
     relay_staged(counting_harness.store, counting_harness.runtime(), keys)
     assert counting_harness.sent() - before == 4
+
+
+def test_a_staged_call_is_explained(site, committed, cli):
+    result = committed(site.task(), "a")
+    assert "waits for any worker to relay it" in cli("tasks", "show", result.id)
+
+
+@pytest.mark.promise("O10")
+def test_a_restore_holds_the_tasks_of_staged_work(app, site, begin, cli):
+    task = site.task(**NOW)
+    app.outbox.subscribe("default", "orders", site.task("subscriber", unique_key=None))
+    for number in range(2):
+        with begin() as session, app.outbox.using(session):
+            task.delay("a", number)
+            app.outbox.publish("order")
+    cli("restored", "--why", "a test")
+    failed = [row["bot_id"] for row in site.effects.list() if row["state"] == "failed"]
+    assert sorted(failed) == ["subscriber", "subscriber", "sync"]

@@ -9,6 +9,7 @@ from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
+from outbox_core.effects.staged import staged_key
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import AttemptSummary, EffectSummary, OperatorAction, RunSummary
@@ -37,6 +38,7 @@ _OUTCOMES = {
     "ignored": "dropped: the task raised Ignore",
     "raised": "the task raised an exception that it lists in throws",
     "replaced": "replaced: the last task of its replacement will take over this id",
+    "relayed": "its call was merged into another task, or its event was stored",
     "cancelled": "cancelled by an operator",
     "discarded": "discarded by an operator",
     "rematched": "its event was replayed and matched again",
@@ -81,6 +83,8 @@ _ENDS = {
     "raised": "raised an expected exception",
     "drop": "dropped",
 }
+
+STAGED_WAIT = "its transaction has committed, and it waits for any worker to relay it"
 
 
 def describe_effect(document: Mapping[str, Any], now: datetime, waits: Iterable[str] = ()) -> EffectSummary:
@@ -178,9 +182,7 @@ def _status_text(  # noqa: PLR0911 - one return per state
         case State.PAUSED:
             return "paused" + _because(waits or ["no pause is active, so the next sweep will resume it"])
         case State.BLOCKED:
-            return f"waiting for ordering key {stored_text(document, 'ordering_key').partition('|')[2]!r}" + _because(
-                waits
-            )
+            return _blocked_text(document, waits)
         case State.PENDING:
             if due is None:
                 return "it has no due time; the next sweep will dead-letter it"
@@ -223,6 +225,13 @@ def _retry_reason(error: str, error_class: str) -> str:
         return ""
     reasons = {"RetryLater": "its bot requested a retry", "Unknown": "the worker had no handler for it"}
     return f"; {reasons.get(error_class, 'last error')}: {error}"
+
+
+def _blocked_text(document: Mapping[str, Any], waits: Sequence[str]) -> str:
+    if staged_key(document):
+        return STAGED_WAIT
+    key = stored_text(document, "ordering_key").partition("|")[2]
+    return f"waiting for ordering key {key!r}" + _because(waits)
 
 
 def _because(waits: Sequence[str]) -> str:

@@ -13,8 +13,9 @@ from outbox_core.effects.limits import TENANT_LIMIT
 from outbox_core.effects.model import subscription_of
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import capacity_of
+from outbox_core.effects.staged import staged_key
 from outbox_core.effects.states import State
-from outbox_core.operations.explain.history import moment, span
+from outbox_core.operations.explain.history import STAGED_WAIT, moment, span
 from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import task_state
@@ -46,7 +47,9 @@ def obstacles(context: ExplainContext, effect: Mapping[str, Any]) -> list[str]:
     if state not in (State.PENDING, State.PAUSED, State.BLOCKED):
         return []
     found = list(_pauses(context, effect))
-    if state == State.BLOCKED:
+    if staged_key(effect):
+        found.append(STAGED_WAIT)
+    elif state == State.BLOCKED:
         found.append(_ordering(context, effect))
     due = effect.get("not_before")
     is_due = state == State.PENDING and isinstance(due, datetime) and due <= context.now
