@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import OWN_TASKS
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.chords import ChordStarted, Member, MemberAdded, Part, failed_parts, stored_members
+from outbox_core.effects.chords import END, ChordStarted, Member, MemberAdded, Part, failed_parts, stored_members
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask, Origin
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, RAISED, DropReason
@@ -69,6 +70,8 @@ def calls_after_outcome(
 
 def failing_after_run(entropy: Entropy, effect: Effect, error: str) -> list[NewTask]:
     """Return the call that runs the error links, and fails the later steps, of a task that fails after its run."""
+    if effect.call is not None and effect.bot_id == END:
+        return _failing_body(entropy, effect, effect.call.message, error)
     if effect.call is None or OWN_TASKS.match(effect.bot_id):
         return []
     own = NewTask(
@@ -82,6 +85,16 @@ def failing_after_run(entropy: Entropy, effect: Effect, error: str) -> list[NewT
         return [own.failing_canvas(entropy.token(), error)]
     except (TypeError, ValueError):  # A damaged message names no other task.
         return []
+
+
+def _failing_body(entropy: Entropy, end: Effect, message: str, error: str) -> list[NewTask]:
+    """Return the call that fails a chord's body, which the chord's end could not store."""
+    fields = json.loads(message)
+    chord_id, succeeded, *earlier_error = fields["args"]
+    if earlier_error or not succeeded:
+        return []
+    failing = plain_message(chord_id, succeeded, error, headers=fields)
+    return [NewTask(tenant_id=end.tenant_id, task_id=entropy.token(), bot_id=END, message=failing, queue=end.queue)]
 
 
 def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence[NewTask]) -> list[NewTask]:

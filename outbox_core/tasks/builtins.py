@@ -164,8 +164,8 @@ def _check_chord(self: _OwnTask, chord_id: str) -> None:
         close_abandoned(run.store, head)
 
 
-def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa: FBT001 - a task's argument
-    """Call the body or its error links, with this task's outcome."""
+def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = "") -> None:  # noqa: FBT001 - a task's argument
+    """Call the body or its error links, with this task's outcome. After a `refusal` to store the body, it fails."""
     run = self.attempt.run
     chord = run.store.effects.chord(chord_id)
     if chord is None:
@@ -184,7 +184,10 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
     stored = decode_message(chord.body, self.app, self.app.conf.task_serializer)
     body = signature(stored["args"][0], app=self.app)
     keep = RUN_TTL
-    if body.task == RESUME:
+    if refusal and body.task != RESUME:
+        with as_last_member(self.attempt, chord, stored) as headers:
+            _fail_body(self, body, ChordError(refusal), headers)
+    elif body.task == RESUME:
         outcome = _results(self.app, chord, chord.shape) if failed is None else _cause(self.app, failed)
         keep = DONE_TTL if end_call(self.app, run, body, chord_id, outcome) else RUN_TTL
     elif failed is not None and (head.failed or replaces_stopped_task(run.store, body)):  # No error links are due.

@@ -140,6 +140,15 @@ def test_a_task_still_fails_if_the_call_that_reports_its_failure_is_refused_too(
     assert flows.ran("value") == ["refused"]
 
 
+def test_a_chord_whose_body_is_refused_fails(app, mongo_harness):
+    flows = Flows(app)
+    result = chord([flows.value.si(1)], flows.total.s().on_error(flows.errback.s())).delay()
+    with mongo_harness.rows_must({"bot_id": {"$ne": "total"}}):
+        flows.work()
+    assert "Document failed validation" in str(result.result)
+    assert (result.state, flows.ran("errback"), flows.unfinished()) == ("FAILURE", [result.id], {"failed": 1})
+
+
 def test_a_result_that_makes_its_document_too_large_fails_its_task(app, mongo_harness):
     app.conf.result_backend = "outbox"
     flows = Flows(app)
