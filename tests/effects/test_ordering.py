@@ -6,6 +6,8 @@ from datetime import timedelta
 import pytest
 
 from outbox_core import DefinitiveError, InvalidInputError
+from outbox_core.effects.flow import OrderingKey
+from outbox_core.effects.model import NewTask
 from tests.effects.world import World, first_letter
 
 pytestmark = pytest.mark.promise("F03")
@@ -152,3 +154,21 @@ def test_an_invalid_key_is_refused_at_the_call(echo, kit):
     with pytest.raises(InvalidInputError, match="ordering key must be"):
         (echo.s() | echo.s().set(ordering_key=1.5)).delay()
     assert kit.effects() == []
+
+
+@pytest.mark.promise("E58")
+@pytest.mark.parametrize("position", [0, 1])
+def test_a_locked_call_holds_up_no_other_key(harness, position):
+    effects = harness.acme.effects
+    names = ["first", "second", "other"]
+    keys = [OrderingKey("locked"), OrderingKey("locked"), OrderingKey("free")]
+    calls = zip(names, keys, strict=True)
+    effects.enqueue([NewTask(tenant_id="acme", task_id=name, bot_id="b", message="{}", key=key) for name, key in calls])
+    with harness.acme.transactions.begin() as holder:
+        locked = {"_id": f"acme|#task|{names[position]}"}
+        holder.database["trigger_effects"].update_one(locked, {"$set": {"held": True}}, session=holder.session)
+        effects.unblock()
+        assert harness.row("acme|#task|other")["state"] == "pending"
+    effects.unblock()
+    assert [harness.row(f"acme|#task|{name}")["state"] for name in names] == ["pending", "blocked", "pending"]
+    assert harness.store.maintenance.tenants_to_unblock() == []

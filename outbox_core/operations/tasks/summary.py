@@ -122,12 +122,14 @@ def task_metrics(store: MetricsStore) -> TaskMetrics:
     runs: dict[Series, Runs] = defaultdict(Runs)
     for series, label in _labels(totals).items():
         runs[label].add(totals[series])
-    counts = _by_series(store.task_counts(None, EXPORT_BUDGET).counts)
+    found = store.task_counts(None, EXPORT_BUDGET)
+    counts = _by_series(found.counts)
     largest = sorted(counts, key=lambda series: (-counts[series].total(), series))
     stored: dict[Series, Counter[str]] = defaultdict(Counter)
     for series, label in _labels(dict.fromkeys([*largest, *runs])).items():
         stored[label].update(counts.get(series, {}))
-    return TaskMetrics(dict(stored), dict(runs))
+    is_exact = found.complete and all(one.exact for one in found.counts)
+    return TaskMetrics(dict(stored), dict(runs), exact=is_exact)
 
 
 def _labels(ordered: Iterable[Series]) -> dict[Series, Series]:

@@ -25,6 +25,7 @@ from outbox_core.stores.mongo.errors import (
     DRIVER_ERRORS,
     RunAgainError,
     as_outbox_error,
+    has_timed_out,
     is_contention,
     is_too_large_for_cache,
     translated,
@@ -191,7 +192,7 @@ def blocked_as_contention() -> Iterator[None]:
         with pymongo.timeout(BLOCKED_WRITE_TIME.total_seconds()):
             yield
     except TransientError as error:
-        if getattr(error.__cause__, "timeout", False) and not isinstance(error, UnreachableError):
+        if has_timed_out(error) and not isinstance(error, UnreachableError):
             raise ContentionError(f"another transaction may have locked a key: {error}") from error
         raise
 

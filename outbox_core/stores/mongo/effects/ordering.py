@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter, defaultdict
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pymongo import UpdateMany, UpdateOne
@@ -20,6 +20,7 @@ from outbox_core.effects.model import DueEffect, Unblocked
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.staged import StagedKey, is_staging_key, staged_key
 from outbox_core.effects.states import JOIN_CLAIM, UNBLOCK, State
+from outbox_core.errors import TransientError
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.effects import EFFECTS, decode_effect
 from outbox_core.stores.codec.staged import next_positions, staged_filter
@@ -27,8 +28,9 @@ from outbox_core.stores.codec.transitions import DUE, NOW, edge_filter, edge_upd
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections, first_of_tenant
-from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.errors import has_timed_out, translated
 from outbox_core.stores.mongo.inserts import upserted, write_unless_duplicate
+from outbox_core.stores.mongo.locks import LOCK_WAIT_S, time_limit
 from outbox_core.stores.mongo.transactions import blocked_as_contention, session_of, take_snapshot
 
 if TYPE_CHECKING:
@@ -57,16 +59,44 @@ class Ordering(EffectCollections):
     def unblock(
         self, effect_ids: Collection[str] = (), announce: Callable[[DueEffect], object] = lambda _: None
     ) -> Unblocked:
+        try:
+            return self._unblock(effect_ids, announce, check_all=False)
+        except TransientError as error:
+            if not has_timed_out(error):
+                raise
+        return self._unblock(effect_ids, announce, check_all=True)
+
+    def _unblock(
+        self, effect_ids: Collection[str], announce: Callable[[DueEffect], object], *, check_all: bool
+    ) -> Unblocked:
+        """Only unique tasks are checked for locks, until a write has waited for too long."""
         named = {"_id": {"$in": list(effect_ids)}} if effect_ids else {}
         # The session keeps each read at least as recent as the first, across a failover.
         with translated(), self._database.client.start_session(causal_consistency=True) as session:
             changed, staged = self._changed(named, session)
             heads = self._next_of_free_keys(changed, session)
-        locked = self._locked(one for one in heads if not staged_key(one))
-        waiting = [one for one in heads if one["_id"] in locked or staged_key(one)]
-        postponed = list(map(_key_of, waiting))  # Their flags stay for the next check.
-        staged.update(filter(None, map(staged_key, waiting)))
+        behind_staged = {_key_of(one) for one in heads if staged_key(one)}
+        staged.update(filter(None, map(staged_key, heads)))
+        heads = [one for one in heads if _key_of(one) not in behind_staged]
+        checked = [{**one, "unique_key": True} for one in (*heads, *changed)] if check_all else heads
+        locked = self._locked(checked)
+        # The flags of these keys stay for the next check.
+        postponed = behind_staged | {_key_of(one) for one in heads if one["_id"] in locked}
         heads = [one for one in heads if _key_of(one) not in postponed]
+        flagged = [one for one in changed if _key_of(one) not in postponed and one["_id"] not in locked]
+        with nullcontext() if check_all else time_limit(LOCK_WAIT_S):
+            pending = self._pass_keys(heads, flagged, announce)
+        has_more = len(changed) == self._limits.command_rows and not postponed
+        more = [self._tenant, *self._others] if has_more else []
+        return Unblocked(frozenset(one.queue for one in pending), more, sorted(staged))
+
+    def _pass_keys(
+        self,
+        heads: Sequence[Mapping[str, Any]],
+        flagged: Sequence[Mapping[str, Any]],
+        announce: Callable[[DueEffect], object],
+    ) -> list[DueEffect]:
+        """Give each head its key, and then clear the flags. Returns the heads that have become pending."""
         update = edge_update(UNBLOCK, TransitionValues())
         writes = [UpdateOne(edge_filter(UNBLOCK, one["tenant_id"], [one["_id"]]), update, hint=_BY_ID) for one in heads]
         held = write_unless_duplicate(self._effects, writes)
@@ -74,10 +104,8 @@ class Ordering(EffectCollections):
         for one in pending:
             announce(one)
         cleared = {one.effect_id for one in pending}
-        self._clear_flags([one for one in changed if _key_of(one) not in postponed and str(one["_id"]) not in cleared])
-        has_more = len(changed) == self._limits.command_rows and not postponed
-        more = [self._tenant, *self._others] if has_more else []
-        return Unblocked(frozenset(one.queue for one in pending), more, sorted(staged))
+        self._clear_flags([one for one in flagged if str(one["_id"]) not in cleared])
+        return pending
 
     def _changed(self, named: Mapping[str, Any], session: ClientSession) -> tuple[list[Any], set[StagedKey]]:
         """Return the effects whose keys must be checked, and the staged work among those with the flag.
