@@ -140,7 +140,7 @@ class Faults:
             first = caller.call("download")
             second = caller.call("follow-on", after=first.label)
             follow_on = tasks.consume.s(second.label) if number % 2 else tasks.consume.si("", second.label)
-            chain = tasks.download.si(first.label, ends_at) | follow_on
+            chain = tasks.download.si(first.label, ends_at).set(queue=SECOND_QUEUE) | follow_on.set(queue=SECOND_QUEUE)
             caller.send(Request(chain.apply_async, [first, second]))
         self._await_work(fault, _FINISHES_WITHIN_S)
 
@@ -150,7 +150,7 @@ class Faults:
         data = "x" * environment.sizes.argument_bytes
         for number in range(environment.sizes.large_arguments):
             call = caller.call("upload")
-            signature = environment.tasks.consume.si(data, call.label).set(queue="celery")
+            signature = environment.tasks.consume.si(data, call.label)
             send = caller.commit if number % 2 else caller.send
             send(Request(signature.apply_async, [call]))
         self._await_work(fault, _FINISHES_WITHIN_S)
