@@ -492,7 +492,7 @@ class Enqueued:
     merged: Mapping[str, str] = field(default_factory=dict)
     claimed: Sequence[Effect] = ()
     expected: Mapping[str, str] = field(default_factory=dict)
-    """The part of `merged` for staged calls, which need their task to be still waiting after the commit."""
+    """The part of `merged` for staged calls. They are merged only after the commit, perhaps into another task."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

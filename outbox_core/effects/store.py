@@ -99,14 +99,13 @@ class EffectWriter(Protocol):
         `in_application` means that the application decides how long the transaction lasts, so it locks no ordering key.
         """
 
-    def merge_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> MergedCalls:
+    def merge_staged(
+        self, keys: Collection[StagedKey], transaction: Transaction, *, wakes: bool = False
+    ) -> MergedCalls:
         """Merge the first staged calls of these unique keys into their tasks, or make them tasks, in their order.
 
-        Raises ContentionError as `enqueue` does.
+        With `wakes`, change streams announce the new tasks. Raises ContentionError as `enqueue` does.
         """
-
-    def still_waiting(self, task_ids: Collection[str]) -> Collection[str]:
-        """Return those of the tasks that have not started, including any that was stopped before it could."""
 
     def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
         """Mark unfinished tasks, and those that a canvas continues, as revoked.

@@ -32,8 +32,9 @@ from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction, store_events
 from outbox_core.tasks import framework
 from outbox_core.tasks.running.stopping import revoke_tasks
+from outbox_core.tasks.sending.staged import confirm_results
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
-from outbox_core.tasks.sending.unique import confirm_results, resolve_results
+from outbox_core.tasks.sending.unique import resolve_results
 from outbox_core.tasks.sql.event_rows import text_of_events
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import encode_calls, encode_event, is_sql_session, texts_about, texts_of_keys
@@ -181,8 +182,9 @@ def enqueue_tasks(
     tenant = store.tenant(tenant_ids[0])
     effects = tenant.effects if len(tenant_ids) == 1 else store.group(tenant_ids).effects
     if within is None:
-        enqueue = _enqueue_unique if any(task.unique for task in tasks) else _enqueue_with_retries
-        return enqueue(tenant, effects, runtime, tasks)
+        if any(task.unique for task in tasks):
+            return _enqueue_unique(store, effects, runtime, tasks)
+        return _enqueue_with_retries(tenant, effects, runtime, tasks)
     if isinstance(within, OutboxTransaction):
         stored = effects.enqueue(tasks, within.transaction, in_application=True)
         within.on_commit(partial(hint_tasks, runtime.hints, tasks, stored.at))
@@ -194,10 +196,16 @@ def enqueue_tasks(
         hint_when(runtime.hints, transaction.has_ended, partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, lambda: not transaction.has_ended())
         on_commit = partial(_after_commit, transaction)
-    results = resolve_results(tasks, stored.merged)
-    if expecting := {call_id: results[call_id] for call_id in stored.expected if call_id in results}:
-        on_commit(partial(confirm_results, store, effects, expecting))
+    if confirm := _resolve(store, runtime, tasks, stored):
+        on_commit(confirm)
     return stored.duplicates
+
+
+def _resolve(store: Store, runtime: Runtime, tasks: Sequence[NewTask], stored: Enqueued) -> Callable[[], None] | None:
+    """Give the results their ids. Returns what must be called after the commit, if any id is only expected."""
+    results = resolve_results(tasks, stored.merged)
+    expecting = [task for task in tasks if task.task_id in stored.expected and task.task_id in results]
+    return partial(confirm_results, store, runtime, expecting, results) if expecting else None
 
 
 def _after_commit(transaction: CallersTransaction, callback: Callable[[], None]) -> None:
@@ -209,9 +217,10 @@ def _is_current(transaction: Callable[[], object]) -> bool:
 
 
 def _enqueue_unique(
-    tenant: TenantStore, effects: EffectWriter, runtime: Runtime, tasks: Sequence[NewTask]
+    store: Store, effects: EffectWriter, runtime: Runtime, tasks: Sequence[NewTask]
 ) -> frozenset[str] | None:
     """Store the calls in a transaction of their own. The store recognizes one that is repeated."""
+    tenant = store.tenant(tasks[0].tenant_id)
     tries = 0
     is_new = len(tasks) == 1 and not tasks[0].may_exist
     merged: Enqueued | None = None
@@ -235,7 +244,8 @@ def _enqueue_unique(
         return stored
 
     stored = merge_at_once() or retry_transaction(tenant, runtime, write)
-    resolve_results(tasks, stored.merged)
+    if confirm := _resolve(store, runtime, tasks, stored):
+        confirm()
     hint_tasks(runtime.hints, tasks, stored.at)
     return None if tries > 1 and stored.duplicates else stored.duplicates
 

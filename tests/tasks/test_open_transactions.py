@@ -28,6 +28,12 @@ NOW = {"debounce": 0}
 """The last call's arguments win, and nothing waits."""
 
 
+@pytest.fixture
+def senders_die(monkeypatch):
+    """Each sender dies just after its commit, so that only a worker merges its calls."""
+    monkeypatch.setattr("outbox_core.tasks.api.confirm_results", lambda *_: None)
+
+
 def one_key(*_args):
     return "shared"
 
@@ -223,6 +229,7 @@ def test_a_result_never_comes_from_a_run_that_began_before_the_commit(site, begi
     assert (first.get(1), second.get(1)) == (1, 2)
 
 
+@pytest.mark.usefixtures("senders_die")
 def test_a_debounce_counts_from_the_last_call_and_up_to_its_maximum(site, committed, mongo_harness):
     task = site.task(debounce="10m", debounce_max="15m")
     first = committed(task, "a", 1)
@@ -266,15 +273,37 @@ def test_stopping_a_task_stops_the_calls_that_have_got_its_id(site, committed, s
     assert site.runs == [("a", 3)]
 
 
-def test_a_call_runs_if_its_transaction_has_revoked_the_waiting_task_before(site, begin):
+def test_a_call_runs_if_the_task_that_it_has_found_is_revoked_before_the_commit(site, begin):
     task = site.task(**NOW)
     first = task.delay("a", 1)
     with begin() as session:
-        task.apply_async(("takes the snapshot", 0), session=session)
+        second = task.apply_async(("a", 2), session=session)
         site.outbox.revoke(first.id)
+        third = task.apply_async(("a", 3), session=session)
+    site.work()
+    assert [(one.duplicate, one.get(1)) for one in (second, third)] == [(False, 3), (True, 3)]
+
+
+def test_a_call_is_not_dropped_for_a_task_that_has_finished_since_the_snapshot(site, begin):
+    task = site.task(unique_until="finished")
+    task.delay("a", 1)
+    (running,) = site.claim().effects
+    with begin() as session:
+        task.apply_async(("takes the snapshot", 0), session=session)
+        site.outbox.store.database["trigger_effects"].update_one(
+            {"_id": running.effect_id}, {"$set": {"state": "done"}}
+        )
         second = task.apply_async(("a", 2), session=session)
     site.work()
     assert (second.duplicate, second.get(1)) == (False, 2)
+
+
+def test_a_task_has_taken_a_call_when_the_commit_returns(site, committed):
+    task = site.task(**NOW)
+    task.delay("a", "draft")
+    result = committed(task, "a", "final")
+    (claimed,) = site.claim().effects
+    assert (claimed.event_id, "final" in claimed.call.message) == (result.id, True)
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
@@ -311,6 +340,7 @@ def test_a_transactional_task_locks_no_key_and_conflicts_with_no_call(app, site)
     assert site.row(result.parent)["claims"] == 1
 
 
+@pytest.mark.usefixtures("senders_die")
 def test_a_damaged_staged_call_is_a_task_of_its_own(site, committed, mongo_harness):
     task = site.task()
     task.delay("a", 1)
@@ -322,6 +352,7 @@ def test_a_damaged_staged_call_is_a_task_of_its_own(site, committed, mongo_harne
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("senders_die")
 def test_a_backlog_of_staged_calls_hides_no_ordered_call(app, site, begin):
     staged, ordered = site.task("staged", **NOW), site.task("ordered", unique_key=None, ordering_key=one_key)
     with begin() as session, app.outbox.batch(session):
@@ -337,6 +368,7 @@ def test_a_backlog_of_staged_calls_hides_no_ordered_call(app, site, begin):
 
 
 @pytest.mark.parametrize("when", When)
+@pytest.mark.usefixtures("senders_die")
 def test_a_merge_that_dies_at_any_call_leaves_one_run(app, site, committed, when):
     task = site.task(**NOW)
     for number in count(1):
@@ -402,6 +434,7 @@ def test_nothing_is_staged_while_a_worker_of_an_earlier_release_is_alive(
 
 
 @pytest.mark.parametrize("has_key", [False, True])
+@pytest.mark.usefixtures("senders_die")
 def test_a_call_reads_neither_its_keys_staged_calls_nor_another_keys(
     app, site, begin, committed, mongo_harness, has_key
 ):

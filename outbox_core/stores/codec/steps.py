@@ -29,6 +29,11 @@ WOKEN = "woken"
 """The field that a delivery changes if it makes the task due. Workers watch it, and read the queue from its value."""
 
 
+def woken_value(count: int, queue: str) -> str:
+    """Return a value of WOKEN. `count` tells it from the task's earlier ones."""
+    return f"{count}|{queue}"
+
+
 @cache
 def _adapter() -> TypeAdapter[Workflow]:
     return TypeAdapter(Workflow)
@@ -84,7 +89,7 @@ def delivery_update(queue: str, received: int, position: int, item: StoredStep |
         **large,
         "received": received + 1,
         "not_before": {"$cond": [waits, {"$min": ["$not_before", "$$NOW"]}, "$not_before"]},
-        WOKEN: {"$cond": [waits, {"$literal": f"{received + 1}|{queue}"}, f"${WOKEN}"]},
+        WOKEN: {"$cond": [waits, {"$literal": woken_value(received + 1, queue)}, f"${WOKEN}"]},
     }
     if isinstance(item, StoredStep) and item.is_progress:
         fields["retries_base"] = {"$cond": ["$retries", "$retries", "$$REMOVE"]}

@@ -127,6 +127,15 @@ def _blocking_sessions(database: Database[dict[str, Any]], collection: str) -> I
                 yield Binary.from_uuid(UUID(found[1]))
 
 
+def open_transactions(database: Database[dict[str, Any]], for_s: float) -> frozenset[str]:
+    """Identify the cluster's transactions that have been open for this long. Returns none if the user may not ask."""
+    try:
+        operations = _operations(database, {"transaction.timeOpenMicros": {"$gte": for_s * 1e6}})
+    except OperationFailure:
+        return frozenset()
+    return frozenset(f"{one.get('lsid')} {one['transaction'].get('startWallClockTime')}" for one in operations)
+
+
 def read_phase(database: Database[dict[str, Any]], collection: str) -> Phase:
     """Return what a build is doing, as far as the user may see."""
     try:

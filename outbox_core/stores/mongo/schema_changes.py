@@ -37,6 +37,7 @@ LONGEST_PAUSE_S = 8.0
 
 REPORT_INTERVAL_S = 10.0
 _CHECK_INTERVAL_S = 0.2
+_FIRST_LOCK_WAIT_S = 0.25
 
 _BUILD_LOCK_WAIT_S = 0.01
 _CLEARING_S = 1.5
@@ -196,14 +197,28 @@ class SchemaChanges:
         self._briefly(collection, self._lock_check(collection), harmless=_LOCK_CHECK_RESULTS)
 
     def _briefly(self, collection: str, command: Callable[[], object], harmless: Container[int] = ()) -> None:
-        """Repeat a command until it gets its lock within LOCK_WAIT_S."""
+        """Repeat a command until it gets its lock within LOCK_WAIT_S.
+
+        MongoDB aborts the transactions that meet a request. So the first is short, and none is made while it would
+        wait for the same transactions again.
+        """
+        wait_s = _FIRST_LOCK_WAIT_S
         pause_s = FIRST_PAUSE_S
-        while not _has_run(command, harmless, LOCK_WAIT_S):
+        while not _has_run(command, harmless, wait_s):
             self.database.command("ping")  # The time may have run out because no server answers.
-            if pause_s > FIRST_PAUSE_S and self.is_report_due("lock"):
-                _log.info("waiting for an open transaction on %s to end%s", collection, self._outages())
+            suspects = index_builds.open_transactions(self.database, wait_s)
             self._pause(pause_s)
+            while suspects and suspects <= index_builds.open_transactions(self.database, wait_s):
+                self._report_wait(collection)
+                self._pause(FIRST_PAUSE_S)
+            if pause_s > FIRST_PAUSE_S:
+                self._report_wait(collection)
+            wait_s = min(4 * wait_s, LOCK_WAIT_S)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+
+    def _report_wait(self, collection: str) -> None:
+        if self.is_report_due("lock"):
+            _log.info("waiting for an open transaction on %s to end%s", collection, self._outages())
 
     def _pause(self, seconds: float) -> None:
         until = _clock.monotonic() + seconds

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.effects.hints import hint_due, hint_tasks, hint_unblock, unblock
 from outbox_core.effects.staged import StagedKey
 from outbox_core.effects.unique import unique_of
-from outbox_core.errors import OutboxError
+from outbox_core.errors import ContentionError, OutboxError
 from outbox_core.events.staged import EventRelay
-from outbox_core.tasks.sql.merged import copying_results
+from outbox_core.tasks.sql.merged import copying_results, merged_into
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
+    from outbox_core.effects.model import NewTask
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
 _log = logging.getLogger("outbox.relay")
+
+_CONFLICT_WAIT_S = 0.02
 
 
 def relay_staged(
@@ -35,10 +40,11 @@ def relay_staged(
     return more
 
 
-def _merge_calls(store: Store, runtime: Runtime, keys: Sequence[StagedKey]) -> set[StagedKey]:
-    effects = store.group(sorted({key.tenant_id for key in keys})).effects
-    with store.tenant(keys[0].tenant_id).transactions.begin() as transaction:
-        done = effects.merge_staged(keys, transaction)
+def _merge_calls(store: Store, runtime: Runtime, keys: Collection[StagedKey], *, wakes: bool = False) -> set[StagedKey]:
+    tenant_ids = sorted({key.tenant_id for key in keys})
+    effects = store.group(tenant_ids).effects
+    with store.tenant(tenant_ids[0]).transactions.begin() as transaction:
+        done = effects.merge_staged(keys, transaction, wakes=wakes)
         # The sender of such a call waits for the result under the call's own id.
         unexpected = [call for call in done.calls if unique_of(call).expected != done.merged[call.task_id]]
         if copying := copying_results(unexpected, done.merged):
@@ -49,6 +55,27 @@ def _merge_calls(store: Store, runtime: Runtime, keys: Sequence[StagedKey]) -> s
     for tenant_id in sorted(done.ordered_tenants):
         hint_unblock(runtime.hints, tenant_id)
     return set() if done.is_complete else set(keys)
+
+
+def confirm_results(store: Store, runtime: Runtime, calls: Sequence[NewTask], results: Mapping[str, Any]) -> None:
+    """Merge committed calls whose results have got another task's id, and correct those whose task has started.
+
+    The sender does this itself, because it could not learn later what a worker has decided. Never raises a store error.
+    """
+    deadline = runtime.clock.monotonic() + BLOCKED_WRITE_TIME.total_seconds()
+    undecided = {call.task_id: StagedKey(call.tenant_id, unique_of(call).key) for call in calls}
+    with suppress(OutboxError):  # The transaction has committed, and a worker will merge its calls.
+        while undecided and runtime.clock.monotonic() < deadline:
+            try:
+                is_complete = not _merge_calls(store, runtime, set(undecided.values()), wakes=True)
+            except ContentionError:  # Another process is probably merging these calls too.
+                is_complete = False
+                runtime.clock.sleep(_CONFLICT_WAIT_S * runtime.entropy.jitter())
+            merged = merged_into(store.results, list(undecided), None)
+            for call_id in list(undecided if is_complete else merged):
+                del undecided[call_id]
+                results[call_id].id = merged[call_id].task_id if call_id in merged else call_id
+                results[call_id].duplicate = call_id in merged
 
 
 def unblock_and_relay(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import cache
@@ -16,16 +15,13 @@ from outbox_core.common.ids import as_id
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import require_synchronous
 from outbox_core.effects.model import Unique
-from outbox_core.errors import InvalidInputError, OutboxError
-from outbox_core.tasks.sql.merged import merged_into
+from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from outbox_core.effects.flow import OrderingKey
     from outbox_core.effects.model import NewTask
-    from outbox_core.effects.store import EffectWriter
-    from outbox_core.store import Store
 
 UNIQUE_OPTIONS = ("unique_key", "unique_until", "debounce", "debounce_max")
 
@@ -148,18 +144,3 @@ def resolve_results(tasks: Iterable[NewTask], merged: Mapping[str, str]) -> dict
             result.duplicate = result.id != task.task_id
             results[task.task_id] = result
     return results
-
-
-def confirm_results(store: Store, effects: EffectWriter, results: Mapping[str, Any]) -> None:
-    """After the commit of staged calls, give a result its call's own id if its task has started without the call.
-
-    So a result never comes from a run that began before the commit.
-    """
-    with suppress(OutboxError):  # The transaction has committed, and its calls will run.
-        waiting = effects.still_waiting({result.id for result in results.values()})
-        started = [call_id for call_id, result in results.items() if result.id not in waiting]
-        merged = merged_into(store.results, started, None)
-        for call_id in started:
-            result = results[call_id]
-            result.id = merged[call_id].task_id if call_id in merged else call_id
-            result.duplicate = True if call_id in merged else None

@@ -216,7 +216,6 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.merge_staged([StagedKey("other", "k")], t).due),
         [],
     ),
-    "effects.still_waiting": (lambda acme, _: acme.effects.still_waiting(["t"]), set()),
     "progress.load": (lambda acme, _: acme.progress.load().seq, 0),
     "progress.commit": (_commit_others, False),
     "progress.journal": (lambda acme, _: list(acme.progress.journal(0, 9, 9)), []),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -13,14 +13,14 @@ from pymongo import UpdateMany, UpdateOne
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.ending import was_stopped
 from outbox_core.effects.model import DueEffect, MergedCalls
 from outbox_core.effects.staged import StagedKey, is_staging_key, staged_key, unmerged
 from outbox_core.effects.states import RELAY_STAGED, State
 from outbox_core.effects.unique import merged_fields, unique_of, waits
-from outbox_core.stores.codec.effects import EFFECTS, RUNS
+from outbox_core.stores.codec.effects import RUNS
 from outbox_core.stores.codec.results import RESULTS
 from outbox_core.stores.codec.staged import decode_staged_call, relayed_update, unstage_update
+from outbox_core.stores.codec.steps import WOKEN, woken_value
 from outbox_core.stores.codec.transitions import NOW, edge_filter
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.effects.base import first_of_tenant
@@ -57,6 +57,7 @@ class _Merge(NamedTuple):
 class _Plan:
     """What one transaction writes."""
 
+    wakes: bool
     keys: list[KeyWrite] = field(default_factory=list)
     tasks: list[UpdateOne] = field(default_factory=list)
     due: list[DueEffect] = field(default_factory=list)
@@ -69,14 +70,16 @@ class _Plan:
 class StagedCalls(UniqueWrites):
     """The methods of `EffectWriter` for staged calls."""
 
-    def merge_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> MergedCalls:
+    def merge_staged(
+        self, keys: Collection[StagedKey], transaction: Transaction, *, wakes: bool = False
+    ) -> MergedCalls:
         found = self._read_staged(keys, transaction)
         by_key: dict[StagedKey, list[Document]] = defaultdict(list)
         for document in found:
             if key := staged_key(document):
                 by_key[key].append(document)
         now = self._now()
-        plan = _Plan()
+        plan = _Plan(wakes)
         with_tasks = [key for key, documents in by_key.items() if documents[0]["key_in_use"]]
         states = self._key_states(with_tasks, transaction) if with_tasks else {}
         for key, documents in by_key.items():
@@ -114,13 +117,11 @@ class StagedCalls(UniqueWrites):
         self, plan: _Plan, state: KeyState, documents: Sequence[Document], now: datetime, transaction: Transaction
     ) -> None:
         """Apply the calls in order. One that no task takes becomes the task for those that follow."""
-        expected = self._expected_tasks(state, documents, transaction)
-        unfinished = [task for task in expected.values() if self._takes_calls(task, transaction)]
-        tasks = [dict(task) for task in (*state.tasks, *unfinished)]
+        tasks = [dict(task) for task in (*state.tasks, *self._expected_tasks(state, documents, transaction))]
         changes: dict[str, dict[str, Any]] = defaultdict(dict)
         receiver = None
         for document in documents:
-            merge = _merge_of(document, tasks, expected)
+            merge = _merge_of(document, tasks)
             if merge is None:
                 receiver = dict(document)
                 tasks.insert(0, receiver)
@@ -142,13 +143,13 @@ class StagedCalls(UniqueWrites):
 
     def _expected_tasks(
         self, state: KeyState, documents: Sequence[Document], transaction: Transaction
-    ) -> dict[str, Document]:
-        """Read the tasks whose ids the senders have got, unless they are known already."""
+    ) -> list[Document]:
+        """Read the unfinished tasks that the senders have found, unless they are known already."""
         known = {task["event_id"] for task in (*state.tasks, *documents)}
         expected = {_expected_id(document) for document in documents} - known - {""}
         ids = [task_key(state.key.tenant_id, task_id) for task_id in sorted(expected)]
         found = self._read(self._with_ids(ids), TASK_FIELDS, transaction) if ids else ()
-        return {task["event_id"]: task for task in found}
+        return [task for task in found if self._takes_calls(task, transaction)]
 
     def _write_plan(self, plan: _Plan, now: datetime, transaction: Transaction) -> None:
         """A new task writes its key, so that it conflicts with any other transaction that adds one."""
@@ -170,41 +171,30 @@ class StagedCalls(UniqueWrites):
         self._set_in(transaction, RUNS, launch_results(plan.calls, plan.merged))
         self._set_in(transaction, RESULTS, receipts)
 
-    def still_waiting(self, task_ids: Collection[str]) -> Collection[str]:
-        ids = [task_key(tenant_id, task_id) for tenant_id in (self._tenant, *self._others) for task_id in task_ids]
-        fields = [name for name in TASK_FIELDS if name != "message"]
-        found = self._find(EFFECTS, self._with_ids(ids), fields, hint=BY_ID, batch_size=len(ids) + 1)
-        return {task["event_id"] for task in found if waits(task) or _was_stopped_early(task)}
 
+def _merge_of(document: Document, tasks: Sequence[dict[str, Any]]) -> _Merge | None:
+    """Return how a staged call is merged, or None if it must be a task of its own.
 
-def _merge_of(document: Document, tasks: Sequence[dict[str, Any]], expected: Mapping[str, Document]) -> _Merge | None:
-    """Return how a staged call is merged, or None if it must be a task of its own."""
+    A debounce and an expiry count from the call. A task that has started is not changed.
+    """
     if document.get("received"):  # Its signals would be lost.
         return None
     with suppress(*_DAMAGE):
         call = decode_staged_call(document)
         unique = unique_of(call)
-        if unique.expected in expected and _was_stopped_early(expected[unique.expected]):
-            return _Merge(call, dict(expected[unique.expected]), {})  # That has stopped this call too.
         for task in tasks:
             if unique.may_join(task["event_id"], is_waiting=waits(task)):
-                return _joining(call, task, document["created_at"])
+                fields = merged_fields(task, call, unique, document["created_at"]) if waits(task) else {}
+                return _Merge(call, task, fields)
     return None
-
-
-def _joining(call: NewTask, task: dict[str, Any], called_at: datetime) -> _Merge:
-    """A debounce and an expiry count from the call. A task that has started is not changed."""
-    unique = unique_of(call)
-    fields = merged_fields(task, call, unique, called_at) if waits(task) else {}
-    if task.get("claims"):  # The sender may have seen it start, and returned to the call's own id.
-        call = replace(call, unique=replace(unique, expected=""))
-    return _Merge(call, task, fields)
 
 
 def _plan_own_task(plan: _Plan, document: Document) -> None:
     key = cast("StagedKey", staged_key(document))
     update = [] if _has_own_key(document) else unstage_update()
     fields = {"unique_key": {"$literal": key.unique_key}, "merge": "$$REMOVE", "updated_at": NOW}
+    if plan.wakes and not _has_own_key(document):
+        fields[WOKEN] = {"$literal": woken_value(0, stored_text(document, "queue"))}
     own = {"_id": document["_id"], "tenant_id": document["tenant_id"]}
     plan.tasks.append(UpdateOne(own, [*update, {"$set": fields}], hint=BY_ID))
 
@@ -227,8 +217,3 @@ def _has_own_key(task: Document) -> bool:
 def _expected_id(document: Document) -> str:
     merge = document.get("merge")
     return stored_text(merge, "expected") if isinstance(merge, dict) else ""
-
-
-def _was_stopped_early(task: Document) -> bool:
-    """Return whether a task was revoked or cancelled before it could start."""
-    return was_stopped(task) and task.get("state") != State.CLAIMED and not task.get("ran")

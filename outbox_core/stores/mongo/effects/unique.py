@@ -225,8 +225,7 @@ def _stage(merging: Merging, calls: Sequence[NewTask], task_id: str) -> None:
         if call.task_id != task_id and not keeps_own_id:
             unique = replace(unique, expected=task_id)
             merging.merged[call.task_id] = task_id
-            if not unique.until_finished:
-                merging.expected[call.task_id] = task_id
+            merging.expected[call.task_id] = task_id
         merging.inserts[call.task_id] = replace(call, unique=unique, key=call.key or key_of_calls(unique.key))
 
 

@@ -35,7 +35,7 @@ RECEIPTS = 100
 
 TASK_FIELDS = [
     "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
-    "revoked", "claims", "outcome", "done_at", "replaced_by", "origin", "ordering_key", "ran", *STARTED,
+    "revoked", "claims", "outcome", "done_at", "replaced_by", "origin", "ordering_key", *STARTED,
 ]  # fmt: skip
 
 _FEW = 10
