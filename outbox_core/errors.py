@@ -192,3 +192,8 @@ class RetryLater(Exception):  # noqa: N818 - a request, not an error
             raise ValueError("RetryLater: delay must not be negative")
         super().__init__(reason or f"asked to be retried in {delay.total_seconds():g}s")
         self.delay = delay
+
+
+def is_outage(error: Exception) -> bool:
+    """Return whether the database is unreachable, denies access or cannot confirm a commit, whatever was written."""
+    return isinstance(error, UnreachableError | AccessDeniedError | UnclearCommitError)

@@ -16,7 +16,7 @@ from outbox_core.common.terminal import printable
 from outbox_core.effects.hints import hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.states import State
-from outbox_core.errors import ContentionError, OutboxError, TransientError, UnreachableError
+from outbox_core.errors import ContentionError, OutboxError, TransientError, UnreachableError, is_outage
 from outbox_core.events.transaction import open_transaction
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.periodic.occurrences import call_for, due_records, recorded, routed_call
@@ -153,7 +153,7 @@ class Firing:
         try:
             self._commit(plans)
         except Exception as error:  # A damaged call can cause any error.
-            if isinstance(error, TransientError) and type(error) not in {TransientError, ContentionError}:
+            if is_outage(error):
                 raise
             keys = [plan.read["_id"] for plan in plans]
             if len(keys) > 1:

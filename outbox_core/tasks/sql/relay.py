@@ -28,6 +28,7 @@ from outbox_core.errors import (
     OutboxError,
     RetryLater,
     TransientError,
+    is_outage,
 )
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
@@ -81,7 +82,7 @@ class Relay:
         except ConfigurationError:
             raise
         except Exception as error:  # A damaged row can cause any error.
-            if _is_outage(error):
+            if is_outage(error):
                 self._failures = (0, 0)
                 raise
             if len(rows) > 1:
@@ -112,18 +113,13 @@ class Relay:
         _log.warning("%s could not be relayed, and is kept in the task %s: %s", what, task_id, _reason(error))
 
 
-def _is_outage(error: Exception) -> bool:
-    """Return whether the error says that MongoDB is unreachable, denies access or cannot confirm a commit."""
-    return isinstance(error, TransientError) and type(error) is not TransientError and not _is_conflict(error)
-
-
 def _is_conflict(error: Exception) -> bool:
     return isinstance(error, ContentionError)
 
 
 def _may_be_refusal(error: TransientError, row: SqlRow) -> bool:
     """Return whether the row may be at fault. A failover, or another open transaction, causes a conflict."""
-    return len(row.payload) > _LARGE_ROW if _is_conflict(error) else not _is_outage(error)
+    return len(row.payload) > _LARGE_ROW if _is_conflict(error) else not is_outage(error)
 
 
 def _reason(error: Exception) -> str:
