@@ -360,6 +360,8 @@ class Unique:
     """Whether the call is stored as it is, and merged by a worker after its commit."""
     expected: str = ""
     """The waiting task whose id the sender of a staged call has got."""
+    calls_seen: int = 0
+    """How many calls had been merged into that task."""
 
     def may_join(self, task_id: str, *, is_waiting: bool) -> bool:
         """Return whether an unfinished task with the key can take the call."""

@@ -45,7 +45,8 @@ def key_fields(call: NewTask, now: datetime) -> dict[str, Any]:
     if unique.is_staged:
         requested = now + replace(call, unique=None).delay(now)
         fields["unique_key"] = unmerged(unique.key)
-        fields["merge"] = {**unique_fields(unique), "expected": unique.expected, "due": requested}
+        found = {"expected": unique.expected, "calls_seen": unique.calls_seen}
+        fields["merge"] = {**unique_fields(unique), **found, "due": requested}
     return fields
 
 
@@ -75,6 +76,7 @@ def read_unique(fields: Mapping[str, Any]) -> Unique:
         copies_result=bool(fields["copies_result"]),
         caller=caller,
         expected=expected,
+        calls_seen=int(fields.get("calls_seen", 0)),
     )
 
 

@@ -241,6 +241,56 @@ def test_a_debounce_counts_from_the_last_call_and_up_to_its_maximum(site, commit
         assert round((row["not_before"] - row["created_at"]) / timedelta(minutes=1)) == expected
 
 
+@pytest.mark.parametrize("has_task", [False, True])
+@pytest.mark.usefixtures("senders_die")
+def test_a_staged_call_does_not_replace_the_arguments_of_a_later_one(site, begin, mongo_harness, has_task):
+    """The later sender cannot see the staged calls, as one of release 0.4.0 never does."""
+    task = site.task(**NOW)
+    if has_task:
+        task.delay("a", "first")
+    with begin() as session:
+        for _ in range(2):
+            task.apply_async(("a", "earlier"), session=session)
+        mongo_harness.advance(timedelta(seconds=1))
+        task.delay("a", "later")
+    site.work()
+    assert site.runs == [("a", "later")]
+
+
+@pytest.mark.parametrize("first_is_direct", [False, True])
+@pytest.mark.usefixtures("senders_die")
+def test_a_later_call_wins_although_its_task_was_written_after_it(site, committed, mongo_harness, first_is_direct):
+    task = site.task(**NOW)
+    first = task.delay("a", 1) if first_is_direct else committed(task, "a", 1)
+    committed(task, "a", 2)
+    committed(task, "a", 3)
+    row = site.row(first)
+    mongo_harness.change("trigger_effects", row["_id"], updated_at=row["updated_at"] + timedelta(minutes=1))
+    site.work()
+    assert site.runs == [("a", 3)]
+
+
+@pytest.mark.usefixtures("senders_die")
+def test_large_calls_are_merged_a_few_at_a_time(app, site, committed):
+    task = site.task(**NOW)
+    for number in range(12):
+        committed(task, "a", f"{number:x}" * 200_000)
+    (key,) = site.effects.unblock().staged
+    assert relay_staged(app.outbox.store, app.outbox.runtime, [key]) == {key}
+    assert relay_staged(app.outbox.store, app.outbox.runtime, [key]) == set()
+    site.work()
+    assert [value[0] for _, value in site.runs] == ["b"]
+
+
+@pytest.mark.parametrize("kind", ["call", "event"])
+def test_staged_work_is_overdue_while_no_worker_runs(app, site, begin, mongo_harness, kind):
+    with begin() as session, app.outbox.using(session):
+        site.task().delay("a") if kind == "call" else app.outbox.publish("order")
+    (row,) = mongo_harness.raw("trigger_effects")
+    mongo_harness.change("trigger_effects", row["_id"], not_before=row["not_before"] - timedelta(minutes=5))
+    assert app.outbox.overview().oldest_due["default"] > timedelta(minutes=4)
+
+
 def test_a_call_is_merged_into_a_running_task_if_it_is_unique_until_finished(site, committed):
     task = site.task(unique_until="finished")
     first = task.delay("a", 1)

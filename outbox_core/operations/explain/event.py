@@ -54,7 +54,9 @@ def explain_event(context: ExplainContext, event: str | int, *, data: bool) -> E
     seq = event if isinstance(event, int) else store.log.find([event]).get(event)
     if seq is None:
         pruned = f"; events up to sequence {context.cursor.floor} were pruned" if context.cursor.floor else ""
-        raise EventNotFoundError(f"tenant {store.tenant_id} has no event {str(event)[:100]!r} in its log{pruned}")
+        staged = "; some of its published events still wait for a worker to add them" if store.staged.exist() else ""
+        missing = f"tenant {store.tenant_id} has no event {str(event)[:100]!r} in its log"
+        raise EventNotFoundError(missing + pruned + staged)
     if isinstance(event, str):
         # It may have been appended since the head was read.
         context.head = max(context.head, seq)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.common.payload import stored_text
 from outbox_core.effects.model import NewTask, Origin
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.staged import EVENTS_KEY, RELAY, RELAYED, RELAYED_KEPT, StagedKey, unmerged
@@ -13,10 +14,30 @@ from outbox_core.effects.unique import read_unique
 from outbox_core.stores.codec.transitions import NOW, edge_update
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
 _KEY_FIELDS = ("ordering_key", "position", "dead_blocks", "key_changed")
 _CALL_FIELDS = ("merge", "unique_key", "debounce_key", "chunks", "origin", "place", "related", "review_at")
+_BATCH_CHARS = 2_000_000
+
+
+class Batch(NamedTuple):
+    """As much staged work as one write should take, and whether that is all."""
+
+    documents: list[dict[str, Any]]
+    is_complete: bool
+
+
+def first_batch(documents: Iterable[dict[str, Any]], limit: int) -> Batch:
+    """Take documents until there are `limit`, or their messages are too large for one write."""
+    taken = []
+    size = 0
+    for document in documents:
+        taken.append(document)
+        size += len(stored_text(document, "message"))
+        if size >= _BATCH_CHARS or len(taken) == limit:
+            return Batch(taken, is_complete=False)
+    return Batch(taken, is_complete=True)
 
 
 def next_positions(field: str, count: int) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import DEAD_EVENT
+from outbox_core.effects.staged import EVENTS_KEY
 from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
@@ -70,6 +71,7 @@ if TYPE_CHECKING:
     from outbox_core.telemetry.task_runs import RecentRuns, Runs, Series, TaskCounts
 
 _K = TypeVar("_K")
+_IS_OVERDUE = {"$match": {"$expr": {"$and": [{"$gte": ["$due", FIRST_DATE]}, {"$lte": ["$due", NOW]}]}}}
 _READ_S = 60.0
 _MAX_READ = 20_000
 """Maximum number of undrained tenants, and of consumers, per read."""
@@ -221,6 +223,7 @@ class MongoMetricsStore:
         pipeline: list[dict[str, Any]] = [
             *pending,
             {"$unionWith": {"coll": "trigger_effects", "pipeline": claimed}},
+            {"$unionWith": {"coll": "trigger_effects", "pipeline": _first_staged()}},
             {"$group": {"_id": "$_id", "due": {"$min": "$due"}}},
             {"$set": {"age": {"$dateDiff": {"startDate": "$due", "endDate": NOW, "unit": "millisecond"}}}},
             {
@@ -393,7 +396,18 @@ def _first_due(state: State) -> list[dict[str, Any]]:
         {"$match": {"tenant_id": {"$gt": ""}, "state": state.value}},
         {"$sort": {"tenant_id": 1, "state": 1, "not_before": 1}},
         {"$group": {"_id": "$tenant_id", "due": {"$first": "$not_before"}}},
-        {"$match": {"$expr": {"$and": [{"$gte": ["$due", FIRST_DATE]}, {"$lte": ["$due", NOW]}]}}},
+        _IS_OVERDUE,
+    ]
+
+
+def _first_staged() -> list[dict[str, Any]]:
+    """Return a pipeline for each tenant's longest overdue call or event that waits to be merged or numbered."""
+    is_staged = [{"ordering_key": EVENTS_KEY.name}, {"merge": {"$exists": True}}]
+    return [
+        {"$match": {"tenant_id": {"$gt": ""}, "key_changed": True}},
+        {"$match": {"$expr": {"$eq": ["$state", State.BLOCKED.value]}, "$or": is_staged}},
+        {"$group": {"_id": "$tenant_id", "due": {"$min": "$not_before"}}},
+        _IS_OVERDUE,
     ]
 
 

@@ -19,7 +19,7 @@ from outbox_core.errors import InvalidInputError, InvariantError
 from outbox_core.events.store import Allocation, StagedEvent, Stop
 from outbox_core.stores.codec.effects import EFFECTS, task_document
 from outbox_core.stores.codec.events import decode_allocation, encode_event
-from outbox_core.stores.codec.staged import next_positions, relayed_update, unstage_update
+from outbox_core.stores.codec.staged import first_batch, next_positions, relayed_update, unstage_update
 from outbox_core.stores.codec.transitions import NOW, edge_filter
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 _SNAPSHOT = ReadConcern("snapshot")
 """Another read could see a transaction's second event without its first, if that commits during the scan."""
 
-_BATCH_CHARS = 2_000_000
 _RESERVATIONS = 8
 """A counter remembers this many grouped allocations, each until its worker has read it back."""
 
@@ -104,11 +103,8 @@ class MongoStagedEvents:
         with translated():
             found = list(effects.aggregate(pipeline, hint="ordered", batchSize=limit + len(self._tenant_ids) + 1))
         holders = [one for one in found if one.get("key_held")]
-        blocked = [one for one in found if not one.get("key_held")]
-        taken = _within_size(blocked)
-        more: list[str] = []
-        if len(blocked) == limit or len(taken) < len(blocked):
-            more = [tenant_id for tenant_id in self._tenant_ids if tenant_id >= taken[-1]["tenant_id"]]
+        taken, is_complete = first_batch((one for one in found if not one.get("key_held")), limit)
+        more = [] if is_complete else [one for one in self._tenant_ids if one >= taken[-1]["tenant_id"]]
         return [_staged_event(one) for one in (*holders, *taken)], more
 
     def _require_own(self, tenant_ids: Iterable[str]) -> None:
@@ -184,13 +180,3 @@ def _staged_event(effect: Mapping[str, Any]) -> StagedEvent:
     created_at = effect.get("created_at")
     published_at = created_at if isinstance(created_at, datetime) else None
     return StagedEvent(effect["_id"], effect["tenant_id"], stored_text(effect, "message"), published_at)
-
-
-def _within_size(effects: Sequence[dict[str, Any]]) -> Sequence[dict[str, Any]]:
-    """Return the first effects, as many as one insert should take."""
-    size = 0
-    for count, effect in enumerate(effects, start=1):
-        size += len(stored_text(effect, "message"))
-        if size >= _BATCH_CHARS:
-            return effects[:count]
-    return effects

@@ -19,7 +19,7 @@ from outbox_core.effects.states import RELAY_STAGED, State
 from outbox_core.effects.unique import merged_fields, unique_of, waits
 from outbox_core.stores.codec.effects import RUNS
 from outbox_core.stores.codec.results import RESULTS
-from outbox_core.stores.codec.staged import decode_staged_call, relayed_update, unstage_update
+from outbox_core.stores.codec.staged import Batch, decode_staged_call, first_batch, relayed_update, unstage_update
 from outbox_core.stores.codec.steps import WOKEN, woken_value
 from outbox_core.stores.codec.transitions import NOW, edge_filter
 from outbox_core.stores.mongo.client import TOLERANT
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.model import NewTask
+    from outbox_core.effects.model import NewTask, Unique
 
     Document = Mapping[str, Any]
 
@@ -73,7 +73,7 @@ class StagedCalls(UniqueWrites):
     def merge_staged(
         self, keys: Collection[StagedKey], transaction: Transaction, *, wakes: bool = False
     ) -> MergedCalls:
-        found = self._read_staged(keys, transaction)
+        found, is_complete = self._read_staged(keys, transaction)
         by_key: dict[StagedKey, list[Document]] = defaultdict(list)
         for document in found:
             if key := staged_key(document):
@@ -90,10 +90,10 @@ class StagedCalls(UniqueWrites):
             merged=plan.merged,
             due=plan.due,
             ordered_tenants=plan.ordered_tenants,
-            is_complete=len(found) < _BATCH,
+            is_complete=is_complete,
         )
 
-    def _read_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> list[dict[str, Any]]:
+    def _read_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> Batch:
         """Return the first staged calls. Each has `key_in_use` if its key's newest task may be unfinished.
 
         Most calls become a task at once, and so their keys need no further read.
@@ -111,7 +111,8 @@ class StagedCalls(UniqueWrites):
         effects = self._effects.with_options(codec_options=TOLERANT)
         with translated():
             options: dict[str, Any] = {"hint": "by_unique_key", "batchSize": _BATCH + 1}
-            return list(effects.aggregate(pipeline, session=transaction.session, **options))
+            with effects.aggregate(pipeline, session=transaction.session, **options) as found:
+                return first_batch(found, _BATCH)
 
     def _plan(
         self, plan: _Plan, state: KeyState, documents: Sequence[Document], now: datetime, transaction: Transaction
@@ -183,16 +184,30 @@ def _merge_of(document: Document, tasks: Sequence[dict[str, Any]]) -> _Merge | N
         call = decode_staged_call(document)
         unique = unique_of(call)
         for task in tasks:
-            if unique.may_join(task["event_id"], is_waiting=waits(task)):
-                fields = merged_fields(task, call, unique, document["created_at"]) if waits(task) else {}
-                return _Merge(call, task, fields)
+            if not unique.may_join(task["event_id"], is_waiting=waits(task)):
+                continue
+            if not waits(task) or _has_later_call(task, unique, document["created_at"]):
+                return _Merge(call, task, {})
+            fields = merged_fields(task, call, unique, document["created_at"])
+            return _Merge(call, task, {**fields, "last_staged": fields["merged_calls"]})
     return None
+
+
+def _has_later_call(task: Document, unique: Unique, called_at: datetime) -> bool:
+    """Return whether a debounced task has taken a call that was made after a staged one, and so keeps its arguments.
+
+    A sender does not see a staged call that has not committed, and one of release 0.4.0 sees none.
+    """
+    calls = task.get("merged_calls", 0)
+    was_staged = "merge" in task or task.get("last_staged") == calls
+    was_seen = (task["event_id"], calls) == (unique.expected, unique.calls_seen)
+    return unique.debounce is not None and not (was_staged or was_seen) and task["updated_at"] > called_at
 
 
 def _plan_own_task(plan: _Plan, document: Document) -> None:
     key = cast("StagedKey", staged_key(document))
     update = [] if _has_own_key(document) else unstage_update()
-    fields = {"unique_key": {"$literal": key.unique_key}, "merge": "$$REMOVE", "updated_at": NOW}
+    fields = {"unique_key": {"$literal": key.unique_key}, "merge": "$$REMOVE", "last_staged": 0, "updated_at": NOW}
     if plan.wakes and not _has_own_key(document):
         fields[WOKEN] = {"$literal": woken_value(0, stored_text(document, "queue"))}
     own = {"_id": document["_id"], "tenant_id": document["tenant_id"]}

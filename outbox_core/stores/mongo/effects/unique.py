@@ -201,7 +201,7 @@ def _merge_key(merging: Merging, state: KeyState, calls: Sequence[NewTask], writ
     has_started = stored is not None and not waits(stored)
     is_staged = any(unique_of(call).is_staged for call in calls)
     if (is_staged or state.staged_id) and not has_started:
-        _stage(merging, calls, stored["event_id"] if stored else state.staged_id or calls[0].task_id)
+        _stage(merging, calls, stored or {"event_id": state.staged_id or calls[0].task_id})
         return
     task_id = stored["event_id"] if stored else calls[0].task_id
     if stored is None:
@@ -217,13 +217,14 @@ def _takes_all(task: Document, calls: Sequence[NewTask]) -> bool:
     return all(unique_of(call).may_join(task["event_id"], is_waiting=waits(task)) for call in calls)
 
 
-def _stage(merging: Merging, calls: Sequence[NewTask], task_id: str) -> None:
+def _stage(merging: Merging, calls: Sequence[NewTask], likely: Document) -> None:
     """Store calls for a worker to merge. A sender that does not have its id yet gets that of the likely task."""
+    task_id = likely["event_id"]
     for call in calls:
         unique = replace(unique_of(call), is_staged=True)
         keeps_own_id = call.relayed or call.origin or call.is_occurrence
         if call.task_id != task_id and not keeps_own_id:
-            unique = replace(unique, expected=task_id)
+            unique = replace(unique, expected=task_id, calls_seen=likely.get("merged_calls", 0))
             merging.merged[call.task_id] = task_id
             merging.expected[call.task_id] = task_id
         merging.inserts[call.task_id] = replace(call, unique=unique, key=call.key or key_of_calls(unique.key))
