@@ -49,8 +49,11 @@ class Pool(Protocol):
     def spare(self) -> int:
         """Return the processes that ordinary tasks leave free."""
 
-    def submit(self, work: Sequence[Job | PoolCall]) -> None:
-        """Queue work. A job starts only if `HeldJobs.start` allows it, and its result goes to `Dispatcher.finish`."""
+    def submit(self, work: Sequence[Job | PoolCall], *, first: bool = False) -> None:
+        """Queue work, with `first` before the work that waits.
+
+        A job starts only if `HeldJobs.start` allows it, and its result goes to `Dispatcher.finish`.
+        """
 
     def note_released(self) -> None:
         """Note that jobs waited too long for a process, and were released."""

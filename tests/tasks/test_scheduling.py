@@ -11,12 +11,13 @@ from outbox_core.effects.controls import Controls
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
 from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.model import DueEffect, NewTask
 from outbox_core.effects.outcomes import Delivered
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.worker.dispatch.claimer import Claimer
 from outbox_core.worker.dispatch.members import Members
+from outbox_core.worker.dispatch.messages import Found, RunEnded
 from outbox_core.worker.dispatch.poller import Poller
 from outbox_core.worker.dispatch.settler import Settler
 from outbox_core.worker.jobs import run_effect
@@ -43,13 +44,17 @@ class Worker:
         self.held = HeldJobs(self.store.tenant, self.runtime, lambda tenants: self.store.group(tenants).effects)
         self.jobs = []
         duties = Duties(queues, in_order)
-        pool = SimpleNamespace(duties=lambda: duties, is_stopping=lambda: False, submit=self.jobs.extend)
+        pool = SimpleNamespace(duties=lambda: duties, is_stopping=lambda: False, submit=self._submit)
         pool.share = pool.spare = lambda: size
         finder = SimpleNamespace(announcing=None, now=harness.now)
         members = Members(self.runtime.worker)
         poller = Poller(self.store, None, self.runtime, pool, members)
         settler = Settler(self.held, self.runtime, pool)
         self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, members, poller, settler)
+
+    def _submit(self, jobs, *, first):
+        at = 0 if first else len(self.jobs)
+        self.jobs[at:at] = jobs
 
     def work(self):
         """Run everything that was announced, and return the effects in the order of their starts."""
@@ -86,6 +91,57 @@ def test_an_older_backlog_delays_another_tenant_by_one_claim(harness):
     worker.claimer.planner.due.add("", ["busy", "quiet"])
     tenants = [effect.tenant_id for effect in worker.work()]
     assert (tenants.index("quiet"), len(tenants)) == (4, 41)
+
+
+def worker_with_waiting_backlog(harness, **options):
+    """Return a worker that has claimed quick jobs of the tenant `busy` ahead, and wants no more."""
+    worker = Worker(harness, 2, queues=("", "mail"), **options)
+    enqueue_tasks(harness.store, worker.runtime, [call("busy", f"t{number}") for number in range(60)])
+    worker.claimer.planner.due.add("", ["busy"])
+    worker.claimer.step()
+    for _ in range(5):
+        worker.claimer.post(RunEnded(0.001, ""))
+    worker.claimer.step()
+    assert len(worker.jobs) > 2
+    assert worker.claimer.planner.capacity.wanted() == 0
+    return worker
+
+
+def announce(worker, task, *, has_id=True):
+    enqueue_tasks(worker.store, worker.runtime, [task])
+    effect_id = f"{task.tenant_id}|#task|{task.task_id}"
+    worker.claimer.post(
+        DueEffect(task.tenant_id, task.queue, 0.0, effect_id) if has_id else Found(task.queue, [task.tenant_id])
+    )
+    worker.claimer.step()
+
+
+@pytest.mark.promise("E58")
+@pytest.mark.parametrize("has_id", [True, False])
+@pytest.mark.parametrize(("tenant", "queue"), [("quiet", ""), ("busy", "mail")])
+def test_a_new_task_starts_before_the_waiting_jobs_of_a_backlog(harness, tenant, queue, has_id):
+    worker = worker_with_waiting_backlog(harness)
+    for task_id in ("new", "next"):
+        announce(worker, call(tenant, task_id, queue=queue), has_id=has_id)
+        job = worker.jobs.pop(0)
+        assert job.effect.event_id == task_id
+        assert worker.held.start(job)
+
+
+@pytest.mark.parametrize(("tenant", "queue", "in_order"), [("busy", "", False), ("quiet", "mail", True)])
+def test_a_new_task_overtakes_neither_its_own_backlog_nor_an_earlier_queue(harness, tenant, queue, in_order):
+    worker = worker_with_waiting_backlog(harness, in_order=in_order)
+    announce(worker, call(tenant, "new", queue=queue))
+    assert "new" not in [job.effect.event_id for job in worker.jobs]
+    assert "new" in [effect.event_id for effect in worker.work()]
+
+
+@pytest.mark.promise("E58")
+def test_a_stream_of_new_tasks_does_not_stop_a_backlog(harness):
+    worker = worker_with_waiting_backlog(harness)
+    for number in range(40):
+        announce(worker, call(f"quiet{number}"))
+    assert sum(job.effect.tenant_id != "busy" for job in worker.jobs) == 30
 
 
 @pytest.mark.parametrize(("in_order", "expected"), [(True, "hhhlll"), (False, "lhlhlh")])

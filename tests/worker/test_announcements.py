@@ -55,7 +55,7 @@ class Worker:
             share=lambda: max(size - ordinary, (size + 1) // 2),
             spare=lambda: size - ordinary,
             is_stopping=lambda: False,
-            submit=self.jobs.extend,
+            submit=lambda jobs, **_: self.jobs.extend(jobs),
         )
         self.finder = WorkFinder(harness.database, SECOND)
         self.parts = Dispatcher(harness.store, self.finder, self.runtime, pool, watch=True, drain_in_pool=False)

@@ -202,9 +202,12 @@ class PoolFeeder:
     def _ordinary(self) -> int:
         return max(0, len(state.reserved_requests) - len(self._requests))
 
-    def submit(self, work: Sequence[Job | PoolCall]) -> None:
+    def submit(self, work: Sequence[Job | PoolCall], *, first: bool = False) -> None:
         """Queue work for the next free processes. A job starts only if `Dispatcher.held.start` allows it."""
-        self._queued.extend(work)
+        if first:
+            self._queued.extendleft(reversed(work))
+        else:
+            self._queued.extend(work)
         self._wake()
 
     def note_released(self) -> None:

@@ -115,6 +115,10 @@ class Capacity:
             return 0
         return min(processes + ahead - unfinished, self._limits.claim_batch)
 
+    def has_quick_backlog(self) -> bool:
+        """Return whether there is a backlog whose jobs are so quick that some are claimed ahead."""
+        return self.backlog and self._ahead(self._processes()) > 0 and not self._held.slowdown().is_total
+
     def _ahead(self, processes: int) -> int:
         """Return how many jobs will start within CLAIM_AHEAD or, under load, a part of SLICE_TIME.
 

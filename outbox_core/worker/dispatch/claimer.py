@@ -26,14 +26,12 @@ from outbox_core.worker.loop import POLL_S, Loop
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.effects.admission import Admission
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.work_kind import WorkKind
     from outbox_core.events.launching import ExecutionContext
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
-    from outbox_core.worker.dispatch.due import Turn
     from outbox_core.worker.dispatch.members import Members
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.dispatch.settler import Settler
@@ -120,7 +118,7 @@ class Claimer:
         self.read_messages()
         decision = planner.next_claim()
         if isinstance(decision, NextClaim):
-            self._claim(*decision)
+            self._claim(decision)
             decision = 0.0
         elif not planner.due:
             room = planner.capacity.wanted()
@@ -131,7 +129,8 @@ class Claimer:
                 self._finder.announcing.announce_overflow(*planner.overflow.notices.popitem())
         return decision
 
-    def _claim(self, turn: Turn, wanted: int, admission: Admission | None) -> None:
+    def _claim(self, decision: NextClaim) -> None:
+        turn, wanted, admission, starts_first = decision
         wanted = self._unrunnable.claim_size(turn.queue, wanted)
         if endpoint_of(turn.queue):  # The end of one of its deliveries gives it another turn.
             wanted = min(wanted, self.endpoints.room(turn.queue))
@@ -152,8 +151,10 @@ class Claimer:
             claim = self._claim_by_id(turn.queue, active, turn.effect_ids)
         else:
             claim = self._claim_in_order(turn.queue, active, wanted, slowed)
+        if starts_first:
+            self.planner.note_started_first(len(claim.effects) if claim else 0)
         if claim is not None:
-            self._accept(claim, pauses)
+            self._accept(claim, pauses, starts_first=starts_first)
 
     def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], effect_ids: Mapping[str, bool]) -> Claim:
         runtime = self._runtime
@@ -208,6 +209,8 @@ class Claimer:
         claim: Claim,
         pauses: Mapping[str, frozenset[Scope]],
         contexts: Mapping[str, ExecutionContext] | None = None,
+        *,
+        starts_first: bool = False,
     ) -> None:
         """Hold a claim's effects and submit them to the pool. `pauses` and `contexts` are read unless given."""
         if not claim.effects:
@@ -220,7 +223,7 @@ class Claimer:
         )
         jobs = self.endpoints.admit(jobs)
         self.planner.note_submitted(jobs)
-        self._pool.submit(jobs)
+        self._pool.submit(jobs, first=starts_first)
         if skipped := len(claim.effects) - sum(len(job.members) for job in jobs):
             self.planner.capacity.note_skipped(skipped, len(claim.effects))
             self._settler.write_soon()

@@ -94,13 +94,22 @@ class DueWork:
             return min(self._queues, key=lambda one: duties.queues.index(broker_queue(one)), default=None)
         return next(iter(self._queues), None)
 
+    def has_tenant(self, queue: str, tenant_id: str) -> bool:
+        """Return whether a tenant waits for a turn in a stored queue."""
+        rounds = self._queues.get(queue)
+        return rounds is not None and (tenant_id in rounds.this_round or tenant_id in rounds.next_round)
+
     def take(self, queue: str, group_size: int) -> Turn:
         """Remove and return a stored queue's next turn."""
-        rounds = self._queues.pop(queue)
+        rounds = self._queues[queue]
         if not rounds.this_round:
             rounds.this_round, rounds.next_round = rounds.next_round, {}
-        tenant_ids = list(islice(rounds.this_round, group_size))
-        known = [rounds.this_round.pop(tenant_id) for tenant_id in tenant_ids]
+        return self.take_tenants(queue, list(islice(rounds.this_round, group_size)))
+
+    def take_tenants(self, queue: str, tenant_ids: list[str]) -> Turn:
+        """Remove and return a turn of tenants that wait for one."""
+        rounds = self._queues.pop(queue)
+        known = [(rounds.this_round if one in rounds.this_round else rounds.next_round).pop(one) for one in tenant_ids]
         if rounds.this_round or rounds.next_round:
             self._queues[queue] = rounds  # It is now the last.
         effect_ids = {effect_id: is_unique for ids in known if ids for effect_id, is_unique in ids.items()}

@@ -2,6 +2,9 @@
 
 Stored queues take turns, as do the tenants of each. A permit is taken only for a free process, so a queue that needs
 permits keeps its turn until there is one. Otherwise the jobs that other queues claim ahead would leave it none.
+
+A few new effects beside a backlog of quick jobs are claimed at once, and start first. Otherwise each task of an
+ordering key would wait for the backlog's next claim, and then for the jobs that were claimed ahead.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ from outbox_core.worker.dispatch.due import DueWork, Timers, Turn
 from outbox_core.worker.dispatch.members import MAX_LISTENERS, queue_topic
 from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled, PermitFreed, RunEnded
 from outbox_core.worker.dispatch.overflow import Overflow
-from outbox_core.worker.pacing import Spacing
+from outbox_core.worker.loop import POLL_S
+from outbox_core.worker.pacing import Rate, Spacing
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,6 +38,9 @@ if TYPE_CHECKING:
     from outbox_core.worker.pool import Pool
 
 _REMEMBERED_CLAIMS = 1_000
+_FIRST_PER_CLAIM = 8
+_FIRST_PER_POLL = 30
+"""Further effects take their turns, so that they neither stop a backlog nor cost a claim each."""
 
 
 class NextClaim(NamedTuple):
@@ -42,6 +49,7 @@ class NextClaim(NamedTuple):
     turn: Turn
     wanted: int
     admission: Admission | None
+    starts_first: bool = False
 
 
 class Planner:
@@ -52,11 +60,15 @@ class Planner:
     ) -> None:
         self._store = store
         self._runtime = runtime
+        self._held = held
         self._pool = pool
         self._members = members
         self._poller = poller
         self._timers = Timers(runtime.clock)
         self._claimed: OrderedDict[str, None] = OrderedDict()
+        self._newcomers: dict[str, set[str]] = {}
+        """The tenants of each stored queue that have got due effects during another's backlog."""
+        self._started_first = Rate(runtime.clock, POLL_S, _FIRST_PER_POLL)
         self.due = DueWork()
         self.capacity = Capacity(runtime.clock, runtime.limits, held, pool)
         self.spacing = Spacing(runtime)
@@ -73,6 +85,7 @@ class Planner:
                     self._timers.add(effect.queue, effect.tenant_id, effect.delay_s, cause)
             case Found(queue, tenant_ids):
                 self.found_by_poll = True
+                self._note_newcomers(queue, tenant_ids)
                 self.due.add(queue, tenant_ids)
             case OthersPolled(free_queues, needed):
                 self.capacity.note_others(free_queues, needed=needed)
@@ -90,11 +103,17 @@ class Planner:
         elif effect.effect_id and self._runtime.flow(limited_bot(queue)).batch:
             self.receive(Expected(effect._replace(delay_s=timings.NEW_CALLS_GAP_S), "new calls"))
         elif effect.effect_id not in self._claimed and not is_closed(self._runtime, queue, effect.tenant_id):
+            self._note_newcomers(queue, [effect.tenant_id])
             if effect.effect_id:
                 self.due.add_effects(queue, effect.tenant_id, {effect.effect_id: effect.is_unique})
             else:
                 self.due.add(queue, [effect.tenant_id])
             self.overflow.note(queue)
+
+    def _note_newcomers(self, queue: str, tenant_ids: Sequence[str]) -> None:
+        if self.capacity.backlog:
+            new = [tenant_id for tenant_id in tenant_ids if not self.due.has_tenant(queue, tenant_id)]
+            self._newcomers.setdefault(queue, set()).update(new)
 
     def _note_ended(self, run: RunEnded) -> None:
         self._claimed.pop(run.returning_id, None)
@@ -119,6 +138,8 @@ class Planner:
             self._runtime.controls.note_new_calls(queue, tenant_id)
             self._announce(DueEffect(tenant_id, queue))
         self._members.set_full(full=self.capacity.is_full(has_work=bool(self.due)))
+        if turn := self._turn_beside_backlog():
+            return NextClaim(turn, _FIRST_PER_CLAIM, None, starts_first=True)
         first = self.due.first_queue(self._pool.duties()) if self.due else None
         if first is None:
             self.overflow.note_caught_up()
@@ -133,3 +154,26 @@ class Planner:
         if count <= 0:
             return min(timings.BUSY_CHECK_S, self.overflow.wait_s(self.capacity.job_s))
         return NextClaim(self.due.take(first, group_size), count, admission)
+
+    def _turn_beside_backlog(self) -> Turn | None:
+        """No effect overtakes a waiting job of its own tenant and queue, or a queue that the worker serves first."""
+        while self._newcomers:
+            queue, tenant_ids = self._newcomers.popitem()
+            if not 0 < len(tenant_ids) <= _FIRST_PER_CLAIM or not self._may_start_first(queue):
+                continue
+            tenant_ids -= {job.effect.tenant_id for job in self._held.waiting() if job.effect.queue == queue}
+            if tenant_ids:
+                return self.due.take_tenants(queue, sorted(tenant_ids))
+        return None
+
+    def _may_start_first(self, queue: str) -> bool:
+        if self._started_first.recent() >= _FIRST_PER_POLL or not self.capacity.has_quick_backlog():
+            return False
+        duties = self._pool.duties()
+        is_served = broker_queue(queue) in duties.queues and not duties.in_order
+        return is_served and Admission.of(self._store, self._runtime, queue) is None
+
+    def note_started_first(self, claimed: int) -> None:
+        """Note a claim beside a backlog, which it has not ended."""
+        self._started_first.note(max(1, claimed))
+        self.capacity.backlog = True

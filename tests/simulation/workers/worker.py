@@ -133,8 +133,11 @@ class Worker:
 
     spare = share
 
-    def submit(self, work):
-        self._queued.extend(work)
+    def submit(self, work, *, first=False):
+        if first:
+            self._queued.extendleft(reversed(work))
+        else:
+            self._queued.extend(work)
         self._scheduler.spawn(self.process, self._feed)
 
     def note_released(self):
