@@ -69,6 +69,12 @@ GROUP_WINDOW_S = 0.25
 GROUP_QUEUE_RATE = 100
 """Workers also group their claims while their queue has this many effects a second. At 30, that saves nothing."""
 
+SLOW_CLAIM_S = 0.05
+"""A claim that takes this much longer than the quickest recent one is slow because of its size or of MongoDB's load."""
+
+OTHER_WORK_S = 5.0
+"""After work has arrived beside a backlog, more is expected for this long."""
+
 RECENT_S = 0.5
 """Only jobs that have finished within this time show that the next ones will be quick."""
 

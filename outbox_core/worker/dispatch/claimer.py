@@ -181,6 +181,7 @@ class Claimer:
         if not tenant_ids:
             return None
         slowed = [work for work in slowed if work.tenant_id in tenant_ids]
+        started_at = runtime.clock.monotonic()
         with self._slowed.timed() if slowed else nullcontext():
             claim = self._store.group(tenant_ids).effects.claim_due(
                 wanted,
@@ -192,6 +193,8 @@ class Claimer:
                 skipped=[one for one in self._unrunnable.skipped if one.queue == queue],
                 slowed=slowed,
             )
+        if claim.effects:
+            planner.capacity.claim_size.note_claim(len(claim.effects), runtime.clock.monotonic() - started_at)
         if claim.lost:
             self._crowded_until = runtime.clock.monotonic() + POLL_S
         planner.capacity.backlog = claim.more or queue in planner.due

@@ -176,4 +176,5 @@ class Planner:
     def note_started_first(self, claimed: int) -> None:
         """Note a claim beside a backlog, which it has not ended."""
         self._started_first.note(max(1, claimed))
+        self.capacity.claim_size.note_other_work()
         self.capacity.backlog = True
