@@ -153,9 +153,7 @@ def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequ
     # Bounded, because a corrupted counter may be arbitrarily far ahead.
     missing = list(islice((seq for first, last in gaps for seq in range(first, last + 1)), _FILL_CHUNK))
     if missing:
-        _tombstone_gaps(store, runtime, missing)
-        # Read again, because a late writer may have won. The cursor advances only over entries that were read.
-        return DrainReport(Step.AGAIN, cursor.seq)
+        return DrainReport(_tombstone_gaps(store, runtime, missing), cursor.seq)
     mark = Mark(head.last_seq, head.now)
     marks = with_mark(cursor.marks, mark, cursor.seq, limits.mark_interval, limits.gap_grace)
     if marks != cursor.marks:
@@ -163,14 +161,15 @@ def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequ
     return DrainReport(Step.WAITING, cursor.seq)
 
 
-def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]) -> None:
+def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]) -> Step:
+    """Other tenants' drains share the thread, so this does not wait for a transaction that holds a number."""
     try:
-        filled = store.log.fill(missing)
+        filled = store.log.fill(missing, check_first=True)
     except TransientError as error:
         _log.info(
             "tenant %s: could not tombstone the gaps starting at %d; will retry: %s", store.tenant_id, missing[0], error
         )
-        return
+        return Step.WAITING
     if filled:
         runtime.meters.count(Count.HOLES_FILLED, filled)
         _log.warning(
@@ -179,6 +178,8 @@ def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]
             filled,
             missing[0],
         )
+    # Read again, because a late writer may have won. The cursor advances only over entries that were read.
+    return Step.AGAIN
 
 
 def _materialize(

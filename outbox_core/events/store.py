@@ -113,11 +113,13 @@ class EventLog(Protocol):
         response raises EventConflictError with ids that `find` can resolve.
         """
 
-    def fill(self, seqs: Sequence[int]) -> int:
+    def fill(self, seqs: Sequence[int], *, check_first: bool = False) -> int:
         """Tombstone missing sequence numbers, lowest first, within FILL_TIME. Return the count written.
 
         Those taken meanwhile are unchanged. Skipping a gap would leave a late event behind the cursor; a tombstone
         makes the unique index reject its writer, which takes a new number (E04).
+
+        With `check_first`, it raises TransientError at once if an open transaction has inserted the lowest number.
         """
 
     def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:

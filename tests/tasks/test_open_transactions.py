@@ -14,6 +14,7 @@ from pymongo.errors import PyMongoError
 from pymongo.monitoring import CommandListener
 
 from outbox_core import ContentionError
+from outbox_core.events.drain import Step, drain_batch
 from outbox_core.stores.codec.staged import decode_staged_call
 from outbox_core.tasks.sending.staged import relay_staged
 from tests.harness.faults import Death, Fault, FaultyStore, When
@@ -460,6 +461,20 @@ def test_events_of_one_transaction_keep_their_order_however_they_are_stored(app,
         app.outbox.publish("last", session=session)
     app.outbox.drain_tenant("default")
     assert list(filter(None, log_of(app.outbox))) == ["first", "second", "third", "card", "last"]
+
+
+@pytest.mark.promise("E58")
+def test_a_drain_does_not_wait_for_the_number_of_an_open_append(app, begin, mongo_harness):
+    with begin() as session:
+        app.outbox.append("default", type="open", session=session)
+        tenant = app.outbox.tenant("default")
+        drain_batch(tenant, app.outbox.runtime)
+        mongo_harness.advance(2 * app.outbox.runtime.limits.gap_grace)
+        with mock.patch("outbox_core.stores.mongo.events.insert_all") as waiting_insert:
+            assert drain_batch(tenant, app.outbox.runtime).step is Step.WAITING
+        waiting_insert.assert_not_called()
+        session.abort_transaction()
+    assert app.outbox.drain_tenant("default").reached_seq == 1
 
 
 def test_a_subscription_does_not_match_an_event_that_committed_before_it(app, site, begin):

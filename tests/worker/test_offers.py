@@ -88,9 +88,9 @@ def test_only_numbers_that_were_read_to_be_missing_are_filled(harness: Harness) 
     store.log.insert([event(seq, now=allocation.now) for seq in allocation.seqs if seq != 2])
     filled: list[list[int]] = []
 
-    def fill(seqs: Sequence[int]) -> int:
+    def fill(seqs: Sequence[int], **options: bool) -> int:
         filled.append(list(seqs))
-        return store.log.fill(seqs)
+        return store.log.fill(seqs, **options)
 
     watched = with_calls(store, "log", fill=fill)
     drain(watched, runtime)

@@ -31,6 +31,7 @@ from outbox_core.stores.codec.events import (
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw, whole_number
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import Rejection, insert_all, upserted
+from outbox_core.stores.mongo.locks import can_insert
 from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
@@ -102,8 +103,10 @@ class MongoEventLog:
                 duplicates.append(event.event_id)
         raise EventConflictError(duplicates=duplicates, taken=taken)
 
-    def fill(self, seqs: Sequence[int]) -> int:
+    def fill(self, seqs: Sequence[int], *, check_first: bool = False) -> int:
         tombstones = [encode_tombstone(self._tenant, seq) for seq in sorted(seqs)]
+        if check_first and not can_insert(self._events, tombstones[0]):
+            raise TransientError("an open transaction has inserted an event with this number")
         with pymongo.timeout(FILL_TIME.total_seconds()):
             return len(tombstones) - len(insert_all(self._events, tombstones))
 

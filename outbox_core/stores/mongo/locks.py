@@ -1,12 +1,13 @@
-"""Finding the effects that open transactions have locked, so that no other work waits for them.
+"""Finding the documents that open transactions have locked, so that no other work waits for them.
 
-A write to such an effect would wait, for a minute if the transaction's process was killed. A sender of release 0.4.0
+A write to such a document would wait, for a minute if the transaction's process was killed. A sender of release 0.4.0
 locks the waiting task of a unique call, and the outbox's own transactions lock the effects that they settle.
+An `append` locks the sequence number of its event.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -19,12 +20,14 @@ from outbox_core.errors import TransientError, WriteConflictError
 from outbox_core.stores.mongo.client import LOCAL
 from outbox_core.stores.mongo.errors import has_timed_out, translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER
+from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.internals import note_aborted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from contextlib import AbstractContextManager
 
+    from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
 
     Effects = Collection[dict[str, Any]]
@@ -104,11 +107,27 @@ def can_update(effects: Effects, query: Mapping[str, Any], update: object) -> bo
     """
     trial = {"q": query, "u": update, "multi": True, "hint": dict(BY_ID)}
     statements = [trial, {**trial, "q": {**query, "$abort": True}}]
-    with suppress(WriteConflictError), translated(), effects.database.client.start_session() as session:
-        # An option that is left out is taken from the URL. Ending the transaction must not wait for a majority.
-        session.start_transaction(read_concern=LOCAL, write_concern=WriteConcern(w=1), read_preference=Primary())
+    with suppress(WriteConflictError), _trial(effects) as session:
         reply = effects.database.command("update", effects.name, updates=statements, session=session)
         if reply.get("writeErrors"):  # A conflict is raised instead. The real write reports any other error.
             note_aborted(session)
             return True
     return False
+
+
+def can_insert(collection: Collection[dict[str, Any]], document: Mapping[str, Any]) -> bool:
+    """Return whether an insert would not wait for an open transaction. It is tried twice, so the server aborts it."""
+    with suppress(WriteConflictError), _trial(collection) as session:
+        if insert_all(collection, [dict(document), dict(document)], session):
+            note_aborted(session)
+            return True
+    return False
+
+
+@contextmanager
+def _trial(collection: Collection[dict[str, Any]]) -> Iterator[ClientSession]:
+    """Open a transaction that is never committed."""
+    with translated(), collection.database.client.start_session() as session:
+        # An option that is left out is taken from the URL. Ending the transaction must not wait for a majority.
+        session.start_transaction(read_concern=LOCAL, write_concern=WriteConcern(w=1), read_preference=Primary())
+        yield session
