@@ -338,10 +338,10 @@ def test_a_writer_that_lands_just_before_its_number_is_filled_is_read_and_delive
     drain(store, runtime)
     harness.advance(GRACE + timedelta(seconds=6))
 
-    def land_then_fill(seqs: Sequence[int]) -> int:
+    def land_then_fill(seqs: Sequence[int], **options: bool) -> int:
         if late.first_seq in seqs:
             store.log.insert([event(late.first_seq, "a", now=late.now)])
-        return store.log.fill(seqs)
+        return store.log.fill(seqs, **options)
 
     drain_whole(with_calls(store, "log", fill=land_then_fill), runtime)
     assert sorted(rows_of(harness, ACME)) == ["a|s", "b|s"]

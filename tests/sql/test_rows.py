@@ -36,7 +36,7 @@ FULL = replace(
     place=Place(root="r", parent="p", later=("a", "b")),
     trace={"traceparent": "00-1-2-01"},
 )
-ONLY_IN_MONGODB = {"is_staged", "expected"}
+ONLY_IN_MONGODB = {"is_staged", "expected", "calls_seen"}
 NOT_CARRIED = {
     "may_exist",  # Any row may be moved twice.
     "follows",  # A follow-on is stored with an outcome, in MongoDB.

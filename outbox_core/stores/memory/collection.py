@@ -64,6 +64,12 @@ class Cursor:
 
     next = __next__
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._results = iter(())
+
     def _with(self, **options: Any) -> Self:
         self._options |= options
         return self
