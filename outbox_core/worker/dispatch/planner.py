@@ -177,4 +177,4 @@ class Planner:
         """Note a claim beside a backlog, which it has not ended."""
         self._started_first.note(max(1, claimed))
         self.capacity.claim_size.note_other_work()
-        self.capacity.backlog = True
+        self.capacity.backlog = bool(self.due)
