@@ -137,7 +137,7 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
     assert [one for one in commands if not (only_for_a.search(str(one)) or reads_declarations(one))] == []
 
 
-def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_only_its_task(site, shards):
+def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_no_task(site, shards):
     site.run("outbox", "schema", "--shard")
     site.database.client.admin.command("split", "outbox.trigger_effects", middle={"tenant_id": "m"})
     site.database.client.admin.command("moveChunk", "outbox.trigger_effects", find={"tenant_id": "z"}, to="two")
@@ -147,11 +147,16 @@ def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_only_its
 
     held, free = call("z"), call("a")
     assert call("z").id == held.id
-    with site.database.client.start_session() as session, session.start_transaction():
-        assert call("z", session=session).id == held.id
-        claim = site.outbox.store.group(["a", "z"]).effects.claim_due(5, worker="w", lease=timedelta(seconds=30))
-    assert [effect.event_id for effect in claim.effects] == [free.id]
-    assert shards[1].trigger_effects.distinct("merged_calls") == [2]
+    with site.database.client.start_session() as session:
+        with session.start_transaction():
+            merged = call("z", session=session)
+        with session.start_transaction():
+            late = call("z", session=session)
+            claim = site.outbox.store.group(["a", "z"]).effects.claim_due(5, worker="w", lease=timedelta(seconds=30))
+    assert {effect.event_id for effect in claim.effects} == {held.id, free.id}
+    assert (merged.id, late.duplicate) == (held.id, False)
+    assert shards[1].trigger_effects.find_one({"event_id": held.id})["merged_calls"] == 2
+    assert shards[1].trigger_effects.find_one({"event_id": late.id})["state"] == "pending"
 
 
 @pytest.mark.soak

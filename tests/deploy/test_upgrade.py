@@ -149,6 +149,8 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
             "causes",
             "periodic",
             "limits",
+            "retention",
+            "bots",
         ]
         site.progress()
         new_worker = psutil.Process(site.worker().pid)

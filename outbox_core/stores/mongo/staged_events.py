@@ -15,7 +15,7 @@ from outbox_core.common.limits import BLOCKED_WRITE_TIME
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.staged import EVENTS_KEY
 from outbox_core.effects.states import RELAY_STAGED, UNSTAGE, State
-from outbox_core.errors import InvalidInputError, InvariantError
+from outbox_core.errors import InvalidInputError, InvariantError, TransientError
 from outbox_core.events.store import Allocation, StagedEvent, Stop
 from outbox_core.stores.codec.effects import EFFECTS, task_document
 from outbox_core.stores.codec.events import decode_allocation, encode_event
@@ -24,6 +24,7 @@ from outbox_core.stores.codec.transitions import NOW, edge_filter
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.events import allocating, update_counter
+from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all, insert_in_order
 from outbox_core.stores.mongo.transactions import collection_in, session_of, take_snapshot
@@ -88,8 +89,14 @@ class MongoStagedEvents:
             self._then_holders(),
             {"$project": {"_id": 1}},
         ]
-        with translated():
-            return bool(list(self._effects.aggregate(pipeline, hint="ordered")))
+        try:
+            with translated():
+                return bool(list(self._effects.aggregate(pipeline, hint="ordered")))
+        except TransientError as error:
+            if not lacks_index(error):
+                raise
+        with translated():  # A sender may be upgraded before the schema is.
+            return bool(list(self._effects.aggregate(pipeline)))
 
     def waiting(self, limit: int) -> tuple[Sequence[StagedEvent], Sequence[str]]:
         pipeline: list[dict[str, Any]] = [
