@@ -192,6 +192,14 @@ def test_a_call_gets_the_id_of_the_task_that_waits(site, begin, committed, first
     assert site.row(first)["merged_calls"] == 3
 
 
+def test_a_direct_call_follows_a_staged_one(site, committed):
+    task = site.task()
+    first = committed(task, "a", 1)
+    assert task.delay("a", 2).id == first.id
+    site.work()
+    assert site.runs == [("a", 1)]
+
+
 def test_calls_in_one_transaction_share_their_id(site, begin):
     task = site.task()
     with begin() as session:
