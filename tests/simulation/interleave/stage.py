@@ -202,12 +202,14 @@ def _merged(settled: Sequence[Settled]) -> Settled:
     return Settled(frozenset().union(*owned), frozenset().union(*fenced_out))
 
 
-def _move_each(call: Callable[..., Any], claim: Claim, effect_ids: Iterable[str], *more: object) -> int:
-    return sum(call(claim, [effect_id], *more) for effect_id in effect_ids)
+def _move_each(
+    call: Callable[..., Any], claim: Claim, effect_ids: Iterable[str], *more: object, **options: bool
+) -> int:
+    return sum(call(claim, [effect_id], *more, **options) for effect_id in effect_ids)
 
 
-def _fill_each(call: Callable[..., Any], seqs: Sequence[int]) -> int:
-    return sum(call([seq]) for seq in sorted(seqs))
+def _fill_each(call: Callable[..., Any], seqs: Sequence[int], **options: bool) -> int:
+    return sum(call([seq], **options) for seq in sorted(seqs))
 
 
 def _insert_each(call: Callable[..., Any], events: Sequence[Event], transaction: Transaction | None = None) -> None:
