@@ -47,7 +47,8 @@ class Stored:
         self.broken = [document for document in log if document["_id"] in evidence.broken]
         self.events = [one for one in log if one.get("void") is not True and one["_id"] not in evidence.broken]
         under = f"{tenant}|"
-        found = list(read("trigger_effects"))
+        # What is left of relayed work is no effect. The event or task that it has become is judged instead.
+        found = [row for row in read("trigger_effects") if row.get("outcome") != "relayed"]
         self.rows: Mapping[str, Document] = {
             row["_id"]: row for row in found if row.get("tenant_id") == tenant or str(row["_id"]).startswith(under)
         }

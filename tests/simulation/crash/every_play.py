@@ -7,8 +7,9 @@ from tests.simulation.crash.letter_plays import OF_LETTERS
 from tests.simulation.crash.lifecycle_plays import OF_LIFECYCLE
 from tests.simulation.crash.pause_plays import OF_PAUSES
 from tests.simulation.crash.plays import OF_EFFECTS
+from tests.simulation.crash.staged_plays import OF_STAGED
 from tests.simulation.crash.step_plays import OF_STEPS
 from tests.simulation.crash.task_plays import OF_TASKS
 from tests.simulation.crash.unique_plays import OF_UNIQUE
 
-PLAYS = (*OF_EFFECTS, *OF_LIFECYCLE, *OF_LETTERS, *OF_PAUSES, *OF_TASKS, *OF_FLOW, *OF_STEPS, *OF_UNIQUE)
+PLAYS = (*OF_EFFECTS, *OF_LIFECYCLE, *OF_LETTERS, *OF_PAUSES, *OF_TASKS, *OF_FLOW, *OF_STEPS, *OF_UNIQUE, *OF_STAGED)

@@ -32,6 +32,8 @@ _TEMPLATE = "TEMPLATE"
 READS = frozenset(
     {
         "group.read",
+        "staged.exist",
+        "staged.waiting",
         "effects.key_holder",
         "effects.next_in_queue",
         "effects.limiter",

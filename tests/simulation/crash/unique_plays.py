@@ -42,9 +42,9 @@ def _ran(*allowed):
     """Check the id and argument of each task. A waiting task may have started before a delayed call was made."""
 
     def check(scene):
-        rows = scene.raw("trigger_effects")
+        rows = [row for row in scene.raw("trigger_effects") if row.get("outcome") != "relayed"]
         found = {row["event_id"]: json.loads(row["message"])["args"][0] for row in rows}
-        if found not in allowed:
+        if {task_id.partition("@")[0]: value for task_id, value in found.items()} not in allowed:
             yield f"the tasks and their arguments are {found}"
         if any(row.get("outcome") != "delivered" for row in rows) or dict(scene.task_runs).keys() != found.keys():
             yield f"the runs {scene.task_runs} do not match the rows"
