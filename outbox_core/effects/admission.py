@@ -12,8 +12,8 @@ from outbox_core.common.limits import MAX_COMMAND_ROWS, MAX_SHARED_TENANTS
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.limits import (
     TENANT_LIMIT,
-    Place,
     Survey,
+    WaitingQueue,
 )
 from outbox_core.effects.model import Reservation, expired_twice
 from outbox_core.effects.order import EPOCH
@@ -159,7 +159,7 @@ class Admission:
             self._runtime.controls.note_wait(limit.key, limit.limiter.now, replace(limit.limiter, ahead=()).rate_wait_s)
 
     def _set_places(self, places: Mapping[QueueLimit, datetime]) -> None:
-        stored = {one.key: Place(self._queue, one.limiter.last_tenant, until) for one, until in places.items()}
+        stored = {one.key: WaitingQueue(self._queue, one.limiter.last_tenant, until) for one, until in places.items()}
         if stored:
             with suppress(TransientError):  # Only the order of turns depends on it.
                 self.store.limiters.set_places(stored)

@@ -34,7 +34,7 @@ Shape: TypeAlias = "Sequence[str | Shape]"
 """The members' task ids in the order of their results. A member that ends in a group is a nested list."""
 
 
-class Member(NamedTuple):
+class ChordMember(NamedTuple):
     """A task whose result a chord waits for."""
 
     chord_id: str
@@ -49,7 +49,7 @@ class ChordStarted:
     body: str
     shape: Shape
     place: Place | None = None
-    outer: tuple[Member, ...] = ()
+    outer: tuple[ChordMember, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +139,7 @@ class ChordHead:
     round: str
     succeeded: bool
     failed: bool
-    outer: tuple[Member, ...]
+    outer: tuple[ChordMember, ...]
     later: tuple[str, ...]
 
 
@@ -215,14 +215,16 @@ def _may_complete(write: ChordWrite) -> bool:
     return isinstance(write, Part) or (isinstance(write, ChordReopened) and not write.task_ids)
 
 
-def failed_parts(entropy: Entropy, tenant_id: str, queue: str, members: Iterable[Member], reason: str) -> list[NewTask]:
+def failed_parts(
+    entropy: Entropy, tenant_id: str, queue: str, members: Iterable[ChordMember], reason: str
+) -> list[NewTask]:
     """Return the calls that report members as failed, because a task that they depend on ended without reporting."""
     parts = [Part(member.chord_id, member.task_id, succeeded=False, reason=reason) for member in members]
     return [check_call(entropy, tenant_id, queue, part) for part in parts]
 
 
-def stored_members(value: object) -> tuple[Member, ...]:
+def stored_members(value: object) -> tuple[ChordMember, ...]:
     """Read the `members` field of an effect, skipping damaged entries."""
     entries = value if isinstance(value, list) else []
     pairs = [entry for entry in entries if isinstance(entry, list) and list(map(type, entry)) == [str, str]]
-    return tuple(Member(*pair) for pair in pairs)
+    return tuple(ChordMember(*pair) for pair in pairs)

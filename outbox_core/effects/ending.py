@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import OWN_TASKS
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.chords import END, ChordStarted, Member, MemberAdded, Part, failed_parts, stored_members
+from outbox_core.effects.chords import END, ChordMember, ChordStarted, MemberAdded, Part, failed_parts, stored_members
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask, Origin
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, RAISED, DropReason
@@ -70,14 +70,14 @@ def calls_after_outcome(
 
 def failing_after_run(entropy: Entropy, effect: Effect, error: str) -> list[NewTask]:
     """Return the call that runs the error links, and fails the later steps, of a task that fails after its run."""
-    if effect.call is not None and effect.bot_id == END:
+    if effect.call is not None and effect.name == END:
         return _failing_body(entropy, effect, effect.call.message, error)
-    if effect.call is None or OWN_TASKS.match(effect.bot_id):
+    if effect.call is None or OWN_TASKS.match(effect.name):
         return []
     own = NewTask(
         tenant_id=effect.tenant_id,
-        task_id=effect.event_id,
-        bot_id=effect.bot_id,
+        task_id=effect.task_id,
+        bot_id=effect.name,
         message=effect.call.message,
         queue=effect.queue,
     )
@@ -103,7 +103,7 @@ def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence
     calls = []
     for task in follow_ons:
         if isinstance(task.chord_write, Part) and task.chord_write.succeeded:
-            members.append(Member(task.chord_write.chord_id, task.chord_write.task_id))
+            members.append(ChordMember(task.chord_write.chord_id, task.chord_write.task_id))
         elif not isinstance(task.chord_write, MemberAdded):
             is_own = task.chord_write is not None or task.bot_id in _REPORTING
             calls.append(task if is_own else replace(task, revoked=True, unique=None))

@@ -59,7 +59,7 @@ class Permit(NamedTuple):
         return row.get("state") != State.CLAIMED
 
 
-class Place(NamedTuple):
+class WaitingQueue(NamedTuple):
     """A stored queue's place in the order of turns. It waits for a permit `until` then, and last served `tenant`."""
 
     queue: str
@@ -109,8 +109,8 @@ class Limiter:
     rate: float = 0.0
     burst: float = 1
     permits: tuple[Permit, ...] = ()
-    places: tuple[Place, ...] = ()
-    ahead: tuple[Place, ...] = ()
+    places: tuple[WaitingQueue, ...] = ()
+    ahead: tuple[WaitingQueue, ...] = ()
     held_until: datetime = EPOCH
     last_tenant: str = ""
     queue: str = ""
@@ -130,7 +130,7 @@ class Limiter:
             now=now,
             granted_at=at,
             permits=tuple(Permit(*one) for one in _entries(stored.get("permits"), "effect_id", "claim_id")),
-            places=tuple(Place(*one) for one in _entries(stored.get("places"), "queue", "tenant")),
+            places=tuple(WaitingQueue(*one) for one in _entries(stored.get("places"), "queue", "tenant")),
             held_until=held_until if isinstance(held_until, datetime) else EPOCH,
             **numbers,
             **texts,
@@ -154,15 +154,15 @@ class Limiter:
         own = self.place_of(queue)
         return replace(self, ahead=ahead, last_tenant=own.tenant if own else self.last_tenant)
 
-    def place_of(self, queue: str) -> Place | None:
+    def place_of(self, queue: str) -> WaitingQueue | None:
         """Return a stored queue's place, if it has one."""
         return next((place for place in self.places if place.queue == queue), None)
 
-    def first_other(self, queue: str) -> Place | None:
+    def first_other(self, queue: str) -> WaitingQueue | None:
         """Return the first place at which another stored queue waits."""
         return next((place for place in self.places if place.queue != queue and self.is_waiting(place)), None)
 
-    def is_waiting(self, place: Place) -> bool:
+    def is_waiting(self, place: WaitingQueue) -> bool:
         """Return whether a place is in force. One that outlasts any possible wait precedes an operator's change."""
         turns_s = (len(self.places) + 1) / self.rate if self.rate > 0 else 0
         longest_s = max(turns_s, (self.held_until - self.now).total_seconds()) + 2 * PLACE_KEPT.total_seconds()
@@ -262,7 +262,7 @@ class LimiterStore(Protocol):
     def grant(self, requests: Mapping[str, PermitRequest]) -> Mapping[str, Limiter]:
         """Grant as much of each limiter's request as `Limiter.available` allows, atomically. Returns the new states."""
 
-    def set_places(self, places: Mapping[str, Place]) -> None:
+    def set_places(self, places: Mapping[str, WaitingQueue]) -> None:
         """Set how long a queue waits at its place in each limiter. One that has never been served gets the first."""
 
     def refund(self, key: str, count: int, since: datetime) -> None:

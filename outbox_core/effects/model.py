@@ -22,7 +22,7 @@ from outbox_core.errors import InvariantError
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from outbox_core.effects.chords import ChordWrite, Member
+    from outbox_core.effects.chords import ChordMember, ChordWrite
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.flow import OrderingKey, Placement
     from outbox_core.effects.places import Place
@@ -273,9 +273,19 @@ class Effect:
     batch_size: int = 0
 
     @property
+    def task_id(self) -> str:
+        """The id of a task, as Celery knows it."""
+        return self.event_id
+
+    @property
+    def name(self) -> str:
+        """The name of a task. One that is not a valid id is stored as `task_bot_id` shortens it."""
+        return self.bot_id
+
+    @property
     def label(self) -> str:
         """What a log calls it."""
-        return f"effect {self.effect_id}" if self.call is None else f"task {self.bot_id}[{self.event_id}]"
+        return f"effect {self.effect_id}" if self.call is None else f"task {self.name}[{self.task_id}]"
 
     @property
     def expired_twice(self) -> bool:
@@ -415,7 +425,7 @@ class NewTask:
     revoked: bool = False
     new_arguments: bool = False
     continues: tuple[str, ...] = ()
-    members: tuple[Member, ...] = ()
+    members: tuple[ChordMember, ...] = ()
     chord_write: ChordWrite | None = None
     key: OrderingKey | None = None
     unique: Unique | None = None
@@ -470,7 +480,7 @@ class StoredCall:
     message: str
     retries: int
     revoked: bool
-    members: tuple[Member, ...] = ()
+    members: tuple[ChordMember, ...] = ()
     workflow: Workflow | None = None
     place: object = None
     """The stored `place` field, which a replacement inherits."""

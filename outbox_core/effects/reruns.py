@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import Entropy
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.chords import Member
+    from outbox_core.effects.chords import ChordMember
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.store import TenantStore
@@ -44,7 +44,7 @@ class Rerun:
         self.found_remaining = False
         """Whether `restart` has found a task that has not succeeded."""
 
-    def reopen(self, members: Iterable[Member], queue: str) -> None:
+    def reopen(self, members: Iterable[ChordMember], queue: str) -> None:
         """Make chords wait for these members, and the chords around them for their bodies."""
         for chord_id, task_id in members:
             head = self._head(chord_id)
@@ -79,7 +79,7 @@ class Rerun:
         if replaced:
             self.restart(chord_id, [task_id for row in replaced for task_id in replacing_tasks(row)], queue, cause)
 
-    def _reports_to(self, members: Iterable[Member], chord_id: str) -> bool:
+    def _reports_to(self, members: Iterable[ChordMember], chord_id: str) -> bool:
         """A task that only has the id of one of the call's tasks does not."""
         for member in members:
             head = self._head(member.chord_id)

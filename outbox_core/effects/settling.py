@@ -148,7 +148,7 @@ class OutcomeWriter:
         return checks
 
     def _announce(self, calls: Sequence[NewTask], stored: Enqueued) -> None:
-        started = {effect.event_id for effect in stored.claimed}
+        started = {effect.task_id for effect in stored.claimed}
         hint_tasks(self._runtime.hints, [call for call in calls if call.task_id not in started], stored.at)
 
     def _check_chords(self, effects: EffectWriter, checks: Mapping[tuple[str, str], NewTask]) -> None:
@@ -241,7 +241,7 @@ def settle_with(
             continue
         calls += follow_ons_of_revoked(runtime.entropy, effect, one.follow_ons)
         if one.settlement.replaced_by:
-            tasks = [[effect.event_id, effect.bot_id, ""]]
+            tasks = [[effect.task_id, effect.name, ""]]
             calls.append(storing_revoked(runtime.entropy, effect.tenant_id, broker_queue(effect.queue), tasks))
     return calls
 

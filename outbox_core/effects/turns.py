@@ -13,8 +13,8 @@ from outbox_core.effects.limits import (
     Limiter,
     Permit,
     PermitRequest,
-    Place,
     Survey,
+    WaitingQueue,
 )
 from outbox_core.effects.order import EPOCH
 
@@ -69,7 +69,7 @@ class QueueLimit:
         """Return how many of these starts the limiter allows."""
         return self.limiter.available(self.quota, wanted)
 
-    def _turn_of(self, place: Place, limiter: Limiter) -> NextTurn | None:
+    def _turn_of(self, place: WaitingQueue, limiter: Limiter) -> NextTurn | None:
         """If the concurrency is used up, the end of a run passes the turn on instead."""
         concurrency = self.quota.concurrency
         if concurrency and len(limiter.permits) >= concurrency:

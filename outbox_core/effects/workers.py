@@ -71,7 +71,7 @@ class Worker(WorkerReport):
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class Peer:
     """The part of a live worker's report by which workers divide new work."""
 
     worker_id: str

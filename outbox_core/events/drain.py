@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewEffect
     from outbox_core.effects.store import EffectWriter
-    from outbox_core.events.matching import Batch
+    from outbox_core.events.matching import MatchedEvents
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import Cursor
     from outbox_core.runtime import Runtime
@@ -206,7 +206,7 @@ def _materialize(
 
 def _insert_effects(
     store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry]
-) -> tuple[Batch, JournalEntry | None, frozenset[str]]:
+) -> tuple[MatchedEvents, JournalEntry | None, frozenset[str]]:
     """Plan a batch and insert its effects. Returns it, its journal entry unless it is empty, and the new effect ids.
 
     An effect that the store permanently rejects fails its event.
@@ -238,7 +238,7 @@ def _insert_effects(
         return batch, entry, new_ids
 
 
-def _prepare_journal_entry(store: TenantStore, runtime: Runtime, batch: Batch) -> JournalEntry:
+def _prepare_journal_entry(store: TenantStore, runtime: Runtime, batch: MatchedEvents) -> JournalEntry:
     """Store the batch's subscription set, and return the journal entry that refers to it.
 
     Call it before storing the effects, so that they can be explained even if the batch is never committed.
@@ -255,12 +255,12 @@ def _prepare_journal_entry(store: TenantStore, runtime: Runtime, batch: Batch) -
     )
 
 
-def _refused(batch: Batch, error: RowsRefusedError) -> list[NewEffect]:
+def _refused(batch: MatchedEvents, error: RowsRefusedError) -> list[NewEffect]:
     return [effect for effect in batch.effects if effect.effect_id in error.reasons]
 
 
 class _Plan(NamedTuple):
-    batch: Batch
+    batch: MatchedEvents
     entry: JournalEntry
     read: Undrained
 

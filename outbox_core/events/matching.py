@@ -220,7 +220,7 @@ def _folded(values: Iterable[str]) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class MatchedEvents:
     """The plan for the first `length` entries after `cursor`. `skips` holds sequence numbers and their reasons."""
 
     cursor: Cursor
@@ -238,7 +238,7 @@ def plan_batch(
     entries: Sequence[LogEntry],
     refused: Mapping[int, str],
     enabled: Sequence[Subscription] | None = None,
-) -> Batch:
+) -> MatchedEvents:
     """Match and validate entries, ending the batch before the first failure or once it has BATCH_ROWS effects.
 
     `refused` maps sequence numbers to the reason why the store rejected their effects. A failure counts at most once
@@ -265,7 +265,7 @@ def plan_batch(
         length += 1
         if len(effects) >= runtime.limits.batch_rows:
             break
-    return Batch(cursor, context, length, effects, tuple(skips), poison)
+    return MatchedEvents(cursor, context, length, effects, tuple(skips), poison)
 
 
 def _match_until_full(

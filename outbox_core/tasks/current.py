@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from outbox_core.effects.chords import Member
+    from outbox_core.effects.chords import ChordMember
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.model import NewTask
     from outbox_core.tasks.running.claimed import ClaimedTask
@@ -39,7 +39,7 @@ class NewChord:
     """
 
     serializer: str
-    outer: Sequence[Member]
+    outer: Sequence[ChordMember]
     store: Callable[[], None]
     headers: Mapping[str, Any] | None = None
 
@@ -62,7 +62,7 @@ class Canvas:
     headers: Mapping[str, Any] = field(default_factory=dict)
     """The headers that its calls inherit from a run that has ended. Receivers cannot change them."""
 
-    def note_call(self, members: Sequence[Member], serializer: str, fields: Mapping[str, Any]) -> None:
+    def note_call(self, members: Sequence[ChordMember], serializer: str, fields: Mapping[str, Any]) -> None:
         """Tell new chords about a call that they wait for. As in Celery, its serializer carries their bodies."""
         for member in members:
             if chord := self.chords.get(member.chord_id):

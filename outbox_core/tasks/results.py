@@ -133,7 +133,7 @@ class OutboxBackend(KeyValueHooks):
         if attempt is None or attempt.task.app is not self.app:
             return super().write_result(task_id, result, state, traceback, request, **options)
         meta = {**self.result_fields(result, state, traceback, request), "task_id": task_id}
-        if task_id == attempt.run.effect.event_id:
+        if task_id == attempt.run.effect.task_id:
             self._store_own(attempt, meta)
         elif attempt.is_ending and state in states.PROPAGATE_STATES:
             # The failure of a later step, or of a chord's body, is stored with this task's outcome.
@@ -199,7 +199,7 @@ class OutboxBackend(KeyValueHooks):
         metas = {task_id: self._final(row) for task_id, row in rows.items() if _is_final(row)}
         attempt = current_attempt.get()
         if attempt is not None and attempt.stored_result and attempt.is_ending:
-            own = rows.get(attempt.run.effect.event_id)
+            own = rows.get(attempt.run.effect.task_id)
             if own and own.get("claim_id") == attempt.run.claim_id:  # Its handlers run before its outcome is stored.
                 metas[own["event_id"]] = self._decoded(attempt.stored_result)
         keys = {task_id: self.get_key_for_task(task_id) for task_id in task_ids if task_id not in metas}

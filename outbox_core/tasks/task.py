@@ -281,7 +281,7 @@ class DurableTask(Task):
 
     def _own_attempt(self) -> CurrentAttempt | None:
         attempt = current_attempt.get()
-        if attempt is None or attempt.task is not self or self.request.id != attempt.run.effect.event_id:
+        if attempt is None or attempt.task is not self or self.request.id != attempt.run.effect.task_id:
             return None
         return attempt
 

@@ -155,7 +155,7 @@ def _set_policy(runtime: Runtime, job: Job) -> None:
         if bot is not None and bot.transactional:
             job.transaction_limit = bot.limit(runtime.limits)
         return
-    handler = runtime.tasks.get(job.effect.bot_id)
+    handler = runtime.tasks.get(job.effect.name)
     if handler is not None and handler.keep < DONE_TTL:
         job.keep = handler.keep
     if handler is not None and handler.transactional:
@@ -224,7 +224,7 @@ def _is_batch(runtime: Runtime, job: Job) -> bool:
     if isinstance(job, EventJob):
         bot = bot_of(runtime, job)
         return bool(job.others or (bot and bot.flow.batch and job.subscription.mode != BOARD_MODE))
-    return runtime.flow(job.effect.bot_id).batch is not None
+    return runtime.flow(job.effect.name).batch is not None
 
 
 def _run_batch(stores: Stores, runtime: Runtime, job: Job) -> None:

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from outbox_core.effects.chords import ChordStarted, Member, MemberAdded
+from outbox_core.effects.chords import ChordMember, ChordStarted, MemberAdded
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.places import Place
@@ -22,8 +22,8 @@ FULL = replace(
     retries=2,
     due=datetime(2030, 1, 1, tzinfo=UTC),
     replaces=True,
-    members=(Member("c", "t"),),
-    chord_write=ChordStarted("c", "body", ["t", ["u"]], Place(root="r"), (Member("outer", "body"),)),
+    members=(ChordMember("c", "t"),),
+    chord_write=ChordStarted("c", "body", ["t", ["u"]], Place(root="r"), (ChordMember("outer", "body"),)),
     key=OrderingKey("#task|k", blocks=False),
     unique=Unique(
         key="u",

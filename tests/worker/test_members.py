@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 
-from outbox_core.effects.workers import Member, Share
+from outbox_core.effects.workers import Peer, Share
 from outbox_core.worker.dispatch.members import MAX_LISTENERS, Members
 
 TOPIC = "queue:mail"
@@ -17,7 +17,7 @@ def view(number, count, full=(), topics=(TOPIC,)):
     """Return what one of `count` workers knows after a poll."""
     members = Members(f"w{number:02}")
     members.offer(lambda: topics)
-    members.update(Member(f"w{other:02}", frozenset({TOPIC}), other in full) for other in range(count))
+    members.update(Peer(f"w{other:02}", frozenset({TOPIC}), other in full) for other in range(count))
     members.set_full(full=number in full)
     return members
 
@@ -62,7 +62,7 @@ def test_a_part_can_have_two_listeners():
 def test_workers_that_cannot_listen_get_no_part():
     assert view(0, 3, topics=()).share(TOPIC) is None
     members = view(0, 1)
-    members.update([Member("an earlier release", frozenset(), full=False)])
+    members.update([Peer("an earlier release", frozenset(), full=False)])
     assert members.share(TOPIC) == Share()
 
 
@@ -71,6 +71,6 @@ def test_each_poll_and_change_is_passed_on_and_a_lone_worker_is_never_full():
     members.on_update.append(lambda: updates.append(members.own.full))
     members.set_full(full=True)
     for _ in range(2):
-        members.update([Member("w01", frozenset({TOPIC}), full=False)])
+        members.update([Peer("w01", frozenset({TOPIC}), full=False)])
         members.set_full(full=True)
     assert updates == [False, True, True]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.effects.controls import OVERRIDABLE, Controls, Hold, Override
-from outbox_core.effects.limits import Permit, Place
+from outbox_core.effects.limits import Permit, WaitingQueue
 from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.effects.quotas import Quota, capacity_of
 from outbox_core.errors import InvalidInputError
@@ -58,7 +58,11 @@ def granting(request: PermitRequest) -> Stages:
         "owed": {"$add": ["$owed", "$granted"]},
         "permits": {"$concatArrays": ["$permits", {"$slice": ["$free", "$granted"]}]},
         "places": {
-            "$cond": ["$granted", _moved_last(Place(request.queue, request.tenant_id, request.waits_until)), "$places"]
+            "$cond": [
+                "$granted",
+                _moved_last(WaitingQueue(request.queue, request.tenant_id, request.waits_until)),
+                "$places",
+            ]
         },
         **_counted(),
         **{name: {"$literal": value} for name, value in request.fields().items()},
@@ -85,18 +89,21 @@ def starts_since(stored: Mapping[str, Any], since: datetime) -> int:
     return stored_count(stored, "starts") + (stored_count(stored, "earlier_starts") if is_current else 0)
 
 
-def placing(place: Place) -> Stages:
+def placing(place: WaitingQueue) -> Stages:
     """Return the update of `LimiterStore.set_places`."""
     queue = {"$literal": place.queue}
     own = {"queue": "$$this.queue", "tenant": "$$this.tenant", "until": place.until}
     changed = {"$map": {"input": "$places", "in": {"$cond": [{"$eq": ["$$this.queue", queue]}, own, "$$this"]}}}
     added = {"$concatArrays": [{"$literal": [place._asdict()]}, "$places"]}
     places = {"$cond": [{"$in": [queue, "$places.queue"]}, changed, added]}
-    return [{"$set": {"places": _entries("$places", Place._fields, condition=True)}}, {"$set": {"places": places}}]
+    return [
+        {"$set": {"places": _entries("$places", WaitingQueue._fields, condition=True)}},
+        {"$set": {"places": places}},
+    ]
 
 
-def _moved_last(place: Place) -> dict[str, Any]:
-    others = _entries("$places", Place._fields, {"$ne": ["$$this.queue", {"$literal": place.queue}]})
+def _moved_last(place: WaitingQueue) -> dict[str, Any]:
+    others = _entries("$places", WaitingQueue._fields, {"$ne": ["$$this.queue", {"$literal": place.queue}]})
     return {"$slice": [{"$concatArrays": [others, {"$literal": [place._asdict()]}]}, -_MAX_PLACES]}
 
 

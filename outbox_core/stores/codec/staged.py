@@ -21,14 +21,14 @@ _CALL_FIELDS = ("merge", "unique_key", "debounce_key", "chunks", "origin", "plac
 _BATCH_CHARS = 2_000_000
 
 
-class Batch(NamedTuple):
+class StagedBatch(NamedTuple):
     """As much staged work as one write should take, and whether that is all."""
 
     documents: list[dict[str, Any]]
     is_complete: bool
 
 
-def first_batch(documents: Iterable[dict[str, Any]], limit: int) -> Batch:
+def first_batch(documents: Iterable[dict[str, Any]], limit: int) -> StagedBatch:
     """Take documents until there are `limit`, or their messages are too large for one write."""
     taken = []
     size = 0
@@ -36,8 +36,8 @@ def first_batch(documents: Iterable[dict[str, Any]], limit: int) -> Batch:
         taken.append(document)
         size += len(stored_text(document, "message"))
         if size >= _BATCH_CHARS or len(taken) == limit:
-            return Batch(taken, is_complete=False)
-    return Batch(taken, is_complete=True)
+            return StagedBatch(taken, is_complete=False)
+    return StagedBatch(taken, is_complete=True)
 
 
 def next_positions(field: str, count: int) -> dict[str, Any]:

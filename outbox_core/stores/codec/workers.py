@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_count, stored_text
-from outbox_core.effects.workers import SILENT_AFTER, Member, Worker
+from outbox_core.effects.workers import SILENT_AFTER, Peer, Worker
 from outbox_core.stores.codec.limiters import decode_quota
 from outbox_core.stores.codec.transitions import NOW
 
@@ -64,9 +64,9 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
     )
 
 
-def decode_member(document: Mapping[str, Any]) -> Member:
+def decode_member(document: Mapping[str, Any]) -> Peer:
     """Decode the fields by which workers divide new work. A worker of an earlier release has no topics."""
-    return Member(str(document["_id"]), frozenset(_names(document.get("topics"))), document.get("full") is True)
+    return Peer(str(document["_id"]), frozenset(_names(document.get("topics"))), document.get("full") is True)
 
 
 def _limits(stored: object) -> dict[str, Quota]:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.controls import Controls, Hold, Override
-    from outbox_core.effects.limits import PermitRequest, Place
+    from outbox_core.effects.limits import PermitRequest, WaitingQueue
 
 _FEW_DUE = 16
 _MESSAGE = {"$cond": [{"$eq": [{"$type": "$message"}, "string"]}, "$message", ""]}
@@ -129,7 +129,7 @@ class MongoLimiters:
         found = upserted(self._limiters, {key: codec.granting(request) for key, request in requests.items()})
         return {stored["_id"]: Limiter.of(stored, stored["granted_at"]) for stored in found}
 
-    def set_places(self, places: Mapping[str, Place]) -> None:
+    def set_places(self, places: Mapping[str, WaitingQueue]) -> None:
         with translated():
             self._limiters.bulk_write([UpdateOne({"_id": key}, codec.placing(one)) for key, one in places.items()])
 

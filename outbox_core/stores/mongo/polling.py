@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.effects.pauses import Scope
-    from outbox_core.effects.workers import Member
+    from outbox_core.effects.workers import Peer
 
     Stages = list[dict[str, Any]]
 
@@ -104,7 +104,7 @@ class Polled:
     waiting: Sequence[Waiting]
     cut_at: str | None
     pauses: Sequence[Scope]
-    members: Sequence[Member]
+    members: Sequence[Peer]
     undrained: Mapping[str, bool]
     blocked: Mapping[str, bool]
     ticks: Mapping[str, timedelta]

@@ -101,7 +101,7 @@ def _origin(app: Any, options: Mapping[str, Any]) -> tuple[str, str, bool]:
     elif attempt.task.name == END:
         return "", attempt.task.request.args[0], True
     elif attempt.is_ending:
-        return "", attempt.run.effect.event_id, bool(attempt.task.request.chain)
+        return "", attempt.run.effect.task_id, bool(attempt.task.request.chain)
     return parent, "", False
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.utils.functional import maybe_list
 
-from outbox_core.effects.chords import Member
+from outbox_core.effects.chords import ChordMember
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.internals import is_unread_generator
 from outbox_core.tasks.task import is_durable
@@ -96,13 +96,13 @@ def serializer_of(app: Any, body: Mapping[str, Any]) -> str:
     return str(app.conf.task_serializer)
 
 
-def chord_members(signatures: Any) -> Iterator[tuple[ChordMark, Member, Any]]:
+def chord_members(signatures: Any) -> Iterator[tuple[ChordMark, ChordMember, Any]]:
     """Yield each task in these signatures that a stored chord waits for, with that chord's mark and body."""
     for signature in walk(signatures):
         options = signature["options"]
         mark = chord_mark(options.get("chord"))
         if mark and options.get("task_id") and signature.get("subtask_type") not in _CONTAINERS:
-            yield mark, Member(mark.chord_id, options["task_id"]), options["chord"]
+            yield mark, ChordMember(mark.chord_id, options["task_id"]), options["chord"]
 
 
 def held_keys(options: Mapping[str, Any]) -> list[str]:

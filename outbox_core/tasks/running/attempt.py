@@ -181,7 +181,7 @@ class Attempt:
         Returns its arguments, with a chord's results as the reference that they came from.
         """
         effect = self.run.effect
-        if task is not self.task or options.get("task_id") != effect.event_id or self._replacing:
+        if task is not self.task or options.get("task_id") != effect.task_id or self._replacing:
             return args
         options["tenant"] = effect.tenant_id
         options["retries"] = (options.get("retries") or 0) + self._earlier_retries
@@ -228,7 +228,7 @@ class Attempt:
         effect = self.run.effect
         if self._settled or call.tenant_id != effect.tenant_id:
             return False
-        if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id) and not self._replacing:
+        if (call.task_id, call.bot_id) == (effect.task_id, effect.name) and not self._replacing:
             # The effect keeps its key and position.
             self._retry = replace(call, key=None, new_arguments=self._new_arguments, chunks=())
         elif self.is_ending and not self._in_other_transaction():
@@ -538,8 +538,8 @@ class Attempt:
 
     def _success(self) -> Outcome:
         run = self.run
-        replaced_by = replacing_ids(run.effect.event_id, run.follow_ons) if self._replacing else ()
-        if replaced_ids := [*run.call.continues, *([run.effect.event_id] if replaced_by else ())]:
+        replaced_by = replacing_ids(run.effect.task_id, run.follow_ons) if self._replacing else ()
+        if replaced_ids := [*run.call.continues, *([run.effect.task_id] if replaced_by else ())]:
             run.follow_ons[:] = continuing(run.follow_ons, replaced_ids, run.call.origin)
         return Dropped(DropReason.REPLACED, replaced_by=replaced_by) if self._replacing else Delivered()
 

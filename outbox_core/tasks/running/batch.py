@@ -93,8 +93,8 @@ def run_batch(
 ) -> list[Outcome]:
     """Return the outcome of each run. `begin` returns its attempt and request, or its outcome if it must not run."""
     begun = [_begin(run, begin) for run in runs]
-    members = [one for one in begun if isinstance(one, Member)]
-    outcomes: dict[Member, Outcome] = {
+    members = [one for one in begun if isinstance(one, BatchMember)]
+    outcomes: dict[BatchMember, Outcome] = {
         one: Rerouted(Placement(one.job.effect.queue, one.job.effect.rank)) for one in members
     }
     clock = runs[0].runtime.clock
@@ -108,10 +108,10 @@ def run_batch(
             break
     if exchange is not None and members:
         exchange.traced = members[0].attempt.traced
-    return [outcomes[one] if isinstance(one, Member) else one for one in begun]
+    return [outcomes[one] if isinstance(one, BatchMember) else one for one in begun]
 
 
-def _groups(task: Any, members: Sequence[Member]) -> list[list[Member]]:
+def _groups(task: Any, members: Sequence[BatchMember]) -> list[list[BatchMember]]:
     """Split a claim's calls by their headers, so that one call's schema never applies to another."""
     groups = defaultdict(list)
     for member in members:
@@ -125,15 +125,15 @@ def _groups(task: Any, members: Sequence[Member]) -> list[list[Member]]:
     return list(groups.values())
 
 
-def _begin(run: ClaimedTask, begin: Begin) -> Member | Outcome:
+def _begin(run: ClaimedTask, begin: Begin) -> BatchMember | Outcome:
     try:
         begun = begin(run)
     except TransientError as error:
         return contended(run.runtime, run.effect, run.now(), error)
-    return Member(*begun) if isinstance(begun, tuple) else begun
+    return BatchMember(*begun) if isinstance(begun, tuple) else begun
 
 
-class Member:
+class BatchMember:
     """One call of a batch, with its `Attempt` and its request."""
 
     def __init__(self, attempt: Any, request: dict[str, Any]) -> None:
@@ -164,7 +164,7 @@ class _RolledBackError(Exception):
 class BatchRun:
     """One call of a batch task's function, as a request of its own that has the headers which its calls share."""
 
-    def __init__(self, task: Any, worker: Any, tracers: Tracers, members: Sequence[Member]) -> None:
+    def __init__(self, task: Any, worker: Any, tracers: Tracers, members: Sequence[BatchMember]) -> None:
         self._task = task
         self._worker = worker
         self._tracers = tracers
@@ -208,7 +208,7 @@ class BatchRun:
         mark_rest(self._calls, mark, is_rolled_back=is_rolled_back)
         return [self._share(one, mark) if one.call.mark is mark else self._trace(one) for one in self._members]
 
-    def _share(self, member: Member, mark: Mark) -> Outcome:
+    def _share(self, member: BatchMember, mark: Mark) -> Outcome:
         """End a call as its batch has ended. Another call may have caused an error, so it gets a smaller batch."""
         if isinstance(mark, Succeeds):
             return self._trace(member)
@@ -329,7 +329,7 @@ class BatchRun:
             self._fault = error
             raise
 
-    def _trace(self, member: Member) -> Outcome:
+    def _trace(self, member: BatchMember) -> Outcome:
         mark = member.call.mark or Succeeds()
         if not isinstance(mark, Succeeds):
             member.attempt.hidden = self._hidden

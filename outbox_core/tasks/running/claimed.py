@@ -51,12 +51,12 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
     if pauses and is_paused(effect, handler, pauses):
         return Paused()
     if handler is None:
-        return _unknown(effect.bot_id)
+        return _unknown(effect.name)
     if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.
         return Hung()
-    if runtime.quota(effect.bot_id) and not limited_bot(effect.queue) and not drop_reason(effect, job.now()):
+    if runtime.quota(effect.name) and not limited_bot(effect.queue) and not drop_reason(effect, job.now()):
         # The sender did not know the limit. An expired call needs no permit.
-        return Rerouted(Placement(limited_queue(effect.queue, effect.bot_id), effect.rank))
+        return Rerouted(Placement(limited_queue(effect.queue, effect.name), effect.rank))
     return None
 
 
@@ -64,18 +64,18 @@ def is_paused(effect: Effect, handler: TaskHandler | None, pauses: frozenset[Sco
     """Return whether a pause holds a task. The handler gives its full name, and the name of the default queue."""
     selecting = [scope for scope in pauses if scope.kind in {PauseKind.PATTERN, PauseKind.QUEUE}]
     if selecting:
-        name, queue = handler.name_and_queue(effect.queue) if handler else (effect.bot_id, broker_queue(effect.queue))
+        name, queue = handler.name_and_queue(effect.queue) if handler else (effect.name, broker_queue(effect.queue))
         if any(scope.holds_task(name, queue) for scope in selecting):
             return True
     origin = effect.call and effect.call.origin
-    return holds(pauses, origin.sub_id if origin and not origin.shared else "", effect.bot_id)
+    return holds(pauses, origin.sub_id if origin and not origin.shared else "", effect.name)
 
 
 def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
     """Run a task that has passed `check_task`."""
     handler = handler_of(runtime, job)
     if handler is None:
-        return _unknown(job.effect.bot_id)
+        return _unknown(job.effect.name)
     with acting_for(job.effect.tenant_id):
         return handler.run(ClaimedTask(stores, runtime, job))
 
@@ -83,14 +83,14 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
 def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence[Outcome]:
     """Run the jobs of a batch, which have passed `check_task`."""
     effect = jobs[0].effect
-    handler = cast("TaskHandler", runtime.tasks.get(effect.bot_id))
+    handler = cast("TaskHandler", runtime.tasks.get(effect.name))
     with acting_for(effect.tenant_id):
         return handler.run_batch([ClaimedTask(stores, runtime, job) for job in jobs])
 
 
 def handler_of(runtime: Runtime, job: Job) -> TaskHandler | None:
     """Return the handler of a task. A stand-in drops a revoked or expired call whose task this process lacks."""
-    handler = runtime.tasks.get(job.effect.bot_id)
+    handler = runtime.tasks.get(job.effect.name)
     if handler is None and drop_reason(job.effect, job.now()):
         return runtime.tasks.get(UNKNOWN)
     return handler
@@ -180,7 +180,7 @@ class ClaimedTask:
 
     def limited(self, hard: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
         """Trace and measure the task's body, and interrupt it at its time limits."""
-        return running(self.runtime, self.job, self.effect.bot_id, hard, soft)
+        return running(self.runtime, self.job, self.effect.name, hard, soft)
 
     def transact(self, limit: timedelta, body: Callable[[], Outcome]) -> Outcome | None:
         """Commit the body's writes with the outcome that it returns, and return None. Its errors propagate.

@@ -203,7 +203,7 @@ class Handler:
 
     def _latest_arguments(self, run: ClaimedTask) -> dict[str, Any]:
         """Return the arguments of a newer debounced call, whose work a repeated run would otherwise overwrite."""
-        message = run.store.effects.newer_call(run.effect.event_id, run.call.debounce_key)
+        message = run.store.effects.newer_call(run.effect.task_id, run.call.debounce_key)
         if message is None:
             return {}
         try:
@@ -228,7 +228,7 @@ class Handler:
             raise
         except Exception as error:  # decoders of registered types are user code
             if reason := drop_reason(run.effect, run.now()):
-                return self._drop(Context(id=run.effect.event_id), reason)
+                return self._drop(Context(id=run.effect.task_id), reason)
             if isinstance(error, MissingChunkError) and run.now() - run.effect.created_at < _CHUNK_WAIT:
                 raise TransientError(f"the call waits for its chunks: {error}") from error
             return unreadable(error)
@@ -266,7 +266,7 @@ class Handler:
         """Return the fields of `Task.request`. An `outline` has placeholders for large arguments."""
         stored = decode_outline(run.call.message) if outline else self._decode(run.call.message)
         stored.pop(PARAMETERS, None)
-        task_id = run.effect.event_id
+        task_id = run.effect.task_id
         if run.call.vars and isinstance(stored.get("kwargs"), dict):
             stored["kwargs"] |= run.call.vars
         if expires := expiry(run.effect.created_at, stored.get("expires")):

@@ -28,7 +28,7 @@ from outbox_core.tasks.serialization import encode_call, require_shallow
 from outbox_core.tasks.task import is_durable, outbox_of
 
 if TYPE_CHECKING:
-    from outbox_core.effects.chords import Member
+    from outbox_core.effects.chords import ChordMember
     from outbox_core.tasks.task import DurableTask
 
 _REQUEST_FIELDS = {
@@ -191,7 +191,7 @@ def _apply_changes(
     return _due(headers) if "eta" in headers else due
 
 
-def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[Member, ...]:
+def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[ChordMember, ...]:
     """Return the members of stored chords that depend on a call: the call itself, or later steps of its chain."""
     members = []
     for mark, member, _body in chord_members({"options": {**options, "task_id": task_id}}):

@@ -110,7 +110,7 @@ def _durable_task(app: Any, name: str, options: dict[str, Any]) -> Any:
     if not task and (app.finalized or app.autofinalize):
         task = app.tasks.get(name)
     attempt = current_attempt.get()
-    if attempt and attempt.task is task and options.get("task_id") == attempt.run.effect.event_id:
+    if attempt and attempt.task is task and options.get("task_id") == attempt.run.effect.task_id:
         return task  # The retry of a stored call stays stored, even if its task is no longer durable.
     if task is None:
         wanted = requested or options.get("session") is not None or is_selected(app, name)
@@ -171,7 +171,7 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
                 "set ignore_result=True, or use another backend"
             )
         expect_merge(result)
-        caller = attempt.run.effect.event_id if attempt else ""
+        caller = attempt.run.effect.task_id if attempt else ""
         call = replace(call, unique=replace(call.unique, copies_result=copies_results(task, options), caller=caller))
     if needs_reply:
         _declare_reply_queue(app, task.backend, call.task_id)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from outbox_core.common.ids import require_event_id, require_id, split_key
 from outbox_core.common.limits import MAX_CANVAS_BYTES
-from outbox_core.effects.chords import ChordStarted, Member, MemberAdded
+from outbox_core.effects.chords import ChordMember, ChordStarted, MemberAdded
 from outbox_core.effects.chunks import Chunk, distinct, is_large, packed, split, unpacked
 from outbox_core.effects.flow import OrderingKey, broker_queue, large_queue
 from outbox_core.effects.model import NewTask
@@ -315,7 +315,7 @@ def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
         due=datetime.fromisoformat(due) if isinstance(due, str) else max(timedelta(0), timedelta(seconds=due) - age),
         replaces=bool(fields.get("replaces")),
         relayed=True,
-        members=tuple(Member(*member) for member in fields.get("members", ())),
+        members=tuple(ChordMember(*member) for member in fields.get("members", ())),
         chord_write=_chord_write(fields["chord"]) if "chord" in fields else None,
         key=OrderingKey(*fields["key"]) if "key" in fields else None,
         unique=read_unique(fields["unique"]) if "unique" in fields else None,
@@ -337,7 +337,7 @@ def _chord_write(fields: dict[str, Any]) -> ChordWrite:
     if "added" in fields:
         return MemberAdded(_text(fields["id"]), _text(fields["added"]))
     place = _place(fields["place"]) if fields["place"] else None
-    outer = tuple(Member(*member) for member in fields.get("outer", ()))
+    outer = tuple(ChordMember(*member) for member in fields.get("outer", ()))
     return ChordStarted(_text(fields["id"]), _text(fields["body"]), fields["shape"], place, outer)
 
 

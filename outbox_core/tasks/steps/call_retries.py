@@ -51,7 +51,7 @@ def restart_call(
             "retry that call's failed tasks and then this one, or retry with --from-start"
         )
     rerun = Rerun(run.store, run.entropy, opened.transaction)
-    cause = TransitionValues(why=f"its caller {run.effect.event_id} was retried", operation=replay)
+    cause = TransitionValues(why=f"its caller {run.effect.task_id} was retried", operation=replay)
     rerun.restart(step.chord_id, ids, run.effect.queue, cause)
     missing = [part for part in chord.parts.values() if not part.succeeded and part.task_id in rerun.unstored]
     if missing and not rerun.found_remaining:

@@ -64,7 +64,7 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     request = (calling_task(task.app) or task).request
     held = [*held_keys({"chord": request.chord, "chain": request.chain}), effect.ordering_key]
     options = {"serializer": task.serializer, HELD_KEYS: [key for key in held if key]}
-    body = Signature(RESUME, (effect.event_id, call_id, is_group), app=task.app, **options)
+    body = Signature(RESUME, (effect.task_id, call_id, is_group), app=task.app, **options)
     with collected(task.app, broker_queue(effect.queue), follows=True):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))

@@ -246,7 +246,7 @@ class StoredStepLog(StepLog):
         if step.until is None or step.until > self.run.now():
             return False
         store = self.run.store
-        task_id = self.run.effect.event_id
+        task_id = self.run.effect.task_id
         # In the order in which a signal passes through them.
         if self.task.app.outbox._has_unrelayed_signal(task_id):  # noqa: SLF001 - not for applications
             return False

@@ -63,4 +63,4 @@ class BatchRequest(EffectRequest):
 
 def call_id(job: Job) -> str:
     """Return the id by which monitors know a task's call or a bot's launch."""
-    return job.effect.effect_id if job.effect.call is None else job.effect.event_id
+    return job.effect.effect_id if job.effect.call is None else job.effect.task_id

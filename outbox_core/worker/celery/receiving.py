@@ -107,7 +107,7 @@ class Receiver:
         if not isinstance(fields, dict):
             if isinstance(fields, Dropped) and task.send_events:
                 expired = fields.reason is DropReason.EXPIRED
-                feeder.send_event("task-revoked", job.effect.event_id, terminated=False, signum=None, expired=expired)
+                feeder.send_event("task-revoked", job.effect.task_id, terminated=False, signum=None, expired=expired)
             return fields
         request: EffectRequest = request_class(task.Request).build(feeder, job, task, fields)
         request.on_time_limit = partial(self._fail_task, handler, run, fields)

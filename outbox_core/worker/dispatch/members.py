@@ -13,7 +13,7 @@ import threading
 from itertools import cycle
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.workers import Member, Share
+from outbox_core.effects.workers import Peer, Share
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -37,15 +37,15 @@ class Members:
 
     def __init__(self, worker_id: str) -> None:
         self._worker_id = worker_id
-        self._others: Sequence[Member] = ()
+        self._others: Sequence[Peer] = ()
         self._sources: list[Callable[[], Iterable[str]]] = []
-        self._own = Member(worker_id, frozenset(), full=False)
-        self._by_topic: dict[str, Sequence[Member]] = {}
+        self._own = Peer(worker_id, frozenset(), full=False)
+        self._by_topic: dict[str, Sequence[Peer]] = {}
         self._lock = threading.Lock()
         self.on_update: list[Callable[[], object]] = []
 
     @property
-    def own(self) -> Member:
+    def own(self) -> Peer:
         """What this worker reports."""
         return self._own
 
@@ -58,21 +58,21 @@ class Members:
         """Add a function that returns topics for which this worker can listen at the moment."""
         self._sources.append(topics)
 
-    def update(self, members: Iterable[Member]) -> None:
+    def update(self, members: Iterable[Peer]) -> None:
         """Take the result of a poll."""
         others = [member for member in members if member.worker_id != self._worker_id]
         topics = frozenset(topic for source in self._sources for topic in source())
         with self._lock:
-            self._change(Member(self._worker_id, topics, self._own.full), others)
+            self._change(Peer(self._worker_id, topics, self._own.full), others)
 
     def set_full(self, *, full: bool) -> None:
         """Note whether this worker is full. One that is alone has nobody to tell."""
         full = full and not self.is_alone
         if full != self._own.full:
             with self._lock:
-                self._change(Member(self._worker_id, self._own.topics, full), self._others)
+                self._change(Peer(self._worker_id, self._own.topics, full), self._others)
 
-    def _change(self, own: Member, others: Sequence[Member]) -> None:
+    def _change(self, own: Peer, others: Sequence[Peer]) -> None:
         if own != self._own or set(others) != set(self._others):
             self._own = own
             self._others = others
@@ -80,7 +80,7 @@ class Members:
         for callback in self.on_update:
             callback()
 
-    def listeners(self, topic: str) -> Sequence[Member]:
+    def listeners(self, topic: str) -> Sequence[Peer]:
         """Return the workers that can listen for a topic, in the order that all workers use."""
         by_topic = self._by_topic
         if topic not in by_topic:
@@ -88,7 +88,7 @@ class Members:
             by_topic[topic] = sorted(able, key=lambda member: member.worker_id)
         return by_topic[topic]
 
-    def others(self, topic: str) -> Sequence[Member]:
+    def others(self, topic: str) -> Sequence[Peer]:
         """Return the other workers that can listen for a topic."""
         return [member for member in self.listeners(topic) if member.worker_id != self._worker_id]
 

@@ -49,14 +49,14 @@ class UnrunnableTasks:
         for effect in claim.effects:
             if effect.call is None:
                 continue
-            handler = self._runtime.tasks.get(effect.bot_id)
+            handler = self._runtime.tasks.get(effect.name)
             pause = next(
                 (one for one in pauses.get(effect.tenant_id, ()) if is_paused(effect, handler, frozenset([one]))), None
             )
             if pause is None and (handler or drop_reason(effect, claim.claimed_at)):
                 continue
             if pause is None:
-                self._close(limited_queue(unlimited_queue(effect.queue), effect.bot_id), claim.claimed_at)
+                self._close(limited_queue(unlimited_queue(effect.queue), effect.name), claim.claimed_at)
             needs_permit = limited_bot(effect.queue) or self._runtime.limits.tenant_slots
             if pause is None and not limited_bot(effect.queue):
                 self._skip(effect, None)
@@ -67,7 +67,7 @@ class UnrunnableTasks:
         if not self.skipped:  # The claimed calls are then pending again, and are set aside with the others.
             self._write_at = self._runtime.clock.monotonic() + timings.SET_ASIDE_DELAY_S
         self._tenants.add(effect.tenant_id)
-        self.skipped[Unrunnable(effect.queue, effect.bot_id, pause)] = None
+        self.skipped[Unrunnable(effect.queue, effect.name, pause)] = None
 
     def _close(self, queue: str, now: datetime) -> None:
         self._runtime.controls.note_unknown(queue, now)

@@ -19,7 +19,7 @@ from outbox_core.effects.states import RELAY_STAGED, State
 from outbox_core.effects.unique import merged_fields, unique_of, waits
 from outbox_core.stores.codec.effects import RUNS
 from outbox_core.stores.codec.results import RESULTS
-from outbox_core.stores.codec.staged import Batch, decode_staged_call, first_batch, relayed_update, unstage_update
+from outbox_core.stores.codec.staged import StagedBatch, decode_staged_call, first_batch, relayed_update, unstage_update
 from outbox_core.stores.codec.steps import WOKEN, woken_value
 from outbox_core.stores.codec.transitions import NOW, edge_filter
 from outbox_core.stores.mongo.client import TOLERANT
@@ -93,7 +93,7 @@ class StagedCalls(UniqueWrites):
             is_complete=is_complete,
         )
 
-    def _read_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> Batch:
+    def _read_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> StagedBatch:
         """Return the first staged calls. Each has `key_in_use` if its key's newest task may be unfinished.
 
         Most calls become a task at once, and so their keys need no further read.
