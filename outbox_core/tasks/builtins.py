@@ -89,7 +89,7 @@ from outbox_core.tasks.task import DurableTask, mapped_task, outbox_of
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.effects.chords import Chord, Part, Shape
+    from outbox_core.effects.chords import Chord, ChordHead, Part, Shape
     from outbox_core.store import TenantStore
     from outbox_core.tasks.current import CurrentAttempt
     from outbox_core.tasks.running.claimed import ClaimedTask
@@ -170,45 +170,71 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
     chord = run.store.effects.chord(chord_id)
     if chord is None:
         return
-    head = chord.head
-    if self.request.id != end_task_id(chord_id, ChordState.SUCCEEDED, head.round):
-        head = run.store.effects.chord_head(chord_id) or head  # The latest round may not be on a majority yet.
+    head = _latest_head(self, chord_id, chord)
     if not succeeded and self.request.id != end_task_id(chord_id, ChordState.FAILED, head.round):
         return  # It has been reopened meanwhile.
-    parts = [chord.parts.get(task_id) for task_id in task_ids(chord.shape)]
-    failed = next((part for part in parts if part and not part.succeeded), None)
-    if None in parts or (succeeded and failed):
-        raise RetryLater(timedelta(seconds=1), "a member's result is not on a majority of the replica set yet")
+    failed = _first_failure(chord, succeeded=succeeded)
     if not succeeded and failed is None:
         return  # A replay has repaired it meanwhile.
     stored = decode_message(chord.body, self.app, self.app.conf.task_serializer)
     body = signature(stored["args"][0], app=self.app)
     keep = RUN_TTL
-    if refusal and body.task != RESUME:
+    if body.task == RESUME:
+        keep = _resume_caller(self, chord_id, chord, body, failed)
+    elif refusal:
         with as_last_member(self.attempt, chord, stored) as headers:
             _fail_body(self, body, ChordError(refusal), headers)
-    elif body.task == RESUME:
-        outcome = _results(self.app, chord, chord.shape) if failed is None else _cause(self.app, failed)
-        keep = DONE_TTL if end_call(self.app, run, body, chord_id, outcome) else RUN_TTL
-    elif failed is not None and (head.failed or replaces_stopped_task(run.store, body)):  # No error links are due.
-        with self.attempt.following():
-            self.app.backend.fail_members(body, _dependency_error(self.app, failed))
-    elif failed is not None:
-        with as_last_member(self.attempt, chord, stored) as headers:
-            _fail_body(self, body, _dependency_error(self.app, failed), headers)
-    else:
-        large = any(is_large(part.value) for part in chord.parts.values())
-        size = sum(len(part.value) for part in chord.parts.values())
-        by_reference = large or size > run.limits.max_event_bytes // 2
-        keep = RUN_TTL if by_reference else DONE_TTL
-        results = ChordResults(chord_id, large) if by_reference else _results(self.app, chord, chord.shape)
+    elif failed is None:
+        results, keep = _body_argument(self, chord_id, chord)
         with as_last_member(self.attempt, chord, stored) as headers:
             _call_body(self, body, results, headers)
         run.follow_ons[:] = continuing_body(run.store, run.follow_ons)
+    elif head.failed or replaces_stopped_task(run.store, body):  # No error links are due.
+        with self.attempt.following():
+            self.app.backend.fail_members(body, _dependency_error(self.app, failed))
+    else:
+        with as_last_member(self.attempt, chord, stored) as headers:
+            _fail_body(self, body, _dependency_error(self.app, failed), headers)
     if failed is not None:
         close_abandoned(run.store, head)
     ended = ChordEnded(chord_id, succeeded, keep, head.round)
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
+
+
+def _latest_head(task: _OwnTask, chord_id: str, chord: Chord) -> ChordHead:
+    """Return the chord's head. It is read again unless `task` is the successful end of the round in `chord`."""
+    if task.request.id == end_task_id(chord_id, ChordState.SUCCEEDED, chord.head.round):
+        return chord.head
+    latest = task.attempt.run.store.effects.chord_head(chord_id)  # The latest round may not be on a majority yet.
+    return latest or chord.head
+
+
+def _first_failure(chord: Chord, *, succeeded: bool) -> Part | None:
+    """Return the first failed member, if any. Raises RetryLater if `chord` is older than the check that ended it."""
+    member_ids = list(task_ids(chord.shape))
+    parts = [chord.parts[task_id] for task_id in member_ids if task_id in chord.parts]
+    failures = [part for part in parts if not part.succeeded]
+    lacks_result = len(parts) < len(member_ids)
+    has_outdated_failure = succeeded and bool(failures)
+    if lacks_result or has_outdated_failure:
+        raise RetryLater(timedelta(seconds=1), "a member's result is not on a majority of the replica set yet")
+    return failures[0] if failures else None
+
+
+def _resume_caller(task: _OwnTask, chord_id: str, chord: Chord, body: Any, failed: Part | None) -> timedelta:
+    """Give the chord's outcome to the `step.call` that started it, and return how long to keep the chord."""
+    outcome = _results(task.app, chord, chord.shape) if failed is None else _cause(task.app, failed)
+    step_has_value = end_call(task.app, task.attempt.run, body, chord_id, outcome)
+    return DONE_TTL if step_has_value else RUN_TTL
+
+
+def _body_argument(task: _OwnTask, chord_id: str, chord: Chord) -> tuple[list[Any] | ChordResults, timedelta]:
+    """Return the results, or a reference if they are too large for a message, and how long to keep the chord."""
+    has_large_result = any(is_large(part.value) for part in chord.parts.values())
+    size = sum(len(part.value) for part in chord.parts.values())
+    if has_large_result or size > task.attempt.run.limits.max_event_bytes // 2:
+        return ChordResults(chord_id, has_large_result), RUN_TTL
+    return _results(task.app, chord, chord.shape), DONE_TTL
 
 
 def _call_body(task: _OwnTask, body: Any, results: object, headers: Mapping[str, Any]) -> None:
