@@ -67,8 +67,8 @@ def test_a_dead_letter_that_lets_its_key_continue_waits_for_it_when_replayed(wor
 
 def test_cancelling_the_holder_or_a_blocked_effect(world):
     world.append("a1 a2 a3 a4")
-    world.operate("cancel", "a1")
-    world.operate("cancel", "a3")
+    world.operate("cancel_many", "a1")
+    world.operate("cancel_many", "a3")
     assert world.work() == ["a2", "a4"]
 
 

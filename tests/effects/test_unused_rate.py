@@ -76,7 +76,7 @@ def test_a_released_job_uses_the_rate_only_if_it_had_started(hourly, started, ru
 def test_a_lost_claim_uses_no_rate(hourly):
     hourly.append("a")
     hourly.append("b")
-    cancel = Fault("effects.claim_due", When.BEFORE, None, then=lambda: hourly.operate("cancel", "a"))
+    cancel = Fault("effects.claim_due", When.BEFORE, None, then=lambda: hourly.operate("cancel_many", "a"))
     claim = hourly.claim(store=FaultyStore(hourly.store, cancel))
     assert (claim.effects, claim.more) == ((), True)
     assert hourly.work() == ["b"]
@@ -88,7 +88,7 @@ def test_a_permit_that_the_tenants_slots_refuse_uses_no_rate(hourly):
     full = Fault("limiters.grant", When.AFTER, None, then=lambda: use_limiter(hourly.store, "acme|#slots"))
     assert hourly.claim(store=FaultyStore(hourly.store, full)) is None
     hourly.append("x", "other")
-    hourly.operate("cancel", "a")
+    hourly.operate("cancel_many", "a")
     assert hourly.work("other") == ["x"]
 
 

@@ -62,9 +62,9 @@ class World:
 
     def operate(self, action, event_id):
         store, request = self.harness.acme, operator_request("me", "test", self.harness.entropy.token())
-        target = f"acme|{event_id}|s" if action == "cancel" else [f"acme|{event_id}|s"]
+        effect_ids = [f"acme|{event_id}|s"]
         change = getattr(store.effects, action)
-        assert retry_transaction(store, self.runtime, lambda opened: change(opened.transaction, target, request))
+        assert retry_transaction(store, self.runtime, lambda opened: change(opened.transaction, effect_ids, request))
 
     def row(self, event_id):
         return self.harness.row(f"acme|{event_id}|s")

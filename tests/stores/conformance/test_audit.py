@@ -1,4 +1,4 @@
-"""What ports.audit promises, on both stores."""
+"""The contract of `AuditLog`, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ports.boards promises, on both stores."""
+"""The contract of `BoardStore`, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ports.cards promises, on both stores."""
+"""The contract of `CardStore`, on both stores."""
 
 from __future__ import annotations
 

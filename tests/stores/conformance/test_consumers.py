@@ -1,4 +1,4 @@
-"""What ports.consumers promises of registrations, leases and cursors, on both stores."""
+"""The contract of `ConsumerStore` for registrations, leases and cursors, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ports.consumers promises of deliveries that were given up, on both stores."""
+"""The contract of `ConsumerStore` for dead-lettered deliveries, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ports.drain_progress promises, on both stores."""
+"""The contract of `DrainProgress`, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ports.maintenance promises of consumers: which are due for a poll, and which tenants have a stream."""
+"""The contract of `Maintenance` for finding due consumers and the tenants that have a stream."""
 
 from __future__ import annotations
 

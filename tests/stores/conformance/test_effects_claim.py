@@ -1,4 +1,4 @@
-"""What ports.effect_outbox promises of claims and leases, on both stores."""
+"""The contract of `EffectStore` for claims and leases, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ports.effect_outbox and ports.consumers promise of dead letters, on both stores (O01)."""
+"""The contracts of `EffectStore` and `ConsumerStore` for dead letters, on both stores (O01)."""
 
 from __future__ import annotations
 

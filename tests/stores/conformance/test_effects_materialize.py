@@ -1,4 +1,4 @@
-"""What ports.effect_outbox promises of new rows and of looking at rows, on both stores."""
+"""The contract of `EffectStore` for inserting and reading effects, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the ports promise to an audit and its repair, on both stores."""
+"""The store methods that an audit and its repair use, on both stores."""
 
 from __future__ import annotations
 

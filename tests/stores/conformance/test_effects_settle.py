@@ -1,4 +1,4 @@
-"""What ports.effect_outbox promises of settling, on both stores."""
+"""The contract of `EffectStore` for settling, on both stores."""
 
 from __future__ import annotations
 

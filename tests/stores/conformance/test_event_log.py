@@ -1,4 +1,4 @@
-"""What ports.event_log promises, on both stores."""
+"""The contract of `EventLog`, on both stores."""
 
 from __future__ import annotations
 

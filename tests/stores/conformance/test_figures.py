@@ -1,4 +1,4 @@
-"""What ports.metrics promises: the numbers of all tenants, on both stores."""
+"""The contract of `MetricsStore`, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ports.lifecycle_stream promises, on both stores."""
+"""The contract of `LifecycleStream`, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ports.maintenance promises, on both stores."""
+"""The contract of `Maintenance`, on both stores."""
 
 from __future__ import annotations
 

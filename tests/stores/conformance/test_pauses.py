@@ -1,4 +1,4 @@
-"""What ports.pauses promises, and paused rows of ports.effect_outbox, on both stores."""
+"""The contract of `PauseStore`, and of `EffectStore` for paused effects, on both stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ports.subscriptions promises, on both stores."""
+"""The contract of `SubscriptionStore`, on both stores."""
 
 from __future__ import annotations
 
