@@ -79,7 +79,7 @@ def test_a_worker_whose_connections_to_the_broker_are_killed_during_an_effect_ru
 
 
 @pytest.mark.promise("C03")
-def test_a_hung_broker_holds_up_no_append_and_its_workers_and_beat_go_on_once_it_does(
+def test_a_hung_broker_blocks_no_append_and_workers_and_beat_continue_when_it_recovers(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     mongo_server: EmbeddedMongo,
@@ -138,7 +138,7 @@ def test_a_broker_that_takes_no_writes_for_a_while_ends_neither_worker_nor_beat(
 
 
 @pytest.mark.promise("C03")
-def test_a_broker_that_is_away_for_a_while_is_found_again_by_workers_and_beats(
+def test_a_broker_that_is_unreachable_for_a_while_is_found_again_by_workers_and_beats(
     frail_stack: Stack, own_broker: EmbeddedRedis
 ) -> None:
     first, second, beat = frail_stack.worker(processes=1), frail_stack.worker(processes=1), frail_stack.beat()

@@ -168,7 +168,7 @@ def test_deletions_of_another_process_reach_a_workers_observers_by_ticks_alone_a
 
 
 @pytest.mark.promise("L06", "L07")
-def test_a_worker_killed_between_an_observers_return_and_its_ack_is_told_that_event_again_and_no_other(
+def test_a_worker_killed_between_an_observers_return_and_its_ack_redelivers_only_that_event(
     deploy: Deployment,
 ) -> None:
     deploy.put("c1", "c2", "c3")
@@ -203,7 +203,7 @@ def test_a_worker_killed_between_an_observers_return_and_its_ack_is_told_that_ev
 
 
 @pytest.mark.promise("L06", "L07", "L15")
-def test_of_two_pools_under_one_id_one_works_and_one_told_to_stop_in_mid_batch_hands_over_at_once(
+def test_only_one_of_two_workers_runs_a_consumer_and_a_shutdown_mid_batch_hands_it_over_at_once(
     deploy: Deployment, redis_server: EmbeddedRedis
 ) -> None:
     cards = [f"c{number}" for number in range(8)]
@@ -344,7 +344,7 @@ def deleted(deploy: Deployment, card: str) -> bool:
 
 
 @pytest.mark.promise("L13")
-def test_a_pool_that_starts_prunes_what_is_old_once_with_no_beat_at_all(deploy: Deployment) -> None:
+def test_a_starting_worker_prunes_old_events_once_without_beat(deploy: Deployment) -> None:
     deploy.put("c1", "c2", "c3", "c4")
     deploy.delete("c1", "c2", "c3")
     # The consumer holds the third event.

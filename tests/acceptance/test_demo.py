@@ -104,7 +104,7 @@ def test_a_demo_that_is_cut_short_leaves_no_folder_and_no_process(end: str) -> N
 
 
 @pytest.mark.promise("O06")
-def test_a_mode_that_is_none_is_said(tmp_path: Path) -> None:
+def test_an_unknown_mode_is_reported(tmp_path: Path) -> None:
     done = play(tmp_path, DEMO="sty")
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == "demo: DEMO=sty is invalid; DEMO=stay keeps everything running afterwards\n"

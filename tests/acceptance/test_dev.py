@@ -199,7 +199,7 @@ def sleeper(run, file):
 
 
 @pytest.mark.timeout(240)
-def test_a_second_signal_stops_at_once_and_the_next_start_waits_for_what_a_kill_left(tmp_path: Path) -> None:
+def test_a_second_signal_stops_at_once_and_the_next_start_waits_for_leftover_processes(tmp_path: Path) -> None:
     """The bots lie in the folder of the start: what it prints points another folder at them."""
     place, began = tmp_path / "app", tmp_path / "began"
     place.mkdir()

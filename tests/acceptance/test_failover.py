@@ -126,7 +126,7 @@ def test_every_acknowledged_event_survives_a_killed_primary_and_is_there_once(
 
 
 @pytest.mark.promise("E44", "E03", "E04")
-def test_no_cursor_passes_an_event_that_a_failover_rolls_back_and_its_number_heals(
+def test_no_cursor_passes_an_event_that_a_failover_rolls_back_and_the_gap_is_filled(
     replica_set: ReplicaSet, on_three: MongoHarness
 ) -> None:
     """Two writers have their numbers when the secondaries stop; one dies with the primary, the other sends again."""
@@ -179,7 +179,7 @@ def test_no_cursor_passes_an_event_that_a_failover_rolls_back_and_its_number_hea
 
 
 @pytest.mark.promise("O04")
-def test_no_count_is_shown_that_dies_with_the_primary(replica_set: ReplicaSet, on_three: MongoHarness) -> None:
+def test_no_count_is_shown_that_a_failover_could_roll_back(replica_set: ReplicaSet, on_three: MongoHarness) -> None:
     """Prometheus takes a counter that went back for one that began anew, and counts all of it again."""
     figures = on_three.store.metrics
     settled = ("settled", "done")
@@ -235,7 +235,7 @@ def answers(replica_set: ReplicaSet, database_name: str) -> Iterator[Answers]:
 
 @pytest.mark.promise("E12", "E44")
 @pytest.mark.scenario(45)
-def test_rows_that_only_the_killed_primary_had_appear_again_since_the_cursor_had_not_moved(
+def test_effects_that_only_the_killed_primary_had_appear_again_since_the_cursor_had_not_moved(
     replica_set: ReplicaSet, answers: Answers
 ) -> None:
     """New rows: no write error, only a write-concern error; then the primary is killed: they are gone (measured).
@@ -271,7 +271,7 @@ def test_rows_that_only_the_killed_primary_had_appear_again_since_the_cursor_had
 
 @pytest.mark.promise("E02", "E12", "E26", "E37", "E43", "E46")
 @pytest.mark.scenario(34)
-def test_each_answer_that_a_step_down_takes_is_found_out_on_the_new_primary(answers: Answers) -> None:
+def test_a_write_whose_response_is_lost_in_a_step_down_is_resolved_on_the_new_primary(answers: Answers) -> None:
     """An append, rows, a claim, a settle and two commits have happened; whoever sent them is not told (measured)."""
     harness, ran = answers.harness, list[Execution]()
     store = harness.acme
@@ -337,7 +337,7 @@ def test_each_answer_that_a_step_down_takes_is_found_out_on_the_new_primary(answ
 
 
 @pytest.mark.promise("E43", "E44")
-def test_a_claim_that_died_with_the_primary_holds_no_row_and_the_next_one_takes_them(
+def test_a_claim_that_died_with_the_primary_holds_no_effect_and_the_next_one_takes_them(
     replica_set: ReplicaSet, on_three: MongoHarness
 ) -> None:
     """The update is on the old primary alone, where a local read finds its rows."""

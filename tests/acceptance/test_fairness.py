@@ -140,7 +140,7 @@ def play(stack: Stack, database: Database[dict[str, Any]], *, rows: int, tenants
 
 @pytest.mark.soak
 @pytest.mark.promise("E42")
-def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_a_few_seconds(
+def test_a_tenant_with_many_due_effects_delays_others_by_no_more_than_a_few_seconds(
     stack: Stack, database: Database[dict[str, Any]]
 ) -> None:
     play(stack, database, rows=4_000, tenants=20)
@@ -149,7 +149,7 @@ def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_a_few_seconds
 @pytest.mark.soak
 @pytest.mark.timeout(300)
 @pytest.mark.promise("E42")
-def test_a_tenant_with_a_hundred_thousand_due_rows_delays_ninety_nine_others_by_no_more_than_a_few_seconds(
+def test_a_tenant_with_a_hundred_thousand_due_effects_delays_ninety_nine_others_by_no_more_than_a_few_seconds(
     stack: Stack, database: Database[dict[str, Any]]
 ) -> None:
     play(stack, database, rows=100_000, tenants=99)

@@ -56,7 +56,7 @@ def lines(forged: list[Forged]) -> list[tuple[str, str]]:
 @pytest.mark.soak
 @pytest.mark.promise("C02")
 @pytest.mark.timeout(240)
-def test_hundreds_of_forged_messages_end_no_worker_run_nothing_again_and_stop_no_honest_work(stack: Stack) -> None:
+def test_hundreds_of_forged_messages_end_no_worker_run_nothing_again_and_stop_no_valid_work(stack: Stack) -> None:
     worker = stack.worker(processes=2)
     beat = stack.beat()
     for tenant in ("acme", "other"):

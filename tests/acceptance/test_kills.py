@@ -24,7 +24,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.promise("C04", "E28")
-def test_a_worker_killed_in_the_middle_of_a_bot_gives_its_row_back_after_one_lease(stack: Stack) -> None:
+def test_a_worker_killed_in_the_middle_of_a_bot_gives_its_effect_back_after_one_lease(stack: Stack) -> None:
     doomed = stack.worker(processes=1)
     stack.beat()
     stack.subscribe("acme", "hold-it")
@@ -63,7 +63,7 @@ def test_a_transactional_bot_whose_process_is_killed_before_its_commit_writes_on
 
 @pytest.mark.promise("C05", "E41")
 @pytest.mark.scenario(58)
-def test_a_worker_told_to_stop_finishes_its_row_and_gives_back_the_rest_with_no_attempt_spent(stack: Stack) -> None:
+def test_a_worker_asked_to_stop_finishes_its_effect_and_gives_back_the_rest_with_no_attempt_spent(stack: Stack) -> None:
     worker = stack.worker(processes=1)
     beat = stack.beat()
     stack.subscribe("acme", "hold-it")
@@ -86,7 +86,7 @@ def test_a_worker_told_to_stop_finishes_its_row_and_gives_back_the_rest_with_no_
 
 @pytest.mark.soak
 @pytest.mark.promise("C11")
-def test_a_second_worker_takes_a_share_of_the_rows_with_no_setting_changed(stack: Stack) -> None:
+def test_a_second_worker_takes_a_share_of_the_effects_with_no_setting_changed(stack: Stack) -> None:
     first = stack.worker(processes=1)
     stack.beat()
     stack.subscribe("acme", "note-it", seconds=0.05)
@@ -114,7 +114,7 @@ def unacknowledged(broker_url: str) -> int:
 
 @pytest.mark.promise("C03")
 @pytest.mark.scenario(35, 36, 37)
-def test_a_broker_killed_under_a_busy_worker_and_restarted_empty_ends_no_worker_and_loses_no_row(
+def test_a_broker_killed_under_a_busy_worker_and_restarted_empty_ends_no_worker_and_loses_no_effect(
     frail_stack: Stack, own_broker: EmbeddedRedis
 ) -> None:
     """One effect runs, others wait in the queue; the worker lives, and what comes after the reconnect is taken."""

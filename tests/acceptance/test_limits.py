@@ -42,7 +42,7 @@ def make_due(rows: Collection[dict[str, Any]], tenant: str) -> None:
 
 
 @pytest.mark.promise("E32")
-def test_a_bot_that_never_returns_is_interrupted_in_its_process_and_parks_after_its_budget(
+def test_a_bot_that_never_returns_is_interrupted_in_its_process_and_is_dead_lettered_after_its_attempt_budget(
     stack: Stack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OUTBOX_BOTS", "tests.acceptance.bots,tests.acceptance.stubborn_bots")
@@ -66,7 +66,7 @@ def test_a_bot_that_never_returns_is_interrupted_in_its_process_and_parks_after_
 
 @pytest.mark.promise("E32")
 @pytest.mark.scenario(40)
-def test_the_hard_limit_kills_what_nothing_interrupts_and_it_is_retried_with_one_attempt_spent(
+def test_the_hard_limit_kills_an_uninterruptible_bot_and_its_retry_uses_one_attempt(
     stack: Stack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OUTBOX_BOTS", "tests.acceptance.bots,tests.acceptance.stubborn_bots")
@@ -92,7 +92,7 @@ def test_the_hard_limit_kills_what_nothing_interrupts_and_it_is_retried_with_one
 @pytest.mark.soak
 @pytest.mark.promise("E23")
 @pytest.mark.scenario(15, 26)
-def test_rows_of_a_bot_that_only_the_newer_of_two_workers_knows_are_run_by_that_one_alone(
+def test_effects_of_a_bot_that_only_the_newer_of_two_workers_knows_are_run_by_that_one_alone(
     stack: Stack, rows: Collection[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OUTBOX_UNKNOWN_KIND_ALARM", "1s")

@@ -49,7 +49,7 @@ def worker(stack: Stack) -> Process:
     return started
 
 
-def test_a_paused_tenant_costs_no_request_and_all_of_it_runs_once_when_it_goes_on(
+def test_a_paused_tenant_costs_no_request_and_all_of_it_runs_once_when_it_resumes(
     stack: Stack, worker: Process, beat: Process
 ) -> None:
     assert stack.outbox.pause_tenant("acme", by="ann", why="its bots flood the forge") is True
@@ -78,7 +78,7 @@ def test_a_paused_tenant_costs_no_request_and_all_of_it_runs_once_when_it_goes_o
     ],
     ids=str,
 )
-def test_what_a_paused_rule_owes_waits_and_runs_once_when_it_goes_on(
+def test_effects_of_a_paused_subscription_wait_and_run_once_after_it_is_resumed(
     stack: Stack, worker: Process, beat: Process, scope: Scope
 ) -> None:
     stack.subscribe("acme", "count-it", sub_id="other")
@@ -99,7 +99,9 @@ def test_what_a_paused_rule_owes_waits_and_runs_once_when_it_goes_on(
     assert sorted(stack.runs.values()) == [1] * 41
 
 
-def test_rows_that_wait_in_a_queue_when_their_rule_is_paused_spend_no_try(stack: Stack, worker: Process) -> None:
+def test_effects_that_wait_in_a_queue_when_their_subscription_is_paused_spend_no_attempt(
+    stack: Stack, worker: Process
+) -> None:
     stack.subscribe("acme", "hold-it", sub_id="first")
     stack.append("acme")
     wait_until(lambda: len(stack.starts) == 2, SEEN_S, "a bot is in hand")
@@ -124,7 +126,7 @@ def test_rows_that_wait_in_a_queue_when_their_rule_is_paused_spend_no_try(stack:
     del worker
 
 
-def test_a_paused_consumer_stays_in_its_place_and_goes_on_after_it(stack: Stack, tmp_path: Path) -> None:
+def test_a_paused_consumer_resumes_from_its_cursor(stack: Stack, tmp_path: Path) -> None:
     names = {"OUTBOX_BOTS": "tests.acceptance.observers", "OUTBOX_CONSUMER_POLL": "250ms"}
     names |= {"OUTBOX_CONSUMER_IDLE_STEP": "100ms", "OUTBOX_CONSUMER_IDLE_CAP": "1s", "OUTBOX_CONSUMER_LEASE": "3500ms"}
     boards, consumers = stack.outbox.boards("acme"), stack.outbox.consumers("acme")

@@ -219,7 +219,7 @@ def test_no_secret_is_logged_stored_or_exported_by_a_worker_whatever_fails(
 
 @pytest.mark.soak
 @pytest.mark.parametrize("log_format", LOG_FORMATS)
-def test_no_secret_is_told_by_a_process_that_is_refused_or_finds_nobody(
+def test_a_process_that_is_refused_or_cannot_connect_prints_no_secret(
     log_format: str, guarded: Stack, planted: Planted
 ) -> None:
     stack, closed = guarded, free_port()
@@ -252,7 +252,7 @@ def test_no_secret_is_told_by_a_process_that_is_refused_or_finds_nobody(
 
 @pytest.mark.soak
 @pytest.mark.parametrize("log_format", LOG_FORMATS)
-def test_no_secret_is_told_of_a_collector_that_is_away(log_format: str, guarded: Stack, planted: Planted) -> None:
+def test_an_unreachable_trace_collector_leaks_no_secret(log_format: str, guarded: Stack, planted: Planted) -> None:
     stack, away = guarded, f"http://ada:{planted.token}@{HOST}:{free_port()}/"
     rules(stack, planted)
     worker = stack.worker(processes=1, OUTBOX_LOG_FORMAT=log_format, **planted.tracing(away))

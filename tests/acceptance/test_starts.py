@@ -38,7 +38,7 @@ def ended(process: Process) -> tuple[int, list[str]]:
 @pytest.mark.promise("O06", "E06")
 @pytest.mark.scenario(32)
 @pytest.mark.parametrize("command", ["worker", "beat"])
-def test_a_limit_that_breaks_a_relation_ends_the_start_by_its_name(
+def test_inconsistent_limits_stop_startup_and_are_named(
     command: str, stack: Stack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OUTBOX_GAP_GRACE", "1s")

@@ -59,7 +59,7 @@ def tell(worker: Process, pool: list[int], whom: str) -> None:
 @pytest.mark.promise("C05", "E41")
 @pytest.mark.scenario(44)
 @pytest.mark.parametrize("whom", ["the parent", "the whole group"])
-def test_workers_told_to_stop_in_turn_under_load_spend_no_attempt_and_leave_no_row_to_its_lease(
+def test_workers_asked_to_stop_in_turn_under_load_spend_no_attempt_and_leave_no_effect_to_its_lease(
     stack: Stack, whom: str
 ) -> None:
     workers = [stack.worker(processes=2) for _ in range(3)]
@@ -87,7 +87,7 @@ def test_workers_told_to_stop_in_turn_under_load_spend_no_attempt_and_leave_no_r
 
 
 @pytest.mark.promise("C05")
-def test_a_worker_that_is_told_to_stop_as_a_task_begins_does_not_wait_for_what_nobody_reads(stack: Stack) -> None:
+def test_a_shutdown_just_as_a_task_starts_does_not_hang_the_worker(stack: Stack) -> None:
     """Its parent has handed the task over, and forgets it before the child says that it began."""
     worker = stack.worker(processes=1)
     (child,) = children(worker)

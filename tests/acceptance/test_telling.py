@@ -81,7 +81,9 @@ def test_each_event_runs_in_its_own_trace_and_every_process_of_a_pool_exports(po
 @pytest.mark.soak_variants
 @pytest.mark.promise("O04")
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_every_json_line_is_one_object_and_a_bots_own_lines_carry_its_row_and_no_other(pool: str, stack: Stack) -> None:
+def test_every_json_line_is_one_object_and_a_bots_own_lines_carry_its_effect_and_no_other(
+    pool: str, stack: Stack
+) -> None:
     stack.subscribe("acme", "tell-it")
     worker = stack.worker(pool=pool, OUTBOX_BOTS=BOTS, OUTBOX_LOG_FORMAT="json")
     beat = stack.beat(OUTBOX_LOG_FORMAT="json")
@@ -108,7 +110,7 @@ def test_every_json_line_is_one_object_and_a_bots_own_lines_carry_its_row_and_no
 
 
 @pytest.mark.promise("O04")
-def test_plain_is_celerys_own_form_and_console_says_what_a_line_is_about(stack: Stack) -> None:
+def test_plain_logs_keep_celerys_format_and_console_logs_add_context(stack: Stack) -> None:
     stack.subscribe("acme", "tell-it")
     stack.subscribe("apex", "tell-it")
     for tenant, log_format in (("acme", "plain"), ("apex", "console")):

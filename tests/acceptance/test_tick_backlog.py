@@ -69,7 +69,7 @@ def test_the_tests_know_which_ticks_are_frequent() -> None:
 
 @pytest.mark.promise("C06")
 @pytest.mark.scenario(43)
-def test_while_no_worker_receives_them_no_more_than_one_tick_of_a_kind_and_beat_waits(
+def test_without_workers_each_beat_queues_at_most_one_tick_of_each_kind(
     quick_ticks: Stack, own_broker: EmbeddedRedis
 ) -> None:
     """Seen at django-celery-beat #331. Two beats, one killed and followed by another, the broker emptied midway."""

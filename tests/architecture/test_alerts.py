@@ -54,7 +54,7 @@ def served() -> set[str]:
 ALERTS = [rule["alert"] for rule in alerts()]
 
 
-def test_each_alert_names_what_is_served() -> None:
+def test_alerts_use_only_exported_metrics() -> None:
     for rule in alerts():
         assert set(NAME.findall(rule["expr"])) <= served(), rule["alert"]
 
@@ -81,7 +81,7 @@ def test_each_metric_is_documented_and_none_that_is_not_served() -> None:
     assert sorted(found[0] for found in names if found is not None) == sorted(served())
 
 
-def test_the_dashboard_shows_what_is_served() -> None:
+def test_the_dashboard_uses_exported_metrics() -> None:
     dashboard = json.loads(DASHBOARD.read_text("utf-8"))
     panels = [panel for panel in dashboard["panels"] if panel["type"] != "row"]
     asked = [target["expr"] for panel in panels for target in panel["targets"]]
@@ -99,7 +99,7 @@ def test_the_dashboard_shows_what_is_served() -> None:
     assert len({panel["id"] for panel in dashboard["panels"]}) == len(dashboard["panels"])
 
 
-def test_each_alert_is_tried_on_what_it_is_there_for_and_on_its_neighbour() -> None:
+def test_each_alert_has_a_case_that_fires_and_one_that_does_not() -> None:
     fires: set[str] = set()
     silent: set[str] = set()
     for case in read(RECORDED)["tests"]:

@@ -102,14 +102,14 @@ def test_every_setting_in_compose_and_its_example_is_a_setting(services: dict[st
 
 
 @pytest.mark.promise("O07")
-def test_no_secret_stands_in_a_command(services: dict[str, Any]) -> None:
+def test_no_secret_appears_in_a_command(services: dict[str, Any]) -> None:
     for name, service in services.items():
         line = " ".join(service.get("command", []))
         assert not re.search(r"auth|requirepass|://[^/\s]*@|OUTBOX_", line), f"{name}: {line}"
     assert "${FLOWER_BASIC_AUTH:?" in services["flower"]["environment"]["FLOWER_BASIC_AUTH"]
 
 
-def test_what_is_published_is_for_people_and_only_on_this_host(services: dict[str, Any]) -> None:
+def test_only_user_interfaces_publish_ports_and_only_on_localhost(services: dict[str, Any]) -> None:
     assert {name: s["ports"] for name, s in services.items() if "ports" in s} == {
         "flower": ["127.0.0.1:${FLOWER_PORT:-5555}:5555"],
         "prometheus": ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"],
@@ -118,7 +118,7 @@ def test_what_is_published_is_for_people_and_only_on_this_host(services: dict[st
 
 
 @pytest.mark.promise("O07")
-def test_whoever_opens_grafana_only_looks(services: dict[str, Any]) -> None:
+def test_grafana_visitors_have_read_only_access(services: dict[str, Any]) -> None:
     settings = services["grafana"]["environment"]
     assert settings["GF_AUTH_ANONYMOUS_ORG_ROLE"] == "Viewer"
     assert (settings["GF_AUTH_BASIC_ENABLED"], settings["GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION"]) == (

@@ -100,7 +100,7 @@ def test_every_page_that_the_code_names_exists() -> None:
     assert [name for name in named if not (ROOT / name).exists()] == []
 
 
-def test_the_queues_it_names_are_the_queues() -> None:
+def test_the_documented_queues_exist() -> None:
     names = {queue.name for queue in app.conf.task_queues}
     assert names == {"drain", "effects", "lifecycle", "maintenance"}
     for choice in re.findall(r"-Q ([a-z,]+)", TEXT):

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.soak
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_benchmark_of_observing_tells_each_figure_beside_its_raw_limit() -> None:
+def test_the_observer_benchmark_reports_each_figure_beside_its_baseline() -> None:
     words = ["--only", "backlog", "deletes", "--events", "30", "--deletes", "6", "--writers", "1"]
     argv = [sys.executable, "-m", "benchmarks.lifecycle", *words]
     told = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)

@@ -41,24 +41,24 @@ def results() -> dict[str, Any]:
     return {**run, "cases": cases(), "contestants": contestants, "failures": {"pgqueuer": "no PostgreSQL here"}}
 
 
-def test_a_spread_tells_the_median_and_how_far_the_rounds_lie_apart() -> None:
+def test_a_spread_reports_the_median_and_how_far_the_rounds_lie_apart() -> None:
     found = Spread.of([3.0, 1.0, 2.0, 10.0])
     assert (found.median, found.least, found.most) == (2.5, 1.0, 10.0)
     assert found.text() == "2.50 (1.00 to 10.0)"
     assert Spread(**{**found.document(), "values": tuple(found.document()["values"])}) == found
 
 
-def test_a_ratio_is_of_each_round_by_itself() -> None:
+def test_ratios_are_computed_per_round() -> None:
     assert ratios([10.0, 40.0, 90.0], [10.0, 20.0, 30.0]).values == (1.0, 2.0, 3.0)
     assert ratios([10.0, 40.0], [10.0]).values == (1.0,)
 
 
 @pytest.mark.parametrize(("share", "value"), [(0.0, 1), (0.5, 50), (0.99, 99), (0.991, 100), (1.0, 100)])
-def test_a_percentile_is_the_value_that_so_many_do_not_exceed(share: float, value: int) -> None:
+def test_a_percentile_is_the_value_that_the_given_share_of_samples_does_not_exceed(share: float, value: int) -> None:
     assert percentile([float(one) for one in reversed(range(1, 101))], share) == value
 
 
-def test_jain_tells_equal_shares_from_one_that_has_all() -> None:
+def test_jains_index_distinguishes_equal_shares_from_a_monopoly() -> None:
     assert jain([5.0] * 100) == pytest.approx(1)
     assert jain([0.0] * 99 + [7.0]) == pytest.approx(0.01)
     assert jain([1.0, 0.0] * 50) == pytest.approx(0.5)
@@ -66,7 +66,7 @@ def test_jain_tells_equal_shares_from_one_that_has_all() -> None:
 
 
 @given(RATES, st.floats(min_value=0.01, max_value=100))
-def test_jain_lies_between_one_and_one_nth_and_knows_no_unit(shares: list[float], unit: float) -> None:
+def test_jains_index_is_bounded_and_independent_of_scale(shares: list[float], unit: float) -> None:
     found = jain(shares)
     assert 1 / len(shares) - 1e-9 <= found <= 1 + 1e-9
     assert jain([share * unit for share in shares]) == pytest.approx(found)

@@ -29,7 +29,7 @@ def modules_of(file: Path) -> set[str]:
     return found
 
 
-def test_there_are_peers_to_look_at() -> None:
+def test_the_list_of_peers_is_not_empty() -> None:
     assert {"celery_batches", "dbos", "dramatiq", "pgqueuer"} <= {home.name for home in HOMES}
 
 

@@ -70,7 +70,7 @@ def bench(folder: Path) -> Bench:
     return Bench(quick=True, rounds=3, cache=folder, scratch=folder)
 
 
-def test_who_cannot_take_part_or_fails_is_out_and_the_others_are_measured(tmp_path: Path) -> None:
+def test_an_unavailable_or_failing_contestant_is_excluded_and_the_others_are_measured(tmp_path: Path) -> None:
     probes = sum(PROBES)
     steady, absent, dying = (
         Queue("steady"),
@@ -91,7 +91,7 @@ def test_who_cannot_take_part_or_fails_is_out_and_the_others_are_measured(tmp_pa
     assert not list(tmp_path.iterdir())
 
 
-def test_who_loses_a_job_or_runs_one_twice_is_out(tmp_path: Path) -> None:
+def test_a_contestant_that_loses_or_repeats_a_job_is_excluded(tmp_path: Path) -> None:
     loser = Queue("loser", loses=7, repeats=8)
     with Field(bench(tmp_path), [loser], 2) as contestants:
         contestants.round_robin(0, 500, {"loser": 50})

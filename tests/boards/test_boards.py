@@ -129,7 +129,7 @@ def test_a_change_that_makes_no_difference_appends_and_writes_nothing(
         (lambda boards: boards.delete_card("c", event_id="x"), lambda boards: boards.restore_card("c")),
     ],
 )
-def test_the_same_event_id_again_changes_nothing_also_where_the_change_was_undone_since(
+def test_a_repeated_event_id_changes_nothing_even_if_the_change_was_reverted(
     harness: Harness, boards: Boards, change: Callable[[Boards], Any], undo: Callable[[Boards], Any]
 ) -> None:
     first = change(boards)
@@ -181,7 +181,7 @@ def test_two_moves_in_one_tick_are_both_offered_each_with_its_own_state_and_labe
 
 
 @pytest.mark.promise("E36")
-def test_a_one_shot_that_people_put_on_is_spent_once_each_time_and_the_other_labels_stay(
+def test_a_one_shot_label_is_consumed_once_each_time_it_is_added_and_other_labels_stay(
     harness: Harness, boards: Boards
 ) -> None:
     runs: list[Run] = []
@@ -224,7 +224,7 @@ def test_two_deletions_within_a_millisecond_do_not_share_their_time(twin: Harnes
 
 
 @pytest.mark.promise("E11")
-def test_an_archived_card_is_deleted_with_the_snapshot_from_before_and_its_rules_still_match(
+def test_an_archived_card_is_deleted_with_the_snapshot_from_before_and_its_subscriptions_still_match(
     harness: Harness, boards: Boards
 ) -> None:
     add_subscription(harness.acme, subscription("gone", actions=("deleted",), labels=("bug",)))
@@ -312,7 +312,7 @@ def test_archived_and_deleted_cards_are_not_listed(harness: Harness, boards: Boa
         ),
     ],
 )
-def test_what_cannot_be_is_refused_in_one_line_and_leaves_everything_as_it_was(
+def test_an_invalid_change_is_refused_in_one_line_and_writes_nothing(
     harness: Harness, boards: Boards, change: Callable[[Boards], object], error: type[OutboxError], said: str
 ) -> None:
     before = (
@@ -446,7 +446,7 @@ def test_a_column_with_more_cards_than_one_transaction_moves_is_refused_and_left
 
 
 @pytest.mark.promise("E22", "E17")
-def test_a_move_on_a_forges_own_board_is_projected_where_that_is_bound(harness: Harness) -> None:
+def test_a_move_on_an_external_board_is_projected_if_the_board_is_bound(harness: Harness) -> None:
     """Also the first that is heard of a card, and a delivery that comes late is no move."""
     boards = boards_of(harness)
     boards.create_board("gh.project.PVT_1", ["Todo", "Doing", "Done"])
@@ -516,7 +516,7 @@ def image(harness: Harness, tenant: str) -> object:
 @pytest.mark.long
 @pytest.mark.promise("E14")
 @pytest.mark.parametrize("name", CHANGES)
-def test_a_change_whose_process_dies_anywhere_is_whole_with_its_events_or_nothing(harness: Harness, name: str) -> None:
+def test_a_crash_at_any_point_commits_a_change_with_its_events_or_nothing(harness: Harness, name: str) -> None:
     change, count = CHANGES[name]
     prepared(harness, "alive")
     before = image(harness, "alive")
@@ -542,7 +542,7 @@ def test_a_change_whose_process_dies_anywhere_is_whole_with_its_events_or_nothin
 
 @pytest.mark.promise("E46")
 @pytest.mark.parametrize("name", CHANGES)
-def test_a_commit_whose_answer_was_lost_is_found_out_and_not_repeated(harness: Harness, name: str) -> None:
+def test_a_commit_whose_response_was_lost_is_found_out_and_not_repeated(harness: Harness, name: str) -> None:
     change, count = CHANGES[name]
     prepared(harness, ACME)
     old = len(events(harness.acme))
@@ -556,9 +556,7 @@ def test_a_commit_whose_answer_was_lost_is_found_out_and_not_repeated(harness: H
 
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("when", When)
-def test_a_store_that_does_not_answer_for_a_moment_costs_no_more_than_that(
-    harness: Harness, name: str, when: When
-) -> None:
+def test_a_brief_store_outage_only_delays_a_change(harness: Harness, name: str, when: When) -> None:
     change, count = CHANGES[name]
     for number, call in enumerate(("transactions.begin", "cards.put", "log.insert", "transaction.commit")):
         tenant = f"t{number}"
@@ -632,9 +630,7 @@ def before_find(store: TenantStore, number: int, other: Callable[[], object]) ->
 
 
 @pytest.mark.promise("E46")
-def test_a_repeat_that_began_before_the_first_one_committed_answers_with_the_card_as_that_left_it(
-    harness: Harness, boards: Boards
-) -> None:
+def test_a_concurrent_repeat_returns_the_card_as_the_first_change_left_it(harness: Harness, boards: Boards) -> None:
     racing = before_find(harness.acme, 1, lambda: boards.create_card("b", "Twice", event_id="made"))
     made = boards_of(harness, racing).create_card("b", "Twice", event_id="made")
     assert made.card == boards.card("made")
@@ -644,7 +640,7 @@ def test_a_repeat_that_began_before_the_first_one_committed_answers_with_the_car
 
 
 @pytest.mark.promise("E46", "O06")
-def test_an_event_id_that_another_card_takes_meanwhile_leaves_no_change_of_which_nothing_tells(
+def test_a_change_whose_event_id_another_card_takes_meanwhile_is_not_stored_without_an_event(
     harness: Harness, boards: Boards
 ) -> None:
     boards.create_card("b", "Other", card_id="d")
@@ -656,7 +652,9 @@ def test_an_event_id_that_another_card_takes_meanwhile_leaves_no_change_of_which
 
 
 @pytest.mark.promise("E17")
-def test_a_rename_that_others_undid_before_its_repeat_tells_of_every_move(harness: Harness, boards: Boards) -> None:
+def test_a_rename_that_is_repeated_after_being_reverted_has_an_event_for_every_move(
+    harness: Harness, boards: Boards
+) -> None:
     faulty = FaultyStore(harness.store, Fault("transaction.commit", When.AFTER, UnclearCommitError)).tenant(ACME)
     begun: list[int] = []
 

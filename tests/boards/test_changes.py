@@ -31,7 +31,7 @@ def test_a_change_creates_the_card_that_is_not_there() -> None:
     )
 
 
-def test_what_a_change_does_not_say_stays() -> None:
+def test_a_change_keeps_the_fields_that_it_omits() -> None:
     card = apply_change("acme", _card(title="T", body="B"), _change(title="", state="closed"))
     assert (card.title, card.body, card.state, card.version) == ("", "B", "closed", 3)
 
@@ -43,7 +43,7 @@ def test_a_change_is_stale_only_if_it_is_strictly_older(lag: timedelta, title: s
     assert card.changed_at == max(NOW, NOW - lag)
 
 
-def test_a_stale_change_fills_what_is_not_known_and_moves_labels_all_the_same() -> None:
+def test_a_stale_change_fills_unknown_fields_and_still_changes_labels() -> None:
     stale = _change(NOW - SECOND, title="older", repo="o/r", labels_added=("wip",), labels_removed=("BUG",))
     card = apply_change("acme", _card(title="T", labels=("bug", "x")), stale)
     assert (card.title, card.repo, card.labels, card.changed_at) == ("T", "o/r", ("x", "wip"), NOW)
@@ -64,14 +64,14 @@ def test_a_list_of_labels_counts_only_where_it_creates_the_card() -> None:
         (("a",), (), ("never",), ("a",)),
     ],
 )
-def test_labels_are_added_and_removed_as_they_fold(
+def test_labels_are_added_and_removed_case_insensitively(
     labels: tuple[str, ...], added: tuple[str, ...], removed: tuple[str, ...], after: tuple[str, ...]
 ) -> None:
     changed = apply_change("acme", _card(labels=labels), _change(labels_added=added, labels_removed=removed))
     assert changed.labels == after
 
 
-def test_what_is_deleted_stays_deleted_at_its_first_time() -> None:
+def test_a_deleted_card_stays_deleted_and_keeps_its_first_deletion_time() -> None:
     deleted = apply_change("acme", _card(), _change(deletes=True))
     assert (deleted.deleted_at, deleted.gone) == (NOW, True)
     later = apply_change("acme", deleted, _change(NOW + SECOND, deletes=True, state="open"))

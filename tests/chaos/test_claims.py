@@ -45,14 +45,14 @@ def test_a_transactional_run_may_lose_its_lease_only_in_a_fault():
     assert len(violations(rows, calls)) == 1
 
 
-def test_a_run_uses_an_attempt_only_if_it_failed_or_was_struck():
+def test_a_run_uses_an_attempt_only_if_it_failed_or_was_hit_by_a_fault():
     rows, call = ended_by("retry"), Call(EFFECT, 1, CHILD, 101, 119)
     assert "used an attempt" in violations(rows, [call], [STALL])[0]
     assert violations(rows, [call], [Struck(119, 120, WORKER, "kill-child")]) == []
     assert violations(rows, [Call(EFFECT, 1, CHILD, 101, 119, failed=True)]) == []
 
 
-def test_a_run_is_interrupted_only_if_its_process_was_struck():
+def test_a_run_is_interrupted_only_if_its_process_was_hit_by_a_fault():
     calls = [Call(EFFECT, 1, CHILD, 101, over_by=126)]
     assert "was interrupted" in violations([], calls, [STALL])[0]
     assert "was interrupted" in violations([], calls, departures=[Struck(110, 112, WORKER)])[0]

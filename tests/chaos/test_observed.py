@@ -113,9 +113,7 @@ def _parked(history: History) -> None:
 
 
 @pytest.mark.parametrize("also", [lambda _: None, _repeated_after_a_strike, _tried_again, _parked])
-def test_a_history_in_which_all_is_well_is_not_held_against_anybody(
-    history: History, also: Callable[[History], None]
-) -> None:
+def test_a_correct_history_has_no_violation(history: History, also: Callable[[History], None]) -> None:
     also(history)
     assert history.judged() == []
 
@@ -163,13 +161,15 @@ WRONG: tuple[tuple[Callable[[History], object], str], ...] = (
 
 
 @pytest.mark.parametrize(("wrong", "said"), WRONG)
-def test_each_thing_that_is_wrong_is_told(history: History, wrong: Callable[[History], object], said: str) -> None:
+def test_each_violation_is_reported(history: History, wrong: Callable[[History], object], said: str) -> None:
     wrong(history)
     assert any(said in line for line in history.judged()), history.judged()
 
 
 @pytest.mark.parametrize("at", ["start", "end"])
-def test_who_is_interrupted_as_it_writes_a_line_has_failed(monkeypatch: pytest.MonkeyPatch, at: str) -> None:
+def test_an_observer_interrupted_while_writing_its_journal_is_recorded_as_failed(
+    monkeypatch: pytest.MonkeyPatch, at: str
+) -> None:
     """A pause that outlasts the limit ends there, most often: the plan pauses who has just begun."""
     phases = []
 

@@ -56,7 +56,7 @@ def document(*words: str, code: int = 0) -> Any:
 
 
 @pytest.mark.promise("O03")
-def test_a_history_is_proven_with_exit_code_0_and_counts(harness: MongoHarness) -> None:
+def test_a_history_passes_the_audit_with_exit_code_0_and_counts(harness: MongoHarness) -> None:
     result = run("--tenant", "acme")
     assert (result.exit_code, result.stderr) == (0, "")
     told = dict(line.rsplit(maxsplit=1) for line in result.stdout.splitlines() if line.strip())
@@ -69,7 +69,7 @@ def test_a_history_is_proven_with_exit_code_0_and_counts(harness: MongoHarness) 
 
 
 @pytest.mark.promise("O03")
-def test_a_row_deleted_by_hand_is_found_with_exit_code_1_and_what_to_do(harness: MongoHarness) -> None:
+def test_an_effect_deleted_by_hand_is_found_with_exit_code_1_and_what_to_do(harness: MongoHarness) -> None:
     harness.remove_raw("trigger_effects", WAITS)
     result = run("--tenant", "acme")
     assert result.exit_code == 1
@@ -113,7 +113,7 @@ def test_every_tenant_is_audited_where_none_is_named(harness: MongoHarness) -> N
 
 
 @pytest.mark.promise("O03")
-def test_a_tenant_whose_cursor_is_damaged_keeps_no_other_from_being_proven(harness: MongoHarness) -> None:
+def test_a_tenant_whose_cursor_is_damaged_keeps_no_other_from_being_audited(harness: MongoHarness) -> None:
     append(harness.store.tenant("another"), harness.runtime(), "e1")
     drain_whole(harness.store.tenant("another"), harness.runtime())
     harness.change("trigger_cursors", "acme", seq="far")
@@ -172,7 +172,7 @@ def test_bad_input_is_one_line_and_writes_nothing(harness: MongoHarness, words: 
     assert {name: harness.raw(name) for name in names} == before
 
 
-def test_a_tenant_without_anything_is_said_to_be_one(harness: MongoHarness) -> None:
+def test_an_empty_tenant_is_reported_as_empty(harness: MongoHarness) -> None:
     result = run("--tenant", "typo")
     assert result.exit_code == 0
     assert "tenant typo has no events, subscriptions or effects yet" in result.stderr
@@ -180,7 +180,7 @@ def test_a_tenant_without_anything_is_said_to_be_one(harness: MongoHarness) -> N
 
 
 @pytest.mark.promise("O03")
-def test_a_store_that_is_away_is_exit_code_3(harness: MongoHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_that_is_unreachable_is_exit_code_3(harness: MongoHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     del harness
     monkeypatch.setenv("OUTBOX_MONGO_URL", "mongodb://127.0.0.1:1/?directConnection=true")
     monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")

@@ -150,7 +150,7 @@ def test_a_delivery_that_is_not_signed_with_the_secret_is_refused(
         (["r r", "--bot", "print-it"], "is not an id"),
     ],
 )
-def test_a_rule_that_could_not_work_is_refused(
+def test_a_subscription_that_could_not_work_is_refused(
     database: Database[dict[str, Any]],
     monkeypatch: pytest.MonkeyPatch,
     words: list[str],
@@ -161,7 +161,7 @@ def test_a_rule_that_could_not_work_is_refused(
     assert database["trigger_subscriptions"].count_documents({}) == 0
 
 
-def test_an_unknown_bot_is_taken_where_a_worker_elsewhere_knows_it(database: Database[dict[str, Any]]) -> None:
+def test_an_unknown_bot_is_accepted_if_a_worker_elsewhere_knows_it(database: Database[dict[str, Any]]) -> None:
     code, out, err = run("subscriptions", "add", "--tenant", "t", "r", "--bot", "theirs", "--allow-unknown-bot")
     assert (code, out, err) == (0, "r matches events from sequence number 1\n", [])
     assert database["trigger_subscriptions"].count_documents({"sub_id": "r"}) == 1
@@ -185,7 +185,7 @@ def test_an_unknown_bot_is_taken_where_a_worker_elsewhere_knows_it(database: Dat
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_what_does_not_exist_is_said_with_exit_code_1(
+def test_a_missing_object_is_reported_with_exit_code_1(
     database: Database[dict[str, Any]], words: list[str], said: str
 ) -> None:
     refused([*words, "--tenant", "t"], 1, said)
@@ -228,7 +228,7 @@ def test_a_wrong_setting_is_refused_by_its_name(
 @pytest.mark.parametrize(
     "words", [["schema"], ["stats", "--tenant", "t"], ["ingest", "-", "--tenant", "t"]], ids=" ".join
 )
-def test_no_server_at_all_is_said_within_the_operation_time_out(
+def test_an_unreachable_server_is_reported_within_the_operation_time_out(
     monkeypatch: pytest.MonkeyPatch, words: list[str]
 ) -> None:
     def connect_until_refused(*args, **options):
@@ -302,7 +302,7 @@ def test_a_database_without_its_schema_is_not_written_to(
 class TestDev:
     """`outbox dev` before it runs."""
 
-    def test_a_port_that_is_taken_is_said(
+    def test_a_port_that_is_taken_is_reported(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, database: Database[dict[str, Any]]
     ) -> None:
         del database  # Named by the environment: no server of its own is started.
@@ -313,7 +313,7 @@ class TestDev:
             monkeypatch.setenv("OUTBOX_BROKER_URL", f"redis://127.0.0.1:{port}/0")
             refused(["dev", "--folder", str(tmp_path / "dev"), "--flower-port", str(port)], 1, f"port {port} is taken")
 
-    def test_a_missing_program_is_said_with_what_to_install(
+    def test_a_missing_program_is_reported_with_what_to_install(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
@@ -321,7 +321,7 @@ class TestDev:
         monkeypatch.setenv("PATH", str(tmp_path))
         refused(["dev", "--folder", str(tmp_path / "dev")], 1, "no mongod found", "effect-outbox[embedded]")
 
-    def test_a_broker_that_is_not_there_is_said_without_its_password(
+    def test_a_broker_that_is_not_there_is_reported_without_its_password(
         self,
         tmp_path: Path,
         monkeypatch: pytest.MonkeyPatch,
@@ -352,7 +352,7 @@ class TestDev:
     @pytest.mark.long
     @pytest.mark.parametrize("file", ["tasks.py", "tasks/__init__.py", "beat_schedule.py"])
     @pytest.mark.parametrize("by", ["current folder", "PYTHONPATH"])
-    def test_a_module_that_hides_ours_is_said_by_its_file(
+    def test_a_module_that_shadows_the_outboxs_is_reported_with_its_file(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by: str, file: str
     ) -> None:
         theirs, start = tmp_path / "theirs" / file, tmp_path / "start"
@@ -375,7 +375,7 @@ class TestDev:
         refused(["dev"], 1, "no mongod found")
 
     @pytest.mark.parametrize("variable", ["OUTBOX_MONGO_URL", "OUTBOX_BROKER_URL"])
-    def test_a_server_of_the_shell_that_is_not_there_is_said_by_its_variable(
+    def test_an_unreachable_server_from_the_environment_is_reported_with_its_variable(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, database: Database[dict[str, Any]], variable: str
     ) -> None:
         del database
@@ -390,7 +390,7 @@ class TestDev:
             monkeypatch.setenv(variable, f"{scheme}://127.0.0.1:{not_listening.getsockname()[1]}/")
             refused(["dev", "--folder", str(tmp_path / "dev")], 3, f"`unset {variable}` to use an embedded server")
 
-    def test_a_folder_that_cannot_be_made_is_said(self, tmp_path: Path) -> None:
+    def test_a_folder_that_cannot_be_made_is_reported(self, tmp_path: Path) -> None:
         (tmp_path / "file").write_text("")
         refused(["dev", "--folder", str(tmp_path / "file" / "dev")], 1, "cannot be used")
 

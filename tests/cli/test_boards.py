@@ -114,7 +114,7 @@ def test_a_page_of_cards_ends_with_the_command_that_shows_the_next_one(database:
     assert [line.split()[0] for line in shown.splitlines()] == ["card", "d"]
 
 
-def test_a_name_that_may_be_a_typo_is_said_so_where_there_is_nothing_to_show(
+def test_an_empty_listing_warns_of_a_possibly_misspelt_name(
     database: Database[dict[str, Any]],
 ) -> None:
     code, out, err = run("cards", "list", *T, "--board", "nowhere", "--json")
@@ -130,7 +130,7 @@ def test_a_name_that_may_be_a_typo_is_said_so_where_there_is_nothing_to_show(
     assert run("cards", "list", *T, "--board", "gh.project.1")[2] == ""
 
 
-def test_binding_to_a_projector_that_nobody_here_knows_is_said_so(
+def test_binding_to_an_unknown_projector_warns(
     database: Database[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code, _, err = run("boards", "bind", *T, "b", "--kind", "mirrror", "--target", "there")
@@ -144,7 +144,7 @@ def test_binding_to_a_projector_that_nobody_here_knows_is_said_so(
     assert run("boards", "bind", *T, "b", "--kind", "mirror", "--target", "there")[2] == ""
 
 
-def test_a_list_of_rules_tells_their_modes_and_the_labels_that_they_take_off(
+def test_a_list_of_subscriptions_reports_their_modes_and_the_labels_that_they_take_off(
     database: Database[dict[str, Any]],
 ) -> None:
     del database
@@ -157,7 +157,7 @@ def test_a_list_of_rules_tells_their_modes_and_the_labels_that_they_take_off(
     assert rows[2][:3] + rows[2][-2:] == ["stamp", "any", "board", "labels:", "go"]
 
 
-def test_a_list_of_effects_tells_projections_from_launches(
+def test_a_list_of_effects_distinguishes_projections_from_launches(
     database: Database[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     del database
@@ -203,7 +203,7 @@ def test_a_card_is_shown_with_the_arguments_of_its_stamp_as_json(database: Datab
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_what_cannot_be_gives_one_line_and_its_code_and_writes_nothing(
+def test_invalid_input_gives_one_line_and_its_exit_code_and_writes_nothing(
     database: Database[dict[str, Any]], words: list[str], code: int, said: str
 ) -> None:
     before = written(database)

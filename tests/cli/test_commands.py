@@ -76,7 +76,7 @@ def text(*words: str) -> str:
     return result.stdout
 
 
-def test_a_rule_is_added_listed_disabled_enabled_and_removed(filled: Outbox, tmp_path: Path) -> None:
+def test_a_subscription_is_added_listed_disabled_enabled_and_removed(filled: Outbox, tmp_path: Path) -> None:
     file = tmp_path / "rule.json"
     given = {
         "id": "from-file",
@@ -126,7 +126,7 @@ def test_a_rule_is_added_listed_disabled_enabled_and_removed(filled: Outbox, tmp
     assert document("subscriptions", "list", "--tenant", "other") == {"subscriptions": []}
 
 
-def test_rows_are_listed_page_by_page_and_shown(filled: Outbox) -> None:
+def test_effects_are_listed_page_by_page_and_shown(filled: Outbox) -> None:
     del filled
     first = document("effects", "list", "--tenant", "t", "--limit", "2")
     rest = document("effects", "list", "--tenant", "t", "--limit", "2", "--after", first["next_after"])
@@ -145,7 +145,7 @@ def test_rows_are_listed_page_by_page_and_shown(filled: Outbox) -> None:
     assert ["attempts", "0"] in [line.split() for line in lines]
 
 
-def test_people_see_what_became_of_each_row_and_the_command_for_the_rest(
+def test_a_listing_shows_each_effects_outcome_and_the_command_for_the_next_page(
     filled: Outbox,
 ) -> None:
     """A row whose error has several lines is one line; a delivered one shows no error of a former try."""
@@ -176,7 +176,7 @@ def test_people_see_what_became_of_each_row_and_the_command_for_the_rest(
 
 @pytest.mark.long
 @pytest.mark.parametrize("words", [["stats"], ["effects", "list"], ["subscriptions", "list"]], ids=" ".join)
-def test_a_tenant_that_has_nothing_is_said_and_is_no_error(filled: Outbox, words: list[str]) -> None:
+def test_a_tenant_that_has_nothing_is_reported_and_is_no_error(filled: Outbox, words: list[str]) -> None:
     del filled
     result = CliRunner().invoke(outbox, [*words, "--tenant", "typo", "--json"])
     assert (result.exit_code, result.stderr) == (0, "tenant typo has no events, subscriptions or effects yet\n")
@@ -184,7 +184,7 @@ def test_a_tenant_that_has_nothing_is_said_and_is_no_error(filled: Outbox, words
     assert CliRunner().invoke(outbox, [*words, "--tenant", "t"]).stderr == ""
 
 
-def test_a_subscription_that_is_not_there_is_said_and_is_no_error(filled: Outbox) -> None:
+def test_a_subscription_that_is_not_there_is_reported_and_is_no_error(filled: Outbox) -> None:
     del filled
     result = CliRunner().invoke(outbox, ["effects", "list", "--tenant", "t", "--subscription", "rr"])
     assert (result.exit_code, result.stderr) == (0, "tenant t has no subscription 'rr'\n")
@@ -231,7 +231,7 @@ def test_a_wrong_setting_ends_both_with_the_exit_code_of_the_table(
     assert done.stderr == "outbox: limits: OP_TIMEOUT (10s) must be shorter than GAP_GRACE (1s)\n"
 
 
-def test_the_version_is_told() -> None:
+def test_the_version_is_reported() -> None:
     assert text("--version") == f"outbox {version('effect-outbox')}\n"
 
 

@@ -82,7 +82,7 @@ def document(*words: str) -> Any:
     return json.loads(result.stdout)
 
 
-def test_a_consumer_is_registered_watched_and_retired_in_words_that_say_where_it_stands(deployed: Deployed) -> None:
+def test_a_consumer_is_registered_watched_and_retired_and_its_status_is_shown(deployed: Deployed) -> None:
     assert text("consumers", "lag") == "tenant acme has no lifecycle events yet\nconsumer  lag  waiting since\n"
     said = text("consumers", "register", "cache", "--start", "beginning", "--by", "ann")
     assert said == "cache is registered, and begins at the first event\n"
@@ -127,7 +127,7 @@ def test_an_id_that_a_restart_would_change_is_refused_in_one_line_and_nothing_is
     assert deployed.consumers.all() == []
 
 
-def test_what_is_not_there_is_said_in_one_line_with_exit_code_1(deployed: Deployed) -> None:
+def test_a_missing_object_is_reported_in_one_line_with_exit_code_1(deployed: Deployed) -> None:
     text("consumers", "register", "cache", "--start", "beginning")
     for words in (
         ("consumers", "show", "nosuch"),
@@ -147,7 +147,7 @@ def test_what_is_not_there_is_said_in_one_line_with_exit_code_1(deployed: Deploy
         assert (result.exit_code, result.stderr) == (1, "outbox: consumer 'cache' has no dead letter 'nosuch'\n")
 
 
-def test_a_consumer_that_must_reconcile_and_cannot_says_so_and_is_let_go_on_by_skip(deployed: Deployed) -> None:
+def test_a_consumer_that_must_reconcile_and_cannot_says_so_and_continues_after_skip(deployed: Deployed) -> None:
     text("consumers", "register", "cache", "--start", "beginning")
     deployed.delete("c1")
     assert text("pause", "consumer", "--why", "rebuilt") == "consumer cache of tenant acme is paused\n"

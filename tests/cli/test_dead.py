@@ -80,7 +80,7 @@ def ids(*words: str) -> list[str]:
 
 
 @pytest.mark.promise("O01")
-def test_letters_are_listed_filtered_and_paged(harness: MongoHarness) -> None:
+def test_dead_letters_are_listed_filtered_and_paged(harness: MongoHarness) -> None:
     failed(harness, 3)
     failed(harness, 2, tenant="other", error_class="TimeoutError")
     parked(harness.acme, 1)
@@ -112,7 +112,7 @@ def test_letters_are_listed_filtered_and_paged(harness: MongoHarness) -> None:
 
 
 @pytest.mark.promise("O01", "O07")
-def test_a_letter_is_shown_whole_without_the_arguments_of_its_run(harness: MongoHarness) -> None:
+def test_a_dead_letter_is_shown_whole_without_the_arguments_of_its_run(harness: MongoHarness) -> None:
     failed(harness, 1)
     harness.put_raw("runs", {"_id": "acme|e1|sub", "tenant_id": ACME, "bot_id": "bot", "args": {"token": SECRET}})
     shown = document("show", "acme|e1|sub")
@@ -131,7 +131,7 @@ def _pending(harness: MongoHarness) -> str:
 
 
 @pytest.mark.promise("O01")
-def test_a_dry_run_tells_by_tenant_bot_and_error_and_writes_nothing(harness: MongoHarness) -> None:
+def test_a_dry_run_reports_by_tenant_bot_and_error_and_writes_nothing(harness: MongoHarness) -> None:
     failed(harness, 3)
     failed(harness, 2, tenant="other", error_class="TimeoutError")
     before = harness.raw("trigger_effects")
@@ -147,7 +147,7 @@ def test_a_dry_run_tells_by_tenant_bot_and_error_and_writes_nothing(harness: Mon
 
 
 @pytest.mark.promise("O01")
-def test_letters_are_replayed_by_filter_and_discarded_by_id_and_audited(harness: MongoHarness) -> None:
+def test_dead_letters_are_replayed_by_filter_and_discarded_by_id_and_audited(harness: MongoHarness) -> None:
     failed(harness, 3)
     failed(harness, 1, tenant="other")
     done = document("replay", "--tenant", "acme", *SAID, "--rate", "500/s")
@@ -162,7 +162,7 @@ def test_letters_are_replayed_by_filter_and_discarded_by_id_and_audited(harness:
 
 
 @pytest.mark.promise("O01")
-def test_what_failed_is_said_with_why_and_the_exit_code_is_1(harness: MongoHarness) -> None:
+def test_failures_are_reported_with_their_reasons_and_exit_code_1(harness: MongoHarness) -> None:
     failed(harness, 1)
     harness.acme.effects.materialize([dead_event("acme|e9")], harness.now())
     result = run("replay", "--all", *SAID, code=1)
@@ -185,7 +185,7 @@ def test_what_failed_is_said_with_why_and_the_exit_code_is_1(harness: MongoHarne
         (("show", "a"), "'a' is not a dead letter id"),
     ],
 )
-def test_bad_input_is_said_in_one_line_and_nothing_is_written(
+def test_bad_input_is_reported_in_one_line_and_nothing_is_written(
     harness: MongoHarness, words: tuple[str, ...], said: str
 ) -> None:
     failed(harness, 1)
@@ -199,7 +199,7 @@ def test_bad_input_is_said_in_one_line_and_nothing_is_written(
 
 @pytest.mark.long
 @pytest.mark.promise("O01")
-def test_who_presses_ctrl_c_is_told_how_to_go_on_and_does_so_with_the_rest(harness: MongoHarness) -> None:
+def test_ctrl_c_prints_how_to_continue_and_that_handles_the_remaining_dead_letters(harness: MongoHarness) -> None:
     failed(harness, 6)
     words = [str(Path(sys.executable).with_name("outbox")), "dead", "replay", "--bot", "bot", *SAID, "--rate", "2/s"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as running:
@@ -237,7 +237,7 @@ ROWS, RATE = 5_000, 1_000
 @pytest.mark.promise("O01")
 @pytest.mark.scenario(19)
 @pytest.mark.timeout(300)
-def test_two_operators_who_replay_all_that_an_outage_parked_replay_each_letter_once(harness: MongoHarness) -> None:
+def test_two_operators_who_replay_the_dead_letters_of_an_outage_replay_each_once(harness: MongoHarness) -> None:
     failed(harness, ROWS, error_class="ConnectionRefusedError")
     names = ("ann", "bob")
     with contextlib.ExitStack() as running:

@@ -82,7 +82,7 @@ def names(form: type) -> set[str]:
     return {field.name for field in fields(form)}
 
 
-def test_the_verdict_of_an_event_comes_first_then_its_rules_and_rows(opened: Outbox) -> None:
+def test_the_verdict_of_an_event_comes_first_then_its_subscriptions_and_effects(opened: Outbox) -> None:
     told = lines("event", "e3")
     assert told[0] == (
         "did not fire: none of 2 subscriptions matched; the closest, receipts, needs labels [ship], the event had []"
@@ -114,7 +114,7 @@ def test_a_card_page_by_page(opened: Outbox) -> None:
     del opened
 
 
-def test_a_rule_and_a_run(opened: Outbox) -> None:
+def test_a_subscription_and_a_run(opened: Outbox) -> None:
     told = lines("subscription", "receipts")
     assert told[0] == (
         "subscription receipts is enabled; matched 0 of the last 3 events; "
@@ -134,7 +134,7 @@ def test_a_rule_and_a_run(opened: Outbox) -> None:
     del opened
 
 
-def test_a_pause_is_told_with_who_asked_for_it_and_why(opened: Outbox) -> None:
+def test_a_pause_is_reported_with_who_asked_for_it_and_why(opened: Outbox) -> None:
     said = OperatorRequest(by="ann", why="a look at it", operation="op")
     assert opened.store.pauses.pause(Scope(PauseKind.BOT, "", "counter"), said)
     opened.append("t", event_id="e4", type="order")
@@ -210,7 +210,7 @@ def test_documents_keep_their_shape(opened: Outbox) -> None:
         (("subscription", "every", "--data"), 2, "--data applies only to an event, a card or a run"),
     ],
 )
-def test_what_is_not_there_is_one_line(opened: Outbox, words: tuple[str, ...], code: int, said: str) -> None:
+def test_a_missing_object_is_reported_in_one_line(opened: Outbox, words: tuple[str, ...], code: int, said: str) -> None:
     result = run("--tenant", "t", *words)
     assert (result.exit_code, result.stdout) == (code, "")
     assert said in result.stderr
@@ -219,7 +219,7 @@ def test_what_is_not_there_is_one_line(opened: Outbox, words: tuple[str, ...], c
 
 
 @pytest.mark.promise("O06")
-def test_another_tenant_s_event_is_not_there(opened: Outbox) -> None:
+def test_another_tenants_event_is_not_there(opened: Outbox) -> None:
     for words in (("event", "e1"), ("event", "1"), ("card", "c1"), ("subscription", "every"), ("run", "t|e1|every")):
         result = run("--tenant", "another", *words)
         assert (result.exit_code, result.stdout) == (1, ""), words
@@ -251,7 +251,9 @@ def busy(opened: Outbox, named_database: Database[dict[str, Any]]) -> Database[d
     return database
 
 
-def test_an_explanation_reads_what_it_tells_of(opened: Outbox, busy: Database[dict[str, Any]]) -> None:
+def test_an_explanation_reads_only_the_documents_that_it_describes(
+    opened: Outbox, busy: Database[dict[str, Any]]
+) -> None:
     asked: list[tuple[dict[str, Any], int]] = [
         ({"event": 2_000}, 20),
         ({"event": "f002000"}, 20),

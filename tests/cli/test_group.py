@@ -52,7 +52,7 @@ def run(*words: str, given: str | None = None) -> tuple[int, str, str]:
 
 
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
-def test_every_command_tells_its_json_within_80_columns(words: list[str]) -> None:
+def test_every_commands_help_describes_its_json_within_80_columns(words: list[str]) -> None:
     code, out, _ = run(*words, "--help")
     assert code == 0
     assert "--json" in out
@@ -60,7 +60,7 @@ def test_every_command_tells_its_json_within_80_columns(words: list[str]) -> Non
     assert [line for line in out.splitlines() if len(line) > 80] == []
 
 
-def test_the_help_of_the_group_tells_the_exit_codes() -> None:
+def test_the_help_of_the_group_lists_the_exit_codes() -> None:
     code, out, _ = run("--help")
     assert code == 0
     for number in "0123":
@@ -169,7 +169,7 @@ def test_json_is_one_line_with_iso_instants(capsys: pytest.CaptureFixture[str]) 
         ('{"id": "r", "bot": "b", "repo": "a/b", "match": {"repos": ["c/d"]}}', "repos does not include it"),
     ],
 )
-def test_a_rule_in_a_file_is_refused_in_one_line_before_any_store_is_asked(
+def test_a_subscription_in_a_file_is_refused_in_one_line_before_any_store_is_asked(
     tmp_path: Path, rule: str, said: str
 ) -> None:
     file = tmp_path / "rule.json"
@@ -183,7 +183,7 @@ def test_a_rule_in_a_file_is_refused_in_one_line_before_any_store_is_asked(
 
 @pytest.mark.promise("O06")
 @pytest.mark.parametrize("words", [("ingest",), ("subscriptions", "add", "--file")], ids=" ".join)
-def test_a_file_that_is_missing_is_said_in_one_line(tmp_path: Path, words: tuple[str, ...]) -> None:
+def test_a_file_that_is_missing_is_reported_in_one_line(tmp_path: Path, words: tuple[str, ...]) -> None:
     missing = str(tmp_path / "none.jsonl")
     code, out, err = run(*words, missing, "--tenant", "t")
     assert (code, out, err) == (2, "", f"outbox: {missing} cannot be read: No such file or directory\n")

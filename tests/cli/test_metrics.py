@@ -122,7 +122,7 @@ def test_bad_input_is_one_clear_line(harness: MongoHarness, words: tuple[str, st
     assert words[0] in result.stderr
 
 
-def test_no_row_is_read_however_many_there_are(harness: MongoHarness) -> None:
+def test_no_effect_is_read_however_many_there_are(harness: MongoHarness) -> None:
     rows = harness.database["trigger_effects"]
     now = harness.now()
     states = ("pending", "claimed", "paused", "failed", "done")
@@ -179,7 +179,7 @@ def parked(exporter: Exporter) -> bool:
 
 
 @pytest.mark.long
-def test_an_exporter_follows_the_store_through_an_outage_and_ends_when_it_is_told(
+def test_an_exporter_follows_the_store_through_an_outage_and_ends_when_asked_to_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its own server, which is stopped and started again under it; two exporters at once say the same."""
@@ -260,7 +260,7 @@ class Looking:
         return samples_of(generate_latest(_registered(self.snapshots)).decode())
 
 
-def test_a_large_store_is_looked_at_for_a_tenth_of_the_time_and_one_that_was_away_soon_again() -> None:
+def test_the_exporter_reads_for_at_most_a_tenth_of_the_time_and_retries_soon_after_an_outage() -> None:
     looking = Looking()
     assert looking.snapshots.refresh(15) == 15
     looking.takes = 10.0
@@ -270,7 +270,7 @@ def test_a_large_store_is_looked_at_for_a_tenth_of_the_time_and_one_that_was_awa
     assert looking.snapshots.refresh(15) == 15
 
 
-def test_a_look_that_meets_what_nobody_thought_of_ends_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unexpected_error_in_a_read_does_not_stop_the_exporter(caplog: pytest.LogCaptureFixture) -> None:
     looking = Looking()
     looking.snapshots.refresh(15)
     looking.finds = ValueError("cannot convert float NaN to integer")
@@ -291,7 +291,7 @@ def test_no_counter_goes_back_while_an_exporter_lives() -> None:
     assert shown == [7, 7, 7, 9]
 
 
-def test_once_says_how_long_its_look_took(harness: MongoHarness) -> None:
+def test_once_says_how_long_its_read_took(harness: MongoHarness) -> None:
     del harness
     assert samples_of(run("--once").stdout)["outbox_snapshot_seconds{}"] > 0.001
 

@@ -74,7 +74,7 @@ def test_each_kind_is_paused_listed_and_resumed_with_who_and_why(deployed: Outbo
     del deployed
 
 
-def test_rules_are_listed_as_paused_by_themselves_or_by_their_bot(deployed: Outbox) -> None:
+def test_subscriptions_are_listed_as_paused_by_themselves_or_by_their_bot(deployed: Outbox) -> None:
     def listed() -> list[bool]:
         return [one["paused"] for one in document("subscriptions", "list", "--tenant", ACME)["subscriptions"]]
 
@@ -87,7 +87,7 @@ def test_rules_are_listed_as_paused_by_themselves_or_by_their_bot(deployed: Outb
     del deployed
 
 
-def test_a_resumption_says_how_many_rows_go_on(deployed: Outbox) -> None:
+def test_a_resumption_says_how_many_effects_resume(deployed: Outbox) -> None:
     run("pause", *KINDS["subscription"], "--why", "it floods")
     for _ in range(3):
         deployed.append(ACME, type="thing")
@@ -104,9 +104,7 @@ def test_all_consumers_of_a_tenant_are_paused_where_none_is_named(deployed: Outb
     assert [one.paused_at is not None for one in deployed.consumers(ACME).all()] == [True, True]
 
 
-def test_the_line_that_tells_how_far_a_resumption_is_has_an_end(
-    deployed: Outbox, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_progress_line_of_a_resume_is_terminated(deployed: Outbox, monkeypatch: pytest.MonkeyPatch) -> None:
     run("pause", *KINDS["subscription"], "--why", "it floods")
     deployed.append(ACME, type="thing")
     assert drain_tenant(deployed.tenant(ACME), deployed.runtime) is not None
@@ -136,7 +134,7 @@ def test_bad_input_is_one_line_and_pauses_nothing(deployed: Outbox, words: tuple
     assert deployed.paused() == []
 
 
-def test_from_python_who_and_why_are_asked_for(deployed: Outbox) -> None:
+def test_the_python_api_requires_an_operator_and_a_reason(deployed: Outbox) -> None:
     with pytest.raises(InvalidInputError):
         deployed.pause_tenant(ACME, by="ann", why="")
     with pytest.raises(InvalidInputError):

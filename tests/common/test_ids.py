@@ -25,7 +25,7 @@ IDS = st.from_regex(r"\A[A-Za-z0-9._-]{1,64}\Z")
 
 
 @pytest.mark.parametrize("text", ["a", "A-Z_0.9", "x" * 64])
-def test_these_are_ids(text: str) -> None:
+def test_valid_ids_are_accepted(text: str) -> None:
     assert is_id(text)
     assert require_id(text, "tenant") == text
     assert fitting_id(text) == text
@@ -33,7 +33,7 @@ def test_these_are_ids(text: str) -> None:
 
 @pytest.mark.promise("O06")
 @pytest.mark.parametrize("text", ["", "x" * 65, "a b", "a|b", "#void.1", "ä", "a\n", "٣", None, 7, b"a"])
-def test_these_are_none_and_the_refusal_is_one_line_that_says_what_to_do(text: object) -> None:
+def test_invalid_ids_are_refused_in_one_line_with_a_remedy(text: object) -> None:
     assert not is_id(text)
     with pytest.raises(InvalidInputError) as refusal:
         require_id(text, "tenant")
@@ -70,7 +70,7 @@ def test_no_launch_has_the_key_of_a_dead_event_or_the_id_of_a_tombstone(
 
 
 @pytest.mark.promise("L21")
-def test_what_names_another_tenant_is_refused() -> None:
+def test_a_reference_to_another_tenant_is_refused() -> None:
     require_own("acme", "acme", "a row")
     with pytest.raises(InvariantError, match="a row of other"):
         require_own("acme", "other", "a row")

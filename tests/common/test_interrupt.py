@@ -82,7 +82,7 @@ def alarms() -> Iterator[list[int]]:
 @pytest.mark.long
 @pytest.mark.promise("E32")
 @pytest.mark.parametrize("busy", [spin, sleep, wait_on_a_socket, wait_on_a_lock, swallow_every_exception])
-def test_code_that_overstays_is_interrupted_whatever_it_does(busy: Callable[[], None]) -> None:
+def test_code_that_exceeds_its_time_limit_is_interrupted_whatever_it_does(busy: Callable[[], None]) -> None:
     began = time.monotonic()
     overstayed = pytest.raises(BotOverstayedError, match=r"^timed out after 0\.3s$")
     with awake() as seconds:
@@ -200,7 +200,9 @@ def deployment(mongo_server: EmbeddedMongo, database_name: str) -> Iterator[Depl
 
 @pytest.mark.long
 @pytest.mark.promise("E32")
-def test_a_bot_that_never_returns_spends_its_attempts_and_parks_while_others_run(deployment: Deployment) -> None:
+def test_a_bot_that_never_returns_spends_its_attempts_and_is_dead_lettered_while_others_run(
+    deployment: Deployment,
+) -> None:
     ran: list[str] = []
 
     def bot(run: Run) -> None:
@@ -226,7 +228,7 @@ def test_a_bot_that_never_returns_spends_its_attempts_and_parks_while_others_run
 @pytest.mark.long
 @pytest.mark.promise("E32", "E37")
 @pytest.mark.parametrize("where", ["between its writes", "inside the driver", "waiting for the server"])
-def test_a_transactional_bot_that_overstays_leaves_nothing_and_no_broken_connection(
+def test_a_transactional_bot_that_exceeds_its_time_limit_leaves_nothing_and_no_broken_connection(
     deployment: Deployment, where: str
 ) -> None:
     overstay = [True]

@@ -39,7 +39,9 @@ BROKEN: list[tuple[dict[str, Any], tuple[str, ...]]] = [
 
 @pytest.mark.promise("E06")
 @pytest.mark.parametrize(("values", "names"), BROKEN, ids=[" ".join(names) for _, names in BROKEN])
-def test_a_broken_relation_is_refused_by_name_and_by_itself(values: dict[str, Any], names: tuple[str, ...]) -> None:
+def test_each_violated_constraint_between_limits_is_reported_alone_and_by_name(
+    values: dict[str, Any], names: tuple[str, ...]
+) -> None:
     with pytest.raises(ConfigurationError) as refusal:
         Limits(**values)
     text = str(refusal.value)
@@ -52,7 +54,7 @@ def test_a_broken_relation_is_refused_by_name_and_by_itself(values: dict[str, An
 @pytest.mark.parametrize(
     "name", [field.name for field in fields(Limits) if field.name not in {"tenant_slots", "end_unrenewed_runs"}]
 )
-def test_no_limit_is_nothing(name: str) -> None:
+def test_a_limit_of_zero_is_refused(name: str) -> None:
     nothing: Any = timedelta(0) if isinstance(getattr(Limits(), name), timedelta) else 0
     with pytest.raises(ConfigurationError, match=name.upper()):
         Limits(**{name: nothing})
@@ -61,19 +63,19 @@ def test_no_limit_is_nothing(name: str) -> None:
 
 
 @pytest.mark.promise("E06")
-def test_every_broken_relation_is_told_at_once() -> None:
+def test_all_violated_constraints_are_reported_together() -> None:
     with pytest.raises(ConfigurationError) as refusal:
         Limits(op_timeout=H, effect_lease=M, claim_batch=0, backoff_cap=1 * S)
     assert all(name in str(refusal.value) for name in ("GAP_GRACE", "EFFECT_LEASE", "CLAIM_BATCH", "BACKOFF_CAP"))
 
 
 @pytest.mark.promise("E06")
-def test_every_relation_of_the_table_is_tried() -> None:
+def test_every_constraint_between_limits_has_a_test_case() -> None:
     """Each broken example breaks one relation, and no relation is left out."""
     assert len(Limits()._constraints()) == len({names for _, names in BROKEN})
 
 
-def test_the_defaults_hold_and_what_follows_from_them() -> None:
+def test_the_default_limits_and_their_derived_values_are_consistent() -> None:
     limits = Limits()
     assert limits.mark_interval == 5 * S
     assert limits.renew_interval == 10 * S
@@ -87,7 +89,7 @@ def test_the_default_lease_grows_if_another_limit_needs_it(values: dict[str, Any
 
 
 @pytest.mark.parametrize("text", ["1ms", "500ms", "1500ms", "10s", "90s", "10m", "2h", "1d", "36h"])
-def test_a_duration_is_told_in_the_notation_in_which_it_is_set(text: str) -> None:
+def test_a_duration_is_shown_in_the_notation_in_which_it_is_set(text: str) -> None:
     assert duration_text(parse_duration(text)) == text
     assert duration_text(timedelta(0)) == "0s"
 

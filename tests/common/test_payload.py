@@ -41,7 +41,7 @@ def nested(levels: int, inner: object) -> object:
         (nested(MAX_JSON_DEPTH + 1, 1), "nested deeper"),
     ],
 )
-def test_what_a_store_could_not_hold_is_refused_by_name(value: object, said: str) -> None:
+def test_an_unstorable_value_is_refused_by_name(value: object, said: str) -> None:
     with pytest.raises(InvalidInputError, match=rf"^the data(\[\S*)? .*{said}"):
         json_bytes(value, "the data")
 
@@ -58,7 +58,7 @@ JSON: st.SearchStrategy[Any] = st.recursive(
 
 @pytest.mark.promise("E09")
 @given(JSON)
-def test_json_is_taken_and_measured_as_it_is_written(value: Any) -> None:
+def test_json_is_accepted_and_measured_as_it_is_written(value: Any) -> None:
     size = len(json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode())
     assert json_bytes(value, "the data") == size
     require_json(value, "the data", size)
@@ -68,5 +68,5 @@ def test_json_is_taken_and_measured_as_it_is_written(value: Any) -> None:
 
 @pytest.mark.promise("E09")
 @pytest.mark.parametrize("inner", ["text", 1, None])
-def test_the_deepest_json_is_taken(inner: object) -> None:
+def test_the_deepest_json_is_accepted(inner: object) -> None:
     assert json_bytes(nested(MAX_JSON_DEPTH, inner), "the data") > 2 * MAX_JSON_DEPTH

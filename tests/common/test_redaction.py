@@ -45,7 +45,7 @@ def test_what_looks_like_a_secret_is_concealed_and_the_rest_is_left(text: str, s
     assert bounded(text) == said
 
 
-def test_a_secret_of_this_process_is_concealed_wherever_it_stands_and_whatever_is_part_of_what() -> None:
+def test_known_secrets_are_redacted_anywhere_even_if_one_contains_another() -> None:
     register_secrets(["correct-horse", "correct-horse-battery", "a.b*c(d)e"])
     register_secrets(["correct-horse"])
     assert redact("<correct-horse-battery/correct-horse/a.b*c(d)e>") == "<***/***/***>"
@@ -76,7 +76,7 @@ def test_a_secret_is_found_however_a_text_has_escaped_it(secret: str) -> None:
 
 
 @pytest.mark.parametrize("password", ["p\\ss", "pässwort"])
-def test_the_password_of_an_address_that_nobody_knows_is_found_within_json(password: str) -> None:
+def test_the_password_of_an_unknown_url_is_redacted_inside_json(password: str) -> None:
     url = f"redis://:{password}@there/0"
     for text in (url, json.dumps(url), json.dumps(repr(url)), repr(url)):
         assert redact(text) == text[: text.index("://")] + "://***@" + text[text.index("there") :]
@@ -94,7 +94,7 @@ def test_a_short_word_is_not_looked_for_by_itself() -> None:
     assert redact("redis://:outbox@outbox/0") == "redis://***@outbox/0"
 
 
-def test_a_text_is_cut_after_its_secret_is_out() -> None:
+def test_text_is_redacted_before_it_is_truncated() -> None:
     """Cut before, half of one would no longer be found."""
     text = "x" * 1_990 + " mongodb://ada:hunter2-hunter2@db/"
     assert "hunter" not in bounded(text)
@@ -111,7 +111,7 @@ def test_a_text_is_cut_after_its_secret_is_out() -> None:
         ("mongodb://ada:raw/slash@a", {"raw/slash"}),
     ],
 )
-def test_an_addresss_password_is_known_as_it_is_written_and_as_it_is_meant(url: str, passwords: set[str]) -> None:
+def test_a_urls_password_is_known_in_encoded_and_decoded_form(url: str, passwords: set[str]) -> None:
     found = {one for one in secrets_of(Settings.model_construct(mongo_url=SecretStr(url))) if one}
     assert found >= passwords
     assert bool(passwords) == any(one in url for one in found)
@@ -133,7 +133,7 @@ def test_the_secrets_among_an_addresss_options_are_known(options: str, secrets: 
     assert not found & {"shop", "true", "x"}
 
 
-def test_every_secret_of_the_settings_is_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_secret_setting_is_registered_for_redaction(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in list(os.environ):
         if name.startswith(("OUTBOX_", "OTEL_")):
             monkeypatch.delenv(name)

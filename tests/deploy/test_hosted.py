@@ -85,7 +85,7 @@ def test_other_errors_of_atlas_are_transient():
         (b"txnNumber", 301, "Retryable writes are not supported"),
     ],
 )
-def test_a_server_is_told_what_it_lacks(mongo_server, database_name, word, code, text):
+def test_the_missing_features_of_a_server_are_reported(mongo_server, database_name, word, code, text):
     with refusing(mongo_server, database_name, word, code, text) as outbox:
         with pytest.raises(ConfigurationError, match="DocumentDB"):
             outbox.ensure_schema()

@@ -190,7 +190,7 @@ def test_a_folder_that_cannot_be_made_is_one_clear_error(tmp_path: Path) -> None
         EmbeddedRedis(tmp_path / "file" / "redis").start()
 
 
-def test_starting_twice_is_starting_once_and_stopping_twice_stopping_once(tmp_path: Path) -> None:
+def test_start_and_stop_are_idempotent(tmp_path: Path) -> None:
     redis = EmbeddedRedis(tmp_path)
     redis.start()
     pid = redis.pid
@@ -293,7 +293,7 @@ def test_a_program_in_a_read_only_place_is_copied_once(tmp_path: Path, monkeypat
 # --- the supervisor -------------------------------------------------------------------------------
 
 
-def test_children_stop_in_reverse_order_and_their_exit_codes_are_told(tmp_path: Path) -> None:
+def test_children_stop_in_reverse_order_and_their_exit_codes_are_reported(tmp_path: Path) -> None:
     order = tmp_path / "order"
     with Supervisor() as supervisor:
         for name in ("first", "second"):

@@ -10,7 +10,7 @@ from outbox_core.effects.order import candidate_limit, select_candidates
 
 
 @given(st.integers(0, 900), st.integers(1, 200), st.text(max_size=8), st.booleans())
-def test_a_claim_takes_no_row_twice_keeps_the_due_order_and_begins_with_the_oldest(
+def test_a_claim_takes_no_effect_twice_keeps_the_due_order_and_begins_with_the_oldest(
     due: int,
     limit: int,
     claim_id: str,
@@ -26,14 +26,14 @@ def test_a_claim_takes_no_row_twice_keeps_the_due_order_and_begins_with_the_olde
 
 
 @pytest.mark.promise("E30")
-def test_two_claims_of_a_crowd_share_their_head_and_about_a_quarter_of_the_rest() -> None:
+def test_two_contended_claims_share_the_oldest_candidates_and_about_a_quarter_of_the_rest() -> None:
     one, other = (set(select_candidates(range(800), 200, name, crowded=True)) for name in ("one", "other"))
     assert set(range(25)) <= one & other
     assert 25 < len(one & other) < 100
 
 
 @pytest.mark.parametrize(("limit", "crowded", "rows"), [(200, True, 800), (200, False, 201), (1, True, 2)])
-def test_a_claim_reads_one_row_more_than_it_takes_and_four_times_as_many_in_a_crowd(
+def test_a_claim_reads_one_effect_more_than_it_takes_and_four_times_as_many_under_contention(
     limit: int,
     crowded: bool,  # noqa: FBT001 - a case
     rows: int,

@@ -53,7 +53,7 @@ def armed(harness: Harness) -> None:
     append(harness.acme, harness.runtime(), "e1", source="board", subject="c1", labels=("go", "keep"))
 
 
-def test_a_turn_makes_the_rows_of_a_paused_rule_and_runs_the_others(harness: Harness) -> None:
+def test_a_turn_makes_the_effects_of_a_paused_subscription_and_runs_the_others(harness: Harness) -> None:
     ran: list[str] = []
     runtime = harness.runtime({"bot": lambda run: ran.append(run.effect_id)})
     add_subscription(harness.acme, subscription("s"))
@@ -68,7 +68,9 @@ def test_a_turn_makes_the_rows_of_a_paused_rule_and_runs_the_others(harness: Har
     assert ran == ["acme|e1|t", "acme|e1|s"]
 
 
-def test_of_a_batch_in_hand_what_has_not_been_read_waits_and_the_rest_ends(harness: Harness) -> None:
+def test_a_pause_holds_the_effects_of_a_claimed_batch_that_are_not_yet_read_and_the_rest_finish(
+    harness: Harness,
+) -> None:
     """The first row of the batch runs, and pauses its own rule: the rules of this claim were read before."""
     ran: list[str] = []
 
@@ -93,7 +95,7 @@ def test_of_a_batch_in_hand_what_has_not_been_read_waits_and_the_rest_ends(harne
     assert sorted(ran) == [f"acme|e{number}|s" for number in range(6)]
 
 
-def test_a_one_shot_keeps_its_label_while_its_rule_is_paused(harness: Harness) -> None:
+def test_a_one_shot_keeps_its_label_while_its_subscription_is_paused(harness: Harness) -> None:
     ran: list[str] = []
     runtime = harness.runtime({"bot": lambda run: ran.append(run.effect_id)})
     armed(harness)
@@ -130,7 +132,7 @@ def test_a_launch_whose_label_was_spent_before_the_pause_is_not_lost_by_it(harne
     assert len(ran) == 2
 
 
-def test_a_row_that_a_slice_lays_down_after_the_pause_was_lifted_goes_on_with_the_sweep(harness: Harness) -> None:
+def test_an_effect_paused_by_a_slice_after_the_resume_is_resumed_by_the_sweep(harness: Harness) -> None:
     ran: list[str] = []
     runtime = harness.runtime({"bot": lambda run: ran.append(run.effect_id)})
     add_subscription(harness.acme, subscription("s"))
@@ -151,7 +153,7 @@ def test_a_row_that_a_slice_lays_down_after_the_pause_was_lifted_goes_on_with_th
     assert ran == ["acme|e1|s"]
 
 
-def test_a_rule_that_is_removed_while_it_is_paused_and_made_again_is_still_paused(harness: Harness) -> None:
+def test_a_subscription_that_is_removed_while_it_is_paused_and_made_again_is_still_paused(harness: Harness) -> None:
     ran: list[str] = []
     runtime = harness.runtime({"bot": lambda run: ran.append(run.effect_id)})
     add_subscription(harness.acme, subscription("s"))
@@ -176,7 +178,9 @@ def all_ticks(harness: Harness, runtime: Runtime) -> None:
 
 
 @pytest.mark.parametrize("scope", [RULE, Scope(PauseKind.BOT, ACME, "bot"), Scope(PauseKind.BOT, "", "bot")], ids=str)
-def test_a_paused_rule_may_be_replaced_and_what_it_owes_is_kept_meanwhile(harness: Harness, scope: Scope) -> None:
+def test_a_paused_subscription_may_be_replaced_and_its_effects_are_kept_meanwhile(
+    harness: Harness, scope: Scope
+) -> None:
     """A rule is mended by removing it and making it anew; one row waits already, the other is met by a slice."""
     ran: list[str] = []
     runtime = harness.runtime({"bot": lambda run, **_: ran.append(run.effect_id)})
@@ -200,7 +204,7 @@ def test_a_paused_rule_may_be_replaced_and_what_it_owes_is_kept_meanwhile(harnes
     assert sorted(ran) == ["acme|e1|s", "acme|e2|s"]
 
 
-def test_what_a_paused_rule_owes_is_dropped_where_the_rule_is_gone_when_the_pause_is_lifted(harness: Harness) -> None:
+def test_paused_effects_are_dropped_on_resume_if_their_subscription_was_removed(harness: Harness) -> None:
     ran: list[str] = []
     runtime = harness.runtime({"bot": lambda run: ran.append(run.effect_id)})
     add_subscription(harness.acme, subscription("s"))
@@ -216,7 +220,7 @@ def test_what_a_paused_rule_owes_is_dropped_where_the_rule_is_gone_when_the_paus
     assert (row["state"], row["outcome"], ran) == ("done", "subscription_not_found", [])
 
 
-def test_what_is_due_of_a_paused_rule_does_not_stand_in_the_way_of_another(harness: Harness) -> None:
+def test_due_effects_of_a_paused_subscription_do_not_block_another(harness: Harness) -> None:
     """A thousand rows of a slow bot, which are claimed one by one, are older than the row of another rule."""
     ran: list[str] = []
     runtime = harness.runtime({"bot": lambda run: ran.append(run.effect_id)}, claim_batch=1)

@@ -97,7 +97,7 @@ def test_a_resumed_tenant_whose_hints_are_lost_is_found_by_the_ticks(harness: Ha
 
 
 @OF_RULES
-def test_what_a_paused_rule_owes_is_made_and_waits_and_goes_on_in_its_order(
+def test_effects_of_a_paused_subscription_are_stored_and_resume_in_order(
     harness: Harness, runs: Runs, scope: Scope
 ) -> None:
     pause_work(harness.store, runs.runtime, scope, said())
@@ -116,7 +116,7 @@ def test_what_a_paused_rule_owes_is_made_and_waits_and_goes_on_in_its_order(
 
 
 @OF_RULES
-def test_rows_that_were_due_when_their_rule_was_paused_wait_with_no_try_spent(
+def test_effects_that_were_due_when_their_subscription_was_paused_wait_with_no_attempt_spent(
     harness: Harness, runs: Runs, scope: Scope
 ) -> None:
     append(harness.acme, runs.runtime, "a", "b")
@@ -132,7 +132,7 @@ def test_rows_that_were_due_when_their_rule_was_paused_wait_with_no_try_spent(
 
 
 @OF_RULES
-def test_a_drain_that_read_the_rule_as_paused_just_before_strands_nothing(
+def test_a_drain_that_read_the_subscription_as_paused_just_before_strands_nothing(
     harness: Harness, runs: Runs, scope: Scope
 ) -> None:
     pause_work(harness.store, runs.runtime, scope, said())
@@ -154,7 +154,7 @@ def test_a_drain_that_read_the_rule_as_paused_just_before_strands_nothing(
 
 
 @OF_RULES
-def test_an_operator_who_dies_after_the_pause_is_lifted_leaves_the_rows_to_a_sweep(
+def test_a_command_that_dies_after_the_pause_is_lifted_leaves_the_effects_to_a_sweep(
     harness: Harness, runs: Runs, scope: Scope
 ) -> None:
     pause_work(harness.store, runs.runtime, scope, said())
@@ -169,7 +169,7 @@ def test_an_operator_who_dies_after_the_pause_is_lifted_leaves_the_rows_to_a_swe
     assert states(harness) == {"pending": 1}
 
 
-def test_paused_rows_whose_rule_stands_unpaused_are_found_however_late(harness: Harness, runs: Runs) -> None:
+def test_paused_effects_whose_subscription_is_not_paused_are_found_however_late(harness: Harness, runs: Runs) -> None:
     pause_work(harness.store, runs.runtime, RULE, said())
     append(harness.acme, runs.runtime, "a")
     drain_whole(harness.acme, runs.runtime)
@@ -181,7 +181,7 @@ def test_paused_rows_whose_rule_stands_unpaused_are_found_however_late(harness: 
     assert states(harness) == {"pending": 1}
 
 
-def test_the_trace_of_a_lifted_pause_is_forgotten_when_nothing_can_come_of_it(harness: Harness, runs: Runs) -> None:
+def test_the_record_of_a_lifted_pause_is_removed_when_it_is_no_longer_needed(harness: Harness, runs: Runs) -> None:
     pause_work(harness.store, runs.runtime, RULE, said())
     resume_work(harness.store, runs.runtime, RULE, said())
     assert len(harness.raw("pauses")) == 1
@@ -199,7 +199,7 @@ def test_a_bot_paused_for_one_tenant_runs_for_another(harness: Harness, runs: Ru
     assert runs.effects == ["other|a|s"]
 
 
-def test_a_rule_that_is_made_for_a_paused_bot_waits_like_the_others(harness: Harness, runs: Runs) -> None:
+def test_a_subscription_that_is_made_for_a_paused_bot_waits_like_the_others(harness: Harness, runs: Runs) -> None:
     pause_work(harness.store, runs.runtime, BOT, said())
     add_subscription(harness.acme, subscription("later"))
     append(harness.acme, runs.runtime, "a")
@@ -207,7 +207,7 @@ def test_a_rule_that_is_made_for_a_paused_bot_waits_like_the_others(harness: Har
     assert states(harness) == {"paused": 2}
 
 
-def test_a_refused_rule_whose_bot_is_paused_pauses_nothing_else(harness: Harness, runs: Runs) -> None:
+def test_a_refused_subscription_whose_bot_is_paused_pauses_nothing_else(harness: Harness, runs: Runs) -> None:
     other = Scope(PauseKind.BOT, "", "other")
     pause_work(harness.store, runs.runtime, other, said())
     with pytest.raises(InvalidInputError, match="with different content"):
@@ -219,7 +219,7 @@ def test_a_refused_rule_whose_bot_is_paused_pauses_nothing_else(harness: Harness
 
 
 @OF_RULES
-def test_a_pause_that_comes_while_rows_are_let_go_on_ends_that(
+def test_a_new_pause_stops_a_resume_in_progress(
     harness: Harness, runs: Runs, scope: Scope, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(release_paused, "EFFECTS_PER_WRITE", 2)
@@ -240,7 +240,7 @@ def test_a_pause_that_comes_while_rows_are_let_go_on_ends_that(
 
 
 @OF_RULES
-def test_an_operators_resumption_is_patient_with_the_store(harness: Harness, runs: Runs, scope: Scope) -> None:
+def test_a_resume_retries_transient_store_errors(harness: Harness, runs: Runs, scope: Scope) -> None:
     pause_work(harness.store, runs.runtime, scope, said())
     append(harness.acme, runs.runtime, "a")
     drain_whole(harness.acme, runs.runtime)
@@ -252,7 +252,7 @@ def test_an_operators_resumption_is_patient_with_the_store(harness: Harness, run
     assert (resumed.changed, resumed.rows, states(harness)) == (True, 1, {"pending": 1})
 
 
-def test_what_is_not_there_cannot_be_paused(harness: Harness, runs: Runs) -> None:
+def test_a_missing_target_cannot_be_paused(harness: Harness, runs: Runs) -> None:
     with pytest.raises(SubscriptionNotFoundError):
         pause_work(harness.store, runs.runtime, Scope(PauseKind.SUBSCRIPTION, ACME, "none"), said())
     with pytest.raises(ConsumerNotFoundError):
@@ -261,7 +261,7 @@ def test_what_is_not_there_cannot_be_paused(harness: Harness, runs: Runs) -> Non
 
 
 @pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=pytest.mark.soak)])
-def test_many_paused_rows_hide_no_other(mongo_harness: MongoHarness, count: int) -> None:
+def test_many_paused_effects_hide_no_other(mongo_harness: MongoHarness, count: int) -> None:
     runs = Runs(mongo_harness)
     for sub_id, bot_id in (("held", "another"), ("s", "bot")):
         add_subscription(mongo_harness.acme, subscription(sub_id, bot_id=bot_id))

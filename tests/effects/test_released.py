@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.promise("E25", "E41")
-def test_what_a_slices_end_gave_back_runs_at_the_worker_that_took_it_and_there_alone(harness: Harness) -> None:
+def test_effects_released_at_the_end_of_a_slice_run_only_on_the_worker_that_claims_them_next(harness: Harness) -> None:
     """The fence would hide a second run: the row is settled once, and the customer has been charged twice."""
     going, release = threading.Event(), threading.Event()
     runs: list[str] = []

@@ -89,7 +89,7 @@ def _settle(outcome: Outcome, effect: Effect | None = None, jitter: float = 1.0)
 # --- the table ---
 
 
-def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
+def test_each_transition_has_a_unique_name_and_is_listed() -> None:
     constants = {value.name for value in vars(lifecycle).values() if isinstance(value, Edge)}
     names = [edge.name for edge in EDGES]
     assert len(set(names)) == len(names)
@@ -145,7 +145,7 @@ def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
         "each edge serves a promise",
     ],
 )
-def test_every_edge_is_legal(edge: Edge, holds: Callable[[Edge], bool]) -> None:
+def test_every_transition_is_legal(edge: Edge, holds: Callable[[Edge], bool]) -> None:
     assert holds(edge)
 
 
@@ -155,7 +155,7 @@ def test_attempts_are_spent_by_a_lost_lease_and_by_failure_alone() -> None:
     assert spending == {"reclaim", "retry", "fail"}
 
 
-def test_the_diagram_shows_each_edge_from_each_of_its_states() -> None:
+def test_the_diagram_shows_each_transition_from_each_of_its_states() -> None:
     lines = lifecycle.diagram().splitlines()
     assert lines[0] == "stateDiagram-v2"
     for edge in EDGES:
@@ -200,20 +200,20 @@ def test_the_backoff_has_a_cap() -> None:
 
 
 @pytest.mark.promise("E33")
-def test_the_fifth_failure_parks() -> None:
+def test_the_fifth_failure_is_dead_lettered() -> None:
     edges = [_settle(Failed("boom"), _effect(attempts=attempts)).edge for attempts in range(6)]
     assert edges == [lifecycle.RETRY] * 4 + [lifecycle.FAIL] * 2
 
 
 @pytest.mark.promise("E33")
-def test_a_definitive_failure_parks_at_once_with_its_run() -> None:
+def test_a_definitive_failure_is_dead_lettered_at_once_with_its_run() -> None:
     run = RunRecord(bot_id="bot", args={}, started_at=NOW, finished_at=NOW, error="gone")
     assert _settle(Failed("gone", definitive=True, run=run)) == Settlement(edge=lifecycle.FAIL, error="gone", run=run)
 
 
 @pytest.mark.promise("E33")
 @pytest.mark.scenario(13)
-def test_a_bot_that_asks_to_be_retried_later_is_heard_for_a_day_and_no_longer() -> None:
+def test_retry_later_is_honoured_for_at_most_a_day() -> None:
     """Scenario 13: the dependency of every bot is down for an hour; rows are not all parked by it."""
     later = Postponed(timedelta(hours=1), "down")
     first = _settle(later)
@@ -237,7 +237,7 @@ def test_a_bot_that_asks_to_be_retried_later_is_heard_for_a_day_and_no_longer() 
     ],
 )
 @pytest.mark.scenario(15, 26)
-def test_what_this_worker_does_not_know_is_passed_over_for_as_long_as_it_has_waited(
+def test_an_unknown_effect_is_postponed_for_as_long_as_it_has_already_waited(
     waited: timedelta, delay: timedelta
 ) -> None:
     """Scenarios 15 and 26: an old worker meets a new kind; left alone, no attempt spent."""
@@ -246,7 +246,7 @@ def test_what_this_worker_does_not_know_is_passed_over_for_as_long_as_it_has_wai
 
 
 @pytest.mark.promise("O09")
-def test_a_row_of_a_paused_rule_waits_at_its_old_place_with_its_attempts() -> None:
+def test_an_effect_of_a_paused_subscription_waits_at_its_old_place_with_its_attempts() -> None:
     settled = _settle(Paused(), _effect(attempts=3))
     assert (settled.edge, settled.edge.attempts) == (lifecycle.PAUSE, Attempts.KEEP)
     assert settled.edge.not_before is NotBefore.DUE_AT
@@ -266,12 +266,12 @@ def test_a_row_of_a_paused_rule_waits_at_its_old_place_with_its_attempts() -> No
     ],
     ids=lambda given: type(given).__name__,
 )
-def test_each_failure_has_a_class_that_dead_letters_are_told_apart_by(outcome: Outcome, error_class: str) -> None:
+def test_each_failure_has_an_error_class_for_grouping_dead_letters(outcome: Outcome, error_class: str) -> None:
     assert _settle(outcome).error_class == error_class
 
 
 @pytest.mark.promise("E24", "E29")
-def test_another_tenants_row_is_refused_and_a_hung_one_parked() -> None:
+def test_another_tenants_effect_is_refused_and_a_hung_one_dead_lettered() -> None:
     assert _settle(Refused("another tenant's")).edge is lifecycle.REFUSE
     hung = _settle(Hung(), _effect(attempts=5))
     assert hung.edge is lifecycle.DEAD_LETTER_HUNG

@@ -61,7 +61,7 @@ def owed(harness: Harness, *event_ids: str) -> list[str]:
         ({"transactional": True, "time_limit": timedelta(seconds=5)}, 5),
     ],
 )
-def test_each_bot_has_its_own_limit_else_the_deployments_and_a_try_that_overstays_is_spent(
+def test_a_bot_has_its_own_or_the_default_time_limit_and_exceeding_it_uses_an_attempt(
     harness: Harness, bot: dict[str, Any], limit_s: int
 ) -> None:
     (effect_id,) = owed(harness, "a")
@@ -105,7 +105,7 @@ def test_a_projector_has_the_deployments_limit_and_is_ended_as_a_bot_is(harness:
 
 @pytest.mark.promise("E32")
 @pytest.mark.parametrize("stops", [KeyboardInterrupt])
-def test_what_ends_the_process_is_no_verdict_on_a_bot(harness: Harness, stops: type[BaseException]) -> None:
+def test_a_process_exit_is_not_recorded_as_a_bots_failure(harness: Harness, stops: type[BaseException]) -> None:
     (effect_id,) = owed(harness, "a")
 
     def bot(_: Run) -> None:
@@ -144,7 +144,7 @@ def test_a_batch_that_takes_longer_than_its_lease_runs_nothing_twice_and_spends_
 
 @pytest.mark.promise("E32", "E26")
 @pytest.mark.scenario(30)
-def test_a_bot_that_no_heart_beats_for_is_fenced_out_and_repeated_at_most_once(harness: Harness) -> None:
+def test_a_bot_whose_lease_is_not_renewed_is_fenced_out_and_repeated_at_most_once(harness: Harness) -> None:
     """It blocks its process for twice the lease; no renewal comes through, another worker takes the row meanwhile."""
     (effect_id,) = owed(harness, "a")
     ran: list[str] = []
@@ -169,7 +169,9 @@ def test_a_bot_that_no_heart_beats_for_is_fenced_out_and_repeated_at_most_once(h
 
 @pytest.mark.promise("E32", "E29")
 @pytest.mark.scenario(31)
-def test_a_row_whose_worker_vanishes_in_its_last_try_parks_and_blocks_nothing_behind_it(harness: Harness) -> None:
+def test_an_effect_whose_worker_vanishes_in_its_last_attempt_is_dead_lettered_and_blocks_nothing_behind_it(
+    harness: Harness,
+) -> None:
     doomed, behind = owed(harness, "a", "b")
     harness.change("trigger_effects", doomed, attempts=4)
     ran: list[str] = []

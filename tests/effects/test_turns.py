@@ -108,7 +108,7 @@ def test_rate_is_reserved_only_until_it_would_be_lost(harness):
     assert len(sharing.claim("a", 5).effects) == 1
 
 
-def test_a_place_from_before_a_release_reserves_nothing(narrow):
+def test_a_waiting_queue_from_before_a_release_reserves_nothing(narrow):
     narrow.finish(narrow.claim("a"))
     narrow.hold(hours=1)
     assert narrow.claim("b") is None
@@ -116,7 +116,7 @@ def test_a_place_from_before_a_release_reserves_nothing(narrow):
     assert narrow.claim("a").effects
 
 
-def test_a_place_from_before_a_higher_rate_reserves_nothing(harness):
+def test_a_waiting_queue_from_before_a_higher_rate_reserves_nothing(harness):
     sharing = Sharing(harness, rate_limit="1/h", concurrency=1)
     for name in "ab":
         sharing.put(name)

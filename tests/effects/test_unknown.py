@@ -29,7 +29,7 @@ def alarms(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @pytest.mark.promise("E23", "O04")
-def test_the_alarm_stands_as_a_figure_for_as_long_as_rows_are_passed_over(harness: Harness) -> None:
+def test_the_alarm_metric_stays_raised_while_unknown_effects_are_postponed(harness: Harness) -> None:
     store, meters = harness.acme, StoredMeters(harness.store.metrics, harness.clock, every_s=None)
     older = replace(harness.runtime({}), meters=meters)
     add_subscription(store, subscription(bot_id="y"))
@@ -57,7 +57,7 @@ def test_the_alarm_stands_as_a_figure_for_as_long_as_rows_are_passed_over(harnes
 
 @pytest.mark.promise("E23")
 @pytest.mark.scenario(15)
-def test_rows_that_a_worker_does_not_know_wait_for_another_and_raise_one_alarm_each_kind(
+def test_effects_that_a_worker_does_not_know_wait_for_another_and_raise_one_alarm_each_kind(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A kind, a mode and a bot of a newer version; three rows wait for the bot."""
@@ -85,7 +85,7 @@ def test_rows_that_a_worker_does_not_know_wait_for_another_and_raise_one_alarm_e
     assert sorted(seen) == [join_key(ACME, "a", f"bot-{number}") for number in (1, 2, 3)]
 
 
-def test_what_is_said_rarely_is_said_again_after_an_hour_and_does_not_fill_the_memory() -> None:
+def test_a_throttled_log_line_repeats_after_an_hour_and_uses_bounded_memory() -> None:
     said = LogThrottle()
     assert [said.is_time("a", 0.0), said.is_time("a", 3_599.0), said.is_time("b", 3_599.0)] == [True, False, True]
     assert said.is_time("a", 3_600.0)
@@ -136,14 +136,14 @@ def harness_document(harness: MongoHarness) -> list[dict[str, object]]:
 @pytest.mark.long
 @pytest.mark.promise("E23")
 @pytest.mark.scenario(26)
-def test_five_thousand_rows_that_nobody_knows_do_not_hide_the_one_behind_them(mongo_harness: MongoHarness) -> None:
+def test_five_thousand_effects_that_nobody_knows_do_not_hide_the_one_behind_them(mongo_harness: MongoHarness) -> None:
     hidden(mongo_harness, 5_000)
 
 
 @pytest.mark.soak
 @pytest.mark.promise("E23")
 @pytest.mark.timeout(400)
-def test_a_hundred_thousand_rows_that_nobody_knows_do_not_hide_the_one_behind_them(
+def test_a_hundred_thousand_effects_that_nobody_knows_do_not_hide_the_one_behind_them(
     mongo_harness: MongoHarness,
 ) -> None:
     hidden(mongo_harness, 100_000)

@@ -92,7 +92,7 @@ def test_a_permit_that_the_tenants_slots_refuse_uses_no_rate(hourly):
     assert hourly.work("other") == ["x"]
 
 
-def test_a_refund_whose_answer_was_lost_is_not_repeated(hourly):
+def test_a_refund_whose_response_was_lost_is_not_repeated(hourly):
     hourly.append("a b")
     store = FaultyStore(hourly.store, Fault("limiters.refund", When.AFTER, TransientError))
     held, jobs = held_jobs(hourly, store)

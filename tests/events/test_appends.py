@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @pytest.mark.promise("E46")
 @pytest.mark.parametrize("when", When)
-def test_an_insert_whose_answer_was_lost_is_sent_again_under_its_own_number(harness: Harness, when: When) -> None:
+def test_an_insert_whose_response_was_lost_is_sent_again_under_its_own_number(harness: Harness, when: When) -> None:
     """A fresh number would leave a hole for a grace, and the caller's own event would be told as a duplicate."""
     store, runtime = FaultyStore(harness.store, transient_at("log.insert", when)), harness.runtime()
     (appended,) = append(store.tenant(ACME), runtime, "a")

@@ -84,14 +84,14 @@ def without_a_run() -> None:
 
 @pytest.mark.promise("O06")
 @pytest.mark.parametrize("function", [asynchronous, generator, without_a_run, 7])
-def test_what_cannot_be_a_bot_is_refused_when_it_is_registered(function: Callable[..., object]) -> None:
+def test_an_invalid_bot_is_refused_when_it_is_registered(function: Callable[..., object]) -> None:
     with pytest.raises(ConfigurationError, match="'odd'"):
         bot("odd", transactional=function is asynchronous)(function)
     assert registry.get("odd") is None
 
 
 @pytest.mark.promise("O06")
-def test_an_id_that_is_none_and_a_limit_that_is_none_are_refused() -> None:
+def test_an_invalid_id_or_time_limit_is_refused() -> None:
     with pytest.raises(InvalidInputError, match="bot id"):
         bot("two words")(act)
     with pytest.raises(ConfigurationError, match="time_limit"):
@@ -171,7 +171,7 @@ def test_two_projectors_of_one_kind_are_refused_and_both_places_are_named() -> N
     assert projectors.get("wall") == Projector(kind="wall", function=reflect)
 
 
-def test_what_cannot_be_a_projector_is_refused() -> None:
+def test_an_invalid_projector_is_refused() -> None:
     async def late(move: object) -> None:
         del move
 

@@ -146,7 +146,7 @@ def _then(caller: Caller, count: int) -> Any:
 
 
 @pytest.mark.promise("E02")
-def test_a_transaction_that_would_overwrite_what_another_wrote_meanwhile_is_undone(caller: Caller) -> None:
+def test_a_transaction_that_would_overwrite_what_another_wrote_meanwhile_is_rolled_back(caller: Caller) -> None:
     def appends_and_writes(session: ClientSession) -> None:
         hidden = with_calls(caller.store, "log", allocate_unless_staged=lambda count: _then(caller, count))
         append_in_session(hidden, caller.runtime, [new_event("ours")], session)
@@ -158,7 +158,7 @@ def test_a_transaction_that_would_overwrite_what_another_wrote_meanwhile_is_undo
 
 
 @pytest.mark.promise("E02", "E03")
-def test_a_drain_waits_before_an_open_transaction_however_long_and_then_delivers_in_order(caller: Caller) -> None:
+def test_a_drain_waits_for_an_open_transaction_however_long_and_then_delivers_in_order(caller: Caller) -> None:
     with caller.client.start_session() as session, session.start_transaction():
         caller.append(session, "slow")
         append(caller.store, caller.runtime, "later")
@@ -173,7 +173,7 @@ def test_a_drain_waits_before_an_open_transaction_however_long_and_then_delivers
 
 
 @pytest.mark.promise("E02", "E04")
-def test_an_abort_that_nobody_told_of_costs_one_grace_and_loses_nothing(caller: Caller) -> None:
+def test_an_unreported_abort_costs_one_grace_period_and_loses_nothing(caller: Caller) -> None:
     session = caller.client.start_session()
     session.start_transaction()
     caller.append(session, "lost")
@@ -191,7 +191,7 @@ def test_an_abort_that_nobody_told_of_costs_one_grace_and_loses_nothing(caller: 
 
 
 @pytest.mark.promise("E46")
-def test_of_two_transactions_that_race_with_one_event_id_one_is_undone_and_its_number_filled_at_once(
+def test_of_two_transactions_that_race_with_one_event_id_one_is_rolled_back_and_its_number_filled_at_once(
     caller: Caller,
 ) -> None:
     def second(session: ClientSession) -> None:
@@ -251,7 +251,7 @@ def test_a_connection_that_breaks_in_the_session_lets_with_transaction_run_again
 
 
 @pytest.mark.promise("E02")
-def test_a_number_that_cannot_be_had_leaves_the_callers_transaction_as_it_was(caller: Caller) -> None:
+def test_a_failed_number_allocation_leaves_the_callers_transaction_as_it_was(caller: Caller) -> None:
     """The outbox's own connection failed, not the session's: the caller may go on without the event, or run again."""
     with caller.client.start_session() as session, session.start_transaction():
         caller.orders.insert_one({"_id": "17"}, session=session)
@@ -374,7 +374,7 @@ def test_a_transaction_commits_to_a_majority_if_the_default_may_not_be_read(
 
 
 @pytest.mark.promise("O06")
-def test_what_is_no_session_with_an_open_transaction_is_refused(caller: Caller) -> None:
+def test_anything_but_a_session_with_an_open_transaction_is_refused(caller: Caller) -> None:
     with pytest.raises(InvalidInputError, match="expected a pymongo ClientSession, not a MongoClient"):
         caller.append(caller.client, "a")
     session = caller.client.start_session()
@@ -390,9 +390,7 @@ def test_what_is_no_session_with_an_open_transaction_is_refused(caller: Caller) 
 
 @pytest.mark.long
 @pytest.mark.promise("E02")
-def test_a_session_of_another_replica_set_is_refused_where_a_number_of_this_one_would_have_no_event(
-    caller: Caller, tmp_path: Path
-) -> None:
+def test_a_session_of_another_replica_set_is_refused(caller: Caller, tmp_path: Path) -> None:
     with EmbeddedMongo(tmp_path) as elsewhere, MongoClient[dict[str, Any]](elsewhere.url) as client:
         with (
             pytest.raises(InvalidInputError, match=r"its client is connected to .*a transaction cannot span"),

@@ -34,7 +34,7 @@ GRACE = timedelta(seconds=30)
 
 @pytest.mark.promise("E03", "E04")
 @pytest.mark.scenario(1, 4, 46)
-def test_nothing_passes_a_held_number_and_its_late_writer_is_delivered_once(harness: Harness) -> None:
+def test_the_drain_waits_at_an_allocated_number_and_delivers_its_late_event_once(harness: Harness) -> None:
     """A writer takes a number and stalls; another commits the next one (watermill 311, protean 1088)."""
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
@@ -71,7 +71,7 @@ def test_a_writer_that_arrives_within_the_grace_keeps_its_place(harness: Harness
 
 @pytest.mark.promise("E05")
 @pytest.mark.scenario(2)
-def test_the_age_of_a_hole_counts_from_first_sight_whatever_an_event_says(harness: Harness) -> None:
+def test_the_age_of_a_gap_counts_from_first_sight_whatever_an_event_says(harness: Harness) -> None:
     """The event behind the hole carries a time of an hour ago (AxonFramework 4829)."""
     store, runtime = harness.acme, harness.runtime()
     store.log.allocate(1)
@@ -87,7 +87,7 @@ def test_the_age_of_a_hole_counts_from_first_sight_whatever_an_event_says(harnes
 @pytest.mark.long
 @pytest.mark.promise("E03")
 @pytest.mark.scenario(3)
-def test_a_permanent_hole_is_let_go_of_on_time_with_one_warning_whoever_drains(
+def test_a_permanent_gap_is_filled_on_time_with_one_warning_by_any_worker(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Drained each second, by another process each time (Eventuous PR 588)."""
@@ -109,7 +109,7 @@ def test_a_permanent_hole_is_let_go_of_on_time_with_one_warning_whoever_drains(
 
 
 @pytest.mark.promise("E03")
-def test_two_holes_each_get_their_own_grace(harness: Harness) -> None:
+def test_two_gaps_each_get_their_own_grace_period(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime()
     store.log.allocate(1)
     append(store, runtime, "b")
@@ -127,7 +127,7 @@ def test_two_holes_each_get_their_own_grace(harness: Harness) -> None:
 
 @pytest.mark.promise("E03", "E05")
 @pytest.mark.scenario(5, 49)
-def test_a_tail_of_dead_numbers_costs_one_grace_and_ends(harness: Harness) -> None:
+def test_trailing_unused_numbers_cost_one_grace_period(harness: Harness) -> None:
     """A hundred numbers die with their process (marten 2681)."""
     store, runtime = harness.acme, harness.runtime()
     append(store, runtime, "a")
@@ -139,7 +139,7 @@ def test_a_tail_of_dead_numbers_costs_one_grace_and_ends(harness: Harness) -> No
 
 
 @pytest.mark.promise("E07")
-def test_history_does_not_fire_and_what_was_missing_then_does(harness: Harness) -> None:
+def test_a_new_subscription_skips_earlier_events_but_matches_those_that_fill_earlier_gaps(harness: Harness) -> None:
     """A number below the horizon that arrives after the rule was answered for is no history."""
     store, runtime = harness.acme, harness.runtime()
     append(store, runtime, "history")
@@ -156,7 +156,7 @@ def test_history_does_not_fire_and_what_was_missing_then_does(harness: Harness) 
 
 
 @pytest.mark.promise("E07")
-def test_a_rule_that_is_enabled_again_misses_what_happened_meanwhile(harness: Harness) -> None:
+def test_a_subscription_that_is_enabled_again_misses_what_happened_meanwhile(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
     store.subscriptions.set_enabled("s", enabled=False)
@@ -168,7 +168,9 @@ def test_a_rule_that_is_enabled_again_misses_what_happened_meanwhile(harness: Ha
 
 
 @pytest.mark.promise("E07")
-def test_a_rule_that_is_made_again_is_the_first_one_and_another_under_its_id_is_refused(harness: Harness) -> None:
+def test_adding_a_subscription_again_returns_the_first_and_a_different_one_with_its_id_is_refused(
+    harness: Harness,
+) -> None:
     """As a deployment does that says its rules each time: neither the horizon nor the switch of the first moves."""
     store, runtime = harness.acme, harness.runtime()
     given: dict[str, Any] = {
@@ -197,7 +199,7 @@ def test_a_rule_that_is_made_again_is_the_first_one_and_another_under_its_id_is_
 
 
 @pytest.mark.promise("E07")
-def test_a_rule_whose_answer_was_lost_is_made_once(harness: Harness) -> None:
+def test_a_subscription_whose_response_was_lost_is_made_once(harness: Harness) -> None:
     faulty = FaultyStore(harness.store, transient_at("subscriptions.add", When.AFTER))
     with pytest.raises(TransientError):
         add_subscription(faulty.tenant(ACME), subscription("s"))
@@ -206,7 +208,7 @@ def test_a_rule_whose_answer_was_lost_is_made_once(harness: Harness) -> None:
     assert (again.fresh, again.rule.horizon.highest) == (False, 0)
 
 
-def test_a_rule_that_cannot_be_read_is_not_taken_for_the_one_that_is_given(harness: Harness) -> None:
+def test_an_unreadable_subscription_is_not_treated_as_equal_to_a_new_one(harness: Harness) -> None:
     add_subscription(harness.acme, subscription("s"))
     harness.change("trigger_subscriptions", "acme|s", bot_id=None)
     with pytest.raises(InvalidInputError, match="cannot be read"):
@@ -215,7 +217,7 @@ def test_a_rule_that_cannot_be_read_is_not_taken_for_the_one_that_is_given(harne
 
 @pytest.mark.promise("E07")
 @pytest.mark.parametrize("call", ["progress.load", "log.horizon"])
-def test_a_read_error_creates_no_rule(harness: Harness, call: str) -> None:
+def test_a_read_error_creates_no_subscription(harness: Harness, call: str) -> None:
     faulty = FaultyStore(harness.store, transient_at(call))
     with pytest.raises(TransientError):
         add_subscription(faulty.tenant(ACME), subscription("s"))
@@ -224,7 +226,7 @@ def test_a_read_error_creates_no_rule(harness: Harness, call: str) -> None:
 
 @pytest.mark.promise("E08")
 @pytest.mark.scenario(14)
-def test_an_event_that_does_not_decode_parks_at_once_and_blocks_nobody(
+def test_an_event_that_does_not_decode_is_dead_lettered_at_once_and_blocks_nobody(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An undecodable document among good ones (CAP)."""
@@ -246,7 +248,7 @@ def test_an_event_that_does_not_decode_parks_at_once_and_blocks_nobody(
     "call",
     ["subscriptions.enabled", "cards.standing", "log.read_after", "effects.check", "effects.materialize"],
 )
-def test_a_transient_error_leaves_no_row_and_no_cursor_move_and_the_next_tick_does_all(
+def test_a_transient_error_leaves_no_effect_and_no_cursor_move_and_the_next_tick_does_all(
     harness: Harness, call: str
 ) -> None:
     store, runtime = harness.acme, harness.runtime()
@@ -265,7 +267,7 @@ def test_a_transient_error_leaves_no_row_and_no_cursor_move_and_the_next_tick_do
 
 
 @pytest.mark.promise("E11")
-def test_events_of_a_gone_card_are_skipped_and_recorded_but_not_those_that_tell_of_it(harness: Harness) -> None:
+def test_events_of_a_deleted_card_are_skipped_and_recorded_except_its_deletion(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
     with store.transactions.begin() as transaction:
@@ -283,7 +285,7 @@ def test_events_of_a_gone_card_are_skipped_and_recorded_but_not_those_that_tell_
 
 
 @pytest.mark.promise("E12")
-def test_a_forged_row_under_the_same_key_parks_and_freezes_nobody(harness: Harness) -> None:
+def test_a_forged_effect_under_the_same_key_is_dead_lettered_and_blocks_nothing(harness: Harness) -> None:
     seen: list[str] = []
     store = harness.acme
     runtime = harness.runtime({"bot": lambda run: seen.append(run.effect_id)})
@@ -300,7 +302,7 @@ def test_a_forged_row_under_the_same_key_parks_and_freezes_nobody(harness: Harne
 
 
 @pytest.mark.promise("E12", "E13")
-def test_a_row_that_is_claimed_or_done_is_not_reset_by_another_drain(harness: Harness) -> None:
+def test_an_effect_that_is_claimed_or_done_is_not_reset_by_another_drain(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime({"bot": lambda run: None})  # noqa: ARG005 - a bot's signature
     add_subscription(store, subscription("s"))
     append(store, runtime, "a")
@@ -367,7 +369,7 @@ OVERSIZED = tuple(f"{number:04d}-{'x' * 40}" for number in range(300))
 @pytest.mark.long
 @pytest.mark.promise("E15")
 @pytest.mark.scenario(54)
-def test_two_adjacent_poison_events_park_after_twenty_ticks_and_hasten_for_nobody(
+def test_two_adjacent_poison_events_are_dead_lettered_after_twenty_ticks_however_many_drains_run(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Four drains within a second count as one tick."""
@@ -414,7 +416,7 @@ def test_an_outage_is_not_counted_as_poison(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E16")
-def test_disabling_the_last_rule_strands_neither_events_nor_rows(harness: Harness) -> None:
+def test_disabling_the_last_subscription_strands_neither_events_nor_effects(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime({"bot": lambda run: None})  # noqa: ARG005 - a bot's signature
     add_subscription(store, subscription("s"))
     append(store, runtime, "a")
@@ -495,7 +497,9 @@ def test_an_event_that_carries_a_run_launches_nothing(harness: Harness) -> None:
 
 @pytest.mark.long
 @pytest.mark.promise("E47")
-def test_a_batch_with_many_rules_is_cut_and_completes_also_after_it_was_lost_at_the_cursor(harness: Harness) -> None:
+def test_a_batch_with_many_subscriptions_is_cut_and_completes_also_after_it_was_lost_at_the_cursor(
+    harness: Harness,
+) -> None:
     store = harness.acme
     runtime = harness.runtime(batch_rows=500, slice_time=timedelta(seconds=10))
     for number in range(100):
@@ -511,7 +515,7 @@ def test_a_batch_with_many_rules_is_cut_and_completes_also_after_it_was_lost_at_
 
 
 @pytest.mark.promise("E47")
-def test_no_more_of_a_batch_is_matched_than_it_takes(harness: Harness) -> None:
+def test_events_beyond_a_batchs_limit_are_not_matched(harness: Harness) -> None:
     """Matching all 200 events against 4,000 rules for each 5,000 rows took 44 s a batch."""
     store = FaultyStore(harness.store)
     runtime = harness.runtime(batch_rows=30, slice_time=timedelta(seconds=10))

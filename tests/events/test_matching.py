@@ -56,13 +56,15 @@ TABLE: list[tuple[str, dict[str, Any], Term | None]] = [
 
 @pytest.mark.promise("E20")
 @pytest.mark.parametrize(("rule", "term"), [(rule, term) for _, rule, term in TABLE], ids=[name for name, *_ in TABLE])
-def test_or_within_a_dimension_and_across_empty_means_any(rule: dict[str, Any], term: Term | None) -> None:
+def test_terms_combine_with_or_within_a_dimension_and_with_and_across_and_empty_matches_any(
+    rule: dict[str, Any], term: Term | None
+) -> None:
     assert mismatch(subscription(**rule), attributes(**EVENT)) == term
 
 
 @pytest.mark.promise("E20")
 @pytest.mark.parametrize("repo", ["", "octo/repo"])
-def test_a_tenant_wide_rule_matches_an_event_with_and_without_a_repo(repo: str) -> None:
+def test_a_tenant_wide_subscription_matches_an_event_with_and_without_a_repo(repo: str) -> None:
     assert mismatch(subscription(), attributes(repo=repo)) is None
     assert mismatch(subscription(repo="octo/repo"), attributes(repo=repo)) == (None if repo else Term.REPO)
 
@@ -74,7 +76,7 @@ def test_an_event_that_carries_a_run_matches_nothing() -> None:
 
 @pytest.mark.promise("E18")
 @pytest.mark.parametrize("reason", [*sorted(MACHINE_REASONS), "unblocked", "run_finished", "run_failed", ""])
-def test_a_machines_reason_matches_nothing_and_other_reasons_do(reason: str) -> None:
+def test_an_automated_reason_matches_nothing_and_other_reasons_do(reason: str) -> None:
     expected = Term.MACHINE if reason in MACHINE_REASONS else None
     assert mismatch(subscription(), attributes(source="board", reason=reason)) is expected
     assert mismatch(subscription(), attributes(reason=reason)) is None
@@ -82,7 +84,9 @@ def test_a_machines_reason_matches_nothing_and_other_reasons_do(reason: str) -> 
 
 @pytest.mark.promise("E20")
 @given(st.text(), st.text(string.printable), st.lists(st.text()))
-def test_matching_is_total_and_folds_what_it_folds(action: str, author: str, labels: list[str]) -> None:
+def test_matching_never_raises_and_ignores_case_only_where_specified(
+    action: str, author: str, labels: list[str]
+) -> None:
     seen = attributes(action=action, author=author, labels=tuple(labels))
     rule = subscription(actions=(action.casefold(),), authors=(author.casefold(),), labels=tuple(labels))
     assert mismatch(rule, seen) is None

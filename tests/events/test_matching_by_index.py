@@ -48,7 +48,7 @@ def taken_by_index(index: SubscriptionIndex, seen: Attributes) -> list[str]:
 @pytest.mark.promise("E20")
 @pytest.mark.parametrize("together", [2, 1_024])
 @given(terms=RULES, given_events=st.lists(EVENTS, min_size=1, max_size=5))
-def test_the_index_finds_what_asking_rule_after_rule_finds_in_the_same_order(
+def test_the_index_finds_what_a_linear_scan_finds_in_the_same_order(
     together: int, terms: list[tuple[str, dict[str, Any]]], given_events: list[dict[str, Any]]
 ) -> None:
     rules = [subscription(f"s{place}", repo=repo, **match) for place, (repo, match) in enumerate(terms)]
@@ -82,7 +82,7 @@ NAMED: dict[str, dict[str, Any]] = {
 
 @pytest.mark.promise("E20")
 @pytest.mark.parametrize("term", NAMED)
-def test_a_rule_is_found_by_each_term_and_not_by_another_value_of_it(term: str) -> None:
+def test_a_subscription_is_found_by_each_term_and_not_by_another_value_of_it(term: str) -> None:
     """Of many rules that name another value in one term alone, whichever it is, none is asked about the event."""
     fits = subscription("fits", **{name: value for one in NAMED.values() for name, value in one.items()})
     others = [
@@ -97,7 +97,7 @@ def test_a_rule_is_found_by_each_term_and_not_by_another_value_of_it(term: str) 
 
 
 @pytest.mark.promise("E20")
-def test_rules_that_share_a_label_are_told_apart_by_the_one_that_few_demand() -> None:
+def test_subscriptions_that_share_a_label_are_indexed_by_their_rarest_label() -> None:
     rules = [subscription(f"s{number}", labels=("shared", f"own {number}", "always")) for number in range(100)]
     seen = attributes(labels=("Always", "OWN 42", "Shared"))
     assert [rule.sub_id for rule in SubscriptionIndex(rules).candidates(seen)] == ["s42"]
@@ -105,7 +105,7 @@ def test_rules_that_share_a_label_are_told_apart_by_the_one_that_few_demand() ->
 
 
 @pytest.mark.promise("E20")
-def test_of_thousands_of_rules_an_event_asks_those_that_may_match() -> None:
+def test_an_event_is_compared_only_with_candidates_among_thousands_of_subscriptions() -> None:
     """Terms that are each shared by many: no single one would tell the rules apart."""
     rules = [
         subscription(f"s{number}", types=(f"t{number % 61}",), actions=(f"a{number % 59}",)) for number in range(3_000)
@@ -122,7 +122,7 @@ def test_of_thousands_of_rules_an_event_asks_those_that_may_match() -> None:
 @pytest.mark.parametrize(
     "changed", [{"bot_id": "other"}, {"match": Match(types=("refund",))}, {"repo": "a/b"}, {"vars": {"n": 1}}]
 )
-def test_an_index_is_kept_for_equal_rules_alone(changed: dict[str, Any]) -> None:
+def test_an_index_is_kept_for_equal_subscriptions_alone(changed: dict[str, Any]) -> None:
     rules = [subscription("a", types=("order",)), subscription("b")]
     assert index_of(rules) is index_of([replace(rule) for rule in rules])
     edited = [replace(rules[0], **changed), rules[1]]

@@ -57,7 +57,7 @@ CHANGES: dict[str, tuple[Callable[[Harness], None], dict[str, str]]] = {
 
 @pytest.mark.promise("E34", "E20")
 @pytest.mark.parametrize(("change", "then"), CHANGES.values(), ids=CHANGES)
-def test_a_rule_that_was_changed_between_two_batches_is_judged_as_it_is(
+def test_a_subscription_that_was_changed_between_two_batches_is_judged_as_it_is(
     harness: Harness, change: Callable[[Harness], None], then: dict[str, str]
 ) -> None:
     for sub_id in SOME:
@@ -92,7 +92,7 @@ def test_a_horizon_that_moved_between_two_batches_is_the_one_that_counts(harness
 
 
 @pytest.mark.promise("E20", "L21")
-def test_equal_rules_of_two_tenants_owe_each_its_own(harness: Harness) -> None:
+def test_equal_subscriptions_of_two_tenants_each_get_their_own_effects(harness: Harness) -> None:
     stores = {"acme": harness.acme, "other": harness.other}
     for tenant, store in stores.items():
         add_subscription(store, subscription("a", tenant=tenant, bot_id=f"bot-of-{tenant}", types=("order",)))
@@ -104,7 +104,7 @@ def test_equal_rules_of_two_tenants_owe_each_its_own(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E34")
-def test_a_rule_that_cannot_be_read_is_told_of_at_each_batch(
+def test_a_subscription_that_cannot_be_read_is_reported_at_each_batch(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     for sub_id in SOME:
@@ -120,7 +120,7 @@ def test_a_rule_that_cannot_be_read_is_told_of_at_each_batch(
 
 
 @pytest.mark.promise("E34")
-def test_what_a_reader_does_to_a_rule_changes_it_for_nobody(harness: Harness) -> None:
+def test_mutating_a_returned_subscription_affects_no_other_reader(harness: Harness) -> None:
     """A bot may change the arguments that it is given."""
     add_subscription(harness.acme, subscription("a", vars={"list": [1]}))
     rules = harness.acme.subscriptions
@@ -135,7 +135,7 @@ def test_what_a_reader_does_to_a_rule_changes_it_for_nobody(harness: Harness) ->
 
 @pytest.mark.long
 @pytest.mark.promise("E20")
-def test_each_of_many_events_is_owed_to_its_own_of_very_many_rules(harness: Harness) -> None:
+def test_each_of_many_events_matches_its_own_among_very_many_subscriptions(harness: Harness) -> None:
     """More rules than share one part of the index, and a few that ask for nothing."""
     for number in range(1_100):
         harness.acme.subscriptions.add(subscription(f"s{number:04d}", types=(f"t{number}",), labels=("gift",)))

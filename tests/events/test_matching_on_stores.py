@@ -95,7 +95,7 @@ CASES = {
 
 
 @pytest.mark.promise("E20")
-def test_every_rule_of_the_table_matches_just_what_it_should(harness: Harness) -> None:
+def test_every_subscription_of_the_table_matches_just_what_it_should(harness: Harness) -> None:
     """All rules meet all events of the table, so each rule is also asked about the events of the others."""
     for name, case in CASES.items():
         add_subscription(harness.acme, subscription(name, **case.rule))

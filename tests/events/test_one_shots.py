@@ -80,7 +80,9 @@ def test_a_label_is_spent_once_and_unrelated_ones_stay(harness: Harness) -> None
 
 @pytest.mark.promise("E36")
 @pytest.mark.parametrize(("rule", "stored"), [("straße", "STRASSE"), ("ΣΊΣΥΦΟΣ", "σίσυφος"), ("i\u0307", "İ")])
-def test_a_one_shot_is_folded_as_matching_folds_in_every_script(harness: Harness, rule: str, stored: str) -> None:
+def test_a_one_shot_label_is_case_folded_as_in_matching_in_every_script(
+    harness: Harness, rule: str, stored: str
+) -> None:
     runs: Counter[str] = Counter()
     add_subscription(harness.acme, one_shot(label=rule))
     armed(harness, harness.acme, stored, "другое")
@@ -202,7 +204,7 @@ def test_a_worker_that_stalled_between_its_consume_and_its_launch_launches_nothi
 
 
 @pytest.mark.promise("E36")
-def test_after_its_consume_only_a_missing_or_disabled_rule_drops_a_launch(harness: Harness) -> None:
+def test_after_its_consume_only_a_missing_or_disabled_subscription_drops_a_launch(harness: Harness) -> None:
     runs: Counter[str] = Counter()
 
     def then(run: Run) -> None:
@@ -245,7 +247,7 @@ def test_a_label_is_not_spent_where_nothing_can_launch(harness: Harness, unable:
         ({"sources": ("board", "app")}, "sources"),
     ],
 )
-def test_a_rule_that_could_not_spend_its_label_is_refused(more: dict[str, Any], says: str) -> None:
+def test_a_subscription_that_could_not_spend_its_label_is_refused(more: dict[str, Any], says: str) -> None:
     with pytest.raises(InvalidInputError, match=says):
         one_shot(**more)
 
@@ -254,7 +256,7 @@ def test_a_rule_that_could_not_spend_its_label_is_refused(more: dict[str, Any], 
 
 
 @pytest.mark.promise("E38")
-def test_a_promotion_stamps_its_card_once_and_the_same_bot_again_is_left(harness: Harness) -> None:
+def test_a_promotion_stamps_its_card_once_and_a_repeat_for_the_same_bot_changes_nothing(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("stamp", mode="board", vars={"a": 1}))
     put_card(store, "x")
@@ -300,7 +302,7 @@ def moved(harness: Harness, event_id: str = "m", **more: Any) -> None:
 
 
 @pytest.mark.promise("E22")
-def test_a_move_on_a_bound_board_is_owed_its_projection_without_any_rule(harness: Harness) -> None:
+def test_a_move_on_a_bound_board_is_projected_without_any_subscription(harness: Harness) -> None:
     seen: list[Projection] = []
     put_card(harness.acme)
     bind(harness.acme, MIRROR)
@@ -320,7 +322,7 @@ def test_a_move_on_a_bound_board_is_owed_its_projection_without_any_rule(harness
 
 
 @pytest.mark.promise("E22")
-def test_what_a_machine_or_a_run_moved_is_projected_and_launches_nothing(harness: Harness) -> None:
+def test_an_automated_move_is_projected_and_launches_nothing(harness: Harness) -> None:
     add_subscription(harness.acme, subscription("s"))
     put_card(harness.acme)
     bind(harness.acme, MIRROR)
@@ -390,7 +392,7 @@ def test_a_worker_that_does_not_know_the_bindings_kind_passes_it_over(harness: H
 
 
 @pytest.mark.promise("E22", "E25")
-def test_rows_of_both_kinds_share_one_order_and_one_claim(harness: Harness) -> None:
+def test_effects_of_both_kinds_share_one_order_and_one_claim(harness: Harness) -> None:
     add_subscription(harness.acme, subscription("s"))
     put_card(harness.acme)
     bind(harness.acme, MIRROR)

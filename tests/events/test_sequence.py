@@ -24,7 +24,7 @@ def at(seconds: float) -> datetime:
     ("after", "seqs", "length"),
     [(0, [], 0), (0, [1, 2, 3], 3), (0, [2, 3], 0), (0, [1, 3, 4], 1), (4, [5, 6, 8, 9], 2), (4, [6], 0)],
 )
-def test_the_contiguous_prefix_ends_before_the_first_hole(after: int, seqs: list[int], length: int) -> None:
+def test_the_contiguous_prefix_ends_before_the_first_gap(after: int, seqs: list[int], length: int) -> None:
     assert contiguous_length(after, seqs) == length
 
 
@@ -39,14 +39,14 @@ def test_the_contiguous_prefix_ends_before_the_first_hole(after: int, seqs: list
         (4, [5, 9], 4, []),
     ],
 )
-def test_what_is_missing_is_told_in_ranges(
+def test_missing_numbers_are_reported_as_ranges(
     after: int, seqs: list[int], upto: int, holes: list[tuple[int, int]]
 ) -> None:
     assert missing_between(after, seqs, upto) == holes
 
 
 @given(st.sets(st.integers(1, 40)), st.integers(0, 40), st.integers(0, 45))
-def test_a_number_is_either_there_or_in_exactly_one_hole(there: set[int], after: int, upto: int) -> None:
+def test_a_number_is_either_there_or_in_exactly_one_gap(there: set[int], after: int, upto: int) -> None:
     seqs = sorted(seq for seq in there if seq > after)
     holes = missing_between(after, seqs, upto)
     missing = [seq for first, last in holes for seq in range(first, last + 1)]
@@ -80,7 +80,7 @@ class Drain:
 
 @pytest.mark.promise("E03", "E05")
 @pytest.mark.parametrize("born", [0, 0.5, 3, 4.9])
-def test_a_hole_is_let_go_of_between_thirty_and_thirty_six_seconds_after_a_drain_could_see_it(born: float) -> None:
+def test_a_gap_is_filled_between_thirty_and_thirty_six_seconds_after_a_drain_could_see_it(born: float) -> None:
     drain = Drain()
     drain.look(0, 4)
     let_go = next(
@@ -90,7 +90,7 @@ def test_a_hole_is_let_go_of_between_thirty_and_thirty_six_seconds_after_a_drain
 
 
 @pytest.mark.promise("E03")
-def test_two_holes_each_get_their_own_grace() -> None:
+def test_two_gaps_each_get_their_own_grace_period() -> None:
     drain = Drain()
     reached = {second: drain.look(second, 3 if second < 20 else 9) for second in range(80)}
     first = next(second for second, seq in reached.items() if seq >= 3)
@@ -101,7 +101,7 @@ def test_two_holes_each_get_their_own_grace() -> None:
 
 @pytest.mark.promise("E03", "E05")
 @pytest.mark.scenario(49, 5)
-def test_a_dead_block_of_any_size_costs_one_grace() -> None:
+def test_a_block_of_unused_numbers_of_any_size_costs_one_grace_period() -> None:
     """Scenarios 49 and 5: numbers that died with their process; a tail that holds only such."""
     drain = Drain()
     reached = {second: drain.look(second, 1_000_000) for second in range(40)}
@@ -110,7 +110,7 @@ def test_a_dead_block_of_any_size_costs_one_grace() -> None:
 
 
 @pytest.mark.promise("E03")
-def test_a_hole_ages_under_a_steady_stream_of_new_numbers() -> None:
+def test_a_gap_ages_under_a_steady_stream_of_new_numbers() -> None:
     drain = Drain()
     let_go = next(second for second in range(120) if drain.look(second, 10 + 20 * second) >= 5)
     assert let_go == 30
@@ -119,7 +119,7 @@ def test_a_hole_ages_under_a_steady_stream_of_new_numbers() -> None:
 
 @pytest.mark.promise("E03")
 @given(st.lists(st.tuples(st.floats(0.01, 20), st.integers(0, 5)), min_size=1, max_size=60))
-def test_marks_are_few_and_never_make_a_hole_older_than_it_is(looks: list[tuple[float, int]]) -> None:
+def test_marks_are_few_and_never_make_a_gap_older_than_it_is(looks: list[tuple[float, int]]) -> None:
     drain, seconds, last_seq = Drain(), 0.0, 0
     given_out: dict[int, float] = {}
     for wait, fresh in looks:
@@ -133,7 +133,7 @@ def test_marks_are_few_and_never_make_a_hole_older_than_it_is(looks: list[tuple[
 
 
 @pytest.mark.promise("E03")
-def test_a_clock_that_steps_back_lets_go_of_nothing_early_and_of_all_in_the_end() -> None:
+def test_a_clock_that_steps_back_fills_no_gap_early_and_every_gap_eventually() -> None:
     drain = Drain()
     for second in range(20):
         drain.look(1_000 + second, 5)
@@ -141,7 +141,7 @@ def test_a_clock_that_steps_back_lets_go_of_nothing_early_and_of_all_in_the_end(
     assert back[0] == 30
 
 
-def test_a_mark_that_the_cursor_has_passed_says_nothing() -> None:
+def test_a_mark_that_the_cursor_has_passed_is_ignored() -> None:
     drain = Drain()
     drain.look(0, 5)
     drain.cursor = 5
@@ -156,7 +156,7 @@ def test_a_mark_that_the_cursor_has_passed_says_nothing() -> None:
 
 @pytest.mark.promise("E15")
 @pytest.mark.scenario(54)
-def test_of_drains_within_five_seconds_one_is_counted() -> None:
+def test_failed_drains_within_five_seconds_count_as_one() -> None:
     """Scenario 54: poison is counted by four drains within a second."""
     poison = Poison()
     for tenths in range(10):
@@ -167,7 +167,7 @@ def test_of_drains_within_five_seconds_one_is_counted() -> None:
 
 
 @pytest.mark.promise("E15")
-def test_adjacent_failing_events_are_counted_together_each_for_itself() -> None:
+def test_adjacent_failing_events_each_have_their_own_count() -> None:
     poison = Poison().counted([7, 8], at(0), LIMITS.poison_interval)
     poison = poison.counted([7, 8, 9], at(5), LIMITS.poison_interval)
     assert dict(poison.counts) == {7: 2, 8: 2, 9: 1}
@@ -179,7 +179,7 @@ def test_an_event_that_stopped_failing_starts_anew() -> None:
     assert dict(poison.counts) == {8: 4}
 
 
-def test_nothing_failing_counts_nothing() -> None:
+def test_no_failure_is_counted_without_a_failing_event() -> None:
     poison = Poison({7: 3}, at(0))
     assert poison.counted([], at(60), LIMITS.poison_interval) is poison
 
@@ -189,7 +189,7 @@ def test_a_count_from_ahead_of_the_clock_does_not_hold_up_the_next() -> None:
     assert poison == Poison({7: 4}, at(0))
 
 
-def test_what_the_cursor_has_passed_is_no_longer_counted() -> None:
+def test_failure_counts_behind_the_cursor_are_removed() -> None:
     poison = Poison({7: 3, 8: 1}, at(0))
     assert poison.above(7) == Poison({8: 1}, at(0))
     assert poison.above(6) is poison

@@ -63,7 +63,7 @@ def test_a_lease_starts_at_the_servers_time(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E28")
-def test_rows_of_a_turn_that_dies_are_taken_one_by_one_when_their_lease_is_over(harness: Harness) -> None:
+def test_effects_of_a_turn_that_dies_are_taken_one_by_one_when_their_lease_is_over(harness: Harness) -> None:
     runs: list[str] = []
     store, runtime = harness.acme, harness.runtime({"bot": lambda run: runs.append(run.effect_id)})
     add_subscription(store, subscription("s"))
@@ -81,7 +81,7 @@ def test_rows_of_a_turn_that_dies_are_taken_one_by_one_when_their_lease_is_over(
 
 @pytest.mark.promise("E10", "E41")
 @pytest.mark.parametrize("call", ["progress.commit", "log.clear_undrained", "effects.materialize"])
-def test_a_turn_that_meets_an_outage_leaves_its_rows_pending(harness: Harness, call: str) -> None:
+def test_a_turn_that_meets_an_outage_leaves_its_effects_pending(harness: Harness, call: str) -> None:
     runs: list[str] = []
     store, runtime = harness.acme, harness.runtime({"bot": lambda run: runs.append(run.effect_id)})
     add_subscription(store, subscription("s"))
@@ -97,7 +97,7 @@ def test_a_turn_that_meets_an_outage_leaves_its_rows_pending(harness: Harness, c
 
 
 @pytest.mark.promise("E13", "E25")
-def test_rows_that_another_drain_has_made_run_once(harness: Harness) -> None:
+def test_effects_that_another_drain_has_made_run_once(harness: Harness) -> None:
     runs: list[str] = []
     store, runtime = harness.acme, harness.runtime({"bot": lambda run: runs.append(run.effect_id)})
     add_subscription(store, subscription("s"))
@@ -114,7 +114,7 @@ def test_rows_that_another_drain_has_made_run_once(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E15", "E28")
-def test_what_is_made_beside_a_refused_row_is_run_by_the_turn_that_made_it(mongo_harness: MongoHarness) -> None:
+def test_a_turn_runs_the_effects_that_it_stored_beside_a_refused_one(mongo_harness: MongoHarness) -> None:
     """The store refuses a row for good by a rule of its own: only then does it tell what it took beside it."""
     runs: list[str] = []
     bots = {"bot": lambda run: runs.append(run.effect_id)}
@@ -151,7 +151,7 @@ def test_a_turn_that_stalls_beyond_its_lease_runs_and_writes_nothing_more(harnes
 
 
 @pytest.mark.promise("E15")
-def test_a_row_left_by_a_batch_that_was_cut_is_run_under_the_rule_that_it_is_owed_to(
+def test_an_effect_left_by_a_truncated_batch_runs_under_the_subscription_that_it_matched(
     mongo_harness: MongoHarness,
 ) -> None:
     """Beside `b`, which is refused, the row of `c` was made; the batch that is decided again ends before both."""
@@ -185,7 +185,7 @@ def test_what_a_bot_does_to_its_arguments_is_seen_by_no_later_turn(harness: Harn
 
 
 @pytest.mark.promise("E34")
-def test_a_turn_that_was_held_up_asks_again_what_the_rule_is(harness: Harness) -> None:
+def test_a_delayed_turn_reads_the_subscription_again(harness: Harness) -> None:
     runs: list[str] = []
     store, runtime = harness.acme, harness.runtime({"bot": lambda run: runs.append(run.effect_id)})
     add_subscription(store, subscription("s"))
@@ -213,7 +213,7 @@ def test_a_turn_of_a_worker_that_stops_claims_nothing(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E31")
-def test_a_turn_whose_cursor_came_late_ends_no_run_later_than_the_server_does(harness: Harness) -> None:
+def test_a_turn_with_a_slow_cursor_read_records_no_run_end_later_than_the_server_time(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime(BOT)
     add_subscription(store, subscription("s"))
     append(store, runtime, "a")

@@ -124,7 +124,7 @@ def everything_fits_a_phone(page):
         assert page.evaluate("document.documentElement.scrollWidth") == 360, path
 
 
-def test_the_six_questions(page):
+def test_the_pages_answer_six_common_questions_of_operators(page):
     for question in (
         which_task_is_failing_slow_or_backed_up,
         what_is_running,

@@ -288,7 +288,7 @@ def whole_again(harness: MongoHarness, collection: str) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("collection", COLLECTIONS)
-def test_a_damaged_document_harms_at_most_itself_and_its_repair_mends_all(
+def test_a_damaged_document_harms_at_most_itself_and_its_repair_fixes_all(
     collection: str, harness_databases: MongoDatabases
 ) -> None:
     @inputs(2)

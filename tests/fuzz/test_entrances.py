@@ -318,7 +318,7 @@ def opened(door: Door) -> Door:
 
 
 @pytest.mark.parametrize("entrance", ENTRANCES)
-def test_what_is_given_in_is_refused_in_one_line_or_works_out(entrance: str) -> None:
+def test_any_input_is_refused_in_one_line_or_processed(entrance: str) -> None:
     @inputs(200 if entrance == "letters" else 60)  # Few of its calls are valid.
     @given(act=ENTRANCES[entrance])
     def judge(act: Callable[[Outbox], object]) -> None:
@@ -333,7 +333,7 @@ def test_what_is_given_in_is_refused_in_one_line_or_works_out(entrance: str) -> 
 
 
 @pytest.mark.parametrize("entrance", ENTRANCES)
-def test_both_stores_take_the_same_and_store_the_same(entrance: str, harness_databases: MongoDatabases) -> None:
+def test_both_stores_accept_and_store_the_same_input(entrance: str, harness_databases: MongoDatabases) -> None:
     @inputs(12)
     @given(act=ENTRANCES[entrance])
     def judge(act: Callable[[Outbox], object]) -> None:

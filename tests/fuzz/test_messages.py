@@ -135,7 +135,7 @@ def test_no_message_runs_twice_what_was_settled_publishes_anything_or_reaches_an
         assert [seen[1] for seen in here.door.seen if seen[0] == ACME] == ["before"]
 
 
-def test_every_task_of_ours_is_among_those_that_are_forged_or_refuses_all_messages(caplog) -> None:
+def test_every_outbox_task_is_fuzzed_or_refuses_all_messages(caplog) -> None:
     with in_process() as here:
         ours = {name for name in here.app.tasks if not name.startswith("celery.")}
         assert ours > set(TASKS)
@@ -155,7 +155,7 @@ def test_celerys_own_tasks_run_nothing_that_a_message_names(task: str) -> None:
         assert here.published == []
 
 
-def test_what_a_refused_message_held_is_told_in_one_bounded_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_what_a_refused_message_held_is_reported_in_one_bounded_line(caplog: pytest.LogCaptureFixture) -> None:
     told: list[object] = []
     signals.task_rejected.connect(lambda **given: told.append(given["exc"]), weak=False, dispatch_uid="test")
     try:

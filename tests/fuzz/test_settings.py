@@ -65,7 +65,7 @@ limits = st.dictionaries(st.sampled_from([name for name in variable_names() if l
 
 @inputs(150)
 @given(given_variables=variables | limits)
-def test_hostile_variables_give_settings_that_hold_together_or_are_named_in_one_line(
+def test_hostile_variables_give_settings_that_are_consistent_or_are_named_in_one_line(
     given_variables: dict[str, str],
 ) -> None:
     kept = {name: text for name, text in os.environ.items() if not name.startswith("OUTBOX_")}

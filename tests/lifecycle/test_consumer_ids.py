@@ -40,7 +40,7 @@ def required(consumer_id: object, host: str = HOST, process_id: int = PROCESS_ID
         "x" * 64,
     ],
 )
-def test_a_name_that_says_a_role_passes(consumer_id: str) -> None:
+def test_a_consumer_id_that_names_a_role_is_accepted(consumer_id: str) -> None:
     assert required(consumer_id) == consumer_id
 
 
@@ -68,14 +68,14 @@ def test_a_name_that_says_a_role_passes(consumer_id: str) -> None:
         ("cache.9f86d081", "random"),
     ],
 )
-def test_a_hosts_name_a_process_id_and_what_is_random_are_refused_and_told_why(consumer_id: str, why: str) -> None:
+def test_host_names_process_ids_and_random_ids_are_refused_with_a_reason(consumer_id: str, why: str) -> None:
     with pytest.raises(InvalidInputError, match=why) as refused:
         required(consumer_id)
     assert "board-cache" in str(refused.value)
 
 
 @pytest.mark.promise("L22")
-def test_drawn_ids_are_refused() -> None:
+def test_randomly_generated_ids_are_refused() -> None:
     drawn = [uuid.UUID(int=number * 0x9E3779B97F4A7C15F39CC0605CEDC835 % 2**128) for number in range(1, 501)]
     for one in drawn:
         for text in (str(one), one.hex[:12], f"cache-{one.hex}"):
@@ -85,7 +85,7 @@ def test_drawn_ids_are_refused() -> None:
 
 
 @pytest.mark.promise("L22")
-def test_what_every_machine_is_called_and_a_containers_process_id_tell_nothing() -> None:
+def test_generic_host_names_and_a_containers_process_id_cause_no_refusal() -> None:
     assert required("localhost-cache", host="localhost") == "localhost-cache"
     assert required("dashboard-2", process_id=2) == "dashboard-2"
     assert required("cache", host="") == "cache"
@@ -95,6 +95,6 @@ def test_what_every_machine_is_called_and_a_containers_process_id_tell_nothing()
 
 @pytest.mark.promise("L22")
 @pytest.mark.parametrize("consumer_id", ["", None, 17, "has space", "a|b", "x" * 65, "ümlaut"])
-def test_what_is_no_id_at_all_is_refused_first(consumer_id: object) -> None:
+def test_a_malformed_id_is_refused_first(consumer_id: object) -> None:
     with pytest.raises(InvalidInputError, match="consumer id"):
         required(consumer_id)

@@ -98,7 +98,7 @@ def idle_polls(harness: MongoHarness) -> int:
 
 @pytest.mark.long
 @pytest.mark.promise("L05", "L07")
-def test_a_row_that_a_killed_process_left_in_an_open_transaction_keeps_no_other_tenant_waiting(
+def test_an_effect_that_a_killed_process_left_in_an_open_transaction_keeps_no_other_tenant_waiting(
     mongo_harness: MongoHarness,
 ) -> None:
     harness = mongo_harness
@@ -120,7 +120,7 @@ def test_a_row_that_a_killed_process_left_in_an_open_transaction_keeps_no_other_
 
 
 @pytest.mark.promise("L05")
-def test_a_thread_that_hosts_a_consumer_outlives_a_fault_that_is_nobodys(
+def test_a_consumers_thread_survives_an_unexpected_error(
     mongo_server: EmbeddedMongo,
     database_name: str,
     monkeypatch: pytest.MonkeyPatch,

@@ -165,7 +165,7 @@ def test_a_process_that_may_start_no_thread_drops_the_call_and_the_next_one_is_m
 
 
 @pytest.mark.promise("L02", "L16")
-def test_a_listener_that_fails_or_leaves_stops_no_other_and_each_hears_the_event_as_it_is_stored(
+def test_a_listener_that_fails_or_exits_stops_no_other_and_each_receives_the_event_as_it_is_stored(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     outlets = ProcessListeners(BOUND)

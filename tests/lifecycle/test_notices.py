@@ -50,7 +50,9 @@ def telling(harness: Harness) -> tuple[Runtime, Told]:
 
 
 @pytest.mark.promise("L02")
-def test_a_delete_that_was_undone_and_then_found_done_by_another_is_told_by_the_other_alone(harness: Harness) -> None:
+def test_a_rolled_back_delete_that_another_process_completes_is_announced_only_by_that_process(
+    harness: Harness,
+) -> None:
     """Its first commit did not happen; when it tried again the card was deleted already."""
     put_cards(harness.acme, "c1")
     mine, told = telling(harness)
@@ -71,7 +73,7 @@ def test_a_delete_that_was_undone_and_then_found_done_by_another_is_told_by_the_
 
 
 @pytest.mark.promise("L02")
-def test_a_delete_whose_first_commit_did_not_happen_is_told_once_as_it_is_stored(harness: Harness) -> None:
+def test_a_delete_whose_first_commit_did_not_happen_is_announced_once_as_it_is_stored(harness: Harness) -> None:
     put_cards(harness.acme, "c1")
     runtime, told = telling(harness)
     faulty = FaultyStore(harness.store, Fault("transaction.commit", When.BEFORE, TransientError, times=2))
@@ -92,7 +94,7 @@ def _stalls(harness: Harness) -> Runtime:
 
 
 @pytest.mark.promise("L07", "L11")
-def test_a_letter_is_not_observed_by_who_stalled_beyond_its_lease(harness: Harness) -> None:
+def test_a_consumer_that_stalled_beyond_its_lease_replays_no_dead_letter(harness: Harness) -> None:
     store, cache = harness.acme, Cache("c1")
     watched(store, harness.runtime(), 1)
     poll_to_rest(harness, store, harness.runtime(), observer(cache))
@@ -111,7 +113,7 @@ def test_a_letter_is_not_observed_by_who_stalled_beyond_its_lease(harness: Harne
 
 
 @pytest.mark.promise("L07", "L12")
-def test_nothing_is_reconciled_by_who_stalled_beyond_its_lease(harness: Harness) -> None:
+def test_a_consumer_that_stalled_beyond_its_lease_does_not_reconcile(harness: Harness) -> None:
     """It would take the cards of one moment for those of another, beside who reconciles now."""
     store, cache = harness.acme, Cache()
     watched(store, harness.runtime(), 1)
@@ -171,7 +173,7 @@ def test_a_batch_ends_with_its_slice_and_what_was_observed_is_acknowledged(
 
 
 @pytest.mark.promise("L07", "L14")
-def test_a_heart_whose_renewal_is_refused_lets_nothing_begin_any_more(harness: Harness) -> None:
+def test_no_delivery_starts_after_a_lease_renewal_is_refused(harness: Harness) -> None:
     """An operator has taken the lease away: by its time it would hold for seconds yet."""
     store, runtime = harness.acme, harness.runtime()
     watched(store, runtime, 1)
@@ -190,7 +192,7 @@ def test_a_heart_whose_renewal_is_refused_lets_nothing_begin_any_more(harness: H
 
 @pytest.mark.promise("L15")
 @pytest.mark.parametrize("why", ["paused", "retired", "stopped", "idle"])
-def test_a_hosted_consumer_that_has_nothing_to_do_looks_ever_less_often(harness: Harness, why: str) -> None:
+def test_a_hosted_consumer_that_has_nothing_to_do_polls_ever_less_often(harness: Harness, why: str) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     watched(store, runtime, 1)
     poll_to_rest(harness, store, runtime, observer(cache))

@@ -50,7 +50,7 @@ def test_each_consumer_sees_every_event_in_order_and_none_affects_another(harnes
 
 
 @pytest.mark.promise("L05", "L22")
-def test_nobody_is_told_anything_until_a_consumer_is_registered(harness: Harness) -> None:
+def test_nothing_is_delivered_until_a_consumer_is_registered(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     put_cards(store, "c1")
     delete(store, runtime, "c1")
@@ -60,7 +60,7 @@ def test_nobody_is_told_anything_until_a_consumer_is_registered(harness: Harness
 
 
 @pytest.mark.promise("L08")
-def test_an_observer_is_told_that_it_observes_who_wrote_and_whether_that_was_its_own_process(harness: Harness) -> None:
+def test_an_observation_identifies_the_writer_and_whether_it_is_the_observers_own_process(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     watched(store, runtime, 1)
     observe_lifecycle(store, runtime, observer(cache))
@@ -115,7 +115,7 @@ def test_a_failed_event_is_tried_again_after_1_5_30_300_and_then_900_seconds_acr
 
 
 @pytest.mark.promise("L10")
-def test_the_tenth_failure_parks_audits_and_goes_on_with_later_events(
+def test_the_tenth_failure_is_dead_lettered_and_audited_and_later_events_continue(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache("c2")
@@ -141,7 +141,9 @@ def test_the_tenth_failure_parks_audits_and_goes_on_with_later_events(
 
 @pytest.mark.promise("L09")
 @pytest.mark.scenario(24)
-def test_an_event_that_fails_once_after_another_succeeded_at_its_tenth_try_does_not_park(harness: Harness) -> None:
+def test_an_event_that_fails_once_after_another_succeeded_at_its_tenth_attempt_is_not_dead_lettered(
+    harness: Harness,
+) -> None:
     """Attempts are per event (seen at: Fusion, its code)."""
     store, runtime, cache = harness.acme, harness.runtime(), Cache("c1")
     watched(store, runtime, 2)
@@ -159,7 +161,7 @@ def test_an_event_that_fails_once_after_another_succeeded_at_its_tenth_try_does_
 
 
 @pytest.mark.promise("L11")
-def test_a_replayed_letter_is_observed_again_alone_and_a_second_replay_does_nothing(harness: Harness) -> None:
+def test_a_replayed_dead_letter_is_observed_again_alone_and_a_second_replay_does_nothing(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache("c2")
     watched(store, runtime, 3)
     poll_to_rest(harness, store, runtime, observer(cache))
@@ -179,7 +181,7 @@ def test_a_replayed_letter_is_observed_again_alone_and_a_second_replay_does_noth
 
 
 @pytest.mark.promise("L11")
-def test_a_replay_that_fails_puts_the_letter_back(harness: Harness) -> None:
+def test_a_replay_that_fails_puts_the_dead_letter_back(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache("c1")
     watched(store, runtime, 1)
     poll_to_rest(harness, store, runtime, observer(cache))
@@ -207,7 +209,7 @@ def test_a_deletion_whose_card_was_restored_is_passed_and_recorded_and_the_resto
 
 
 @pytest.mark.promise("L18", "L03")
-def test_of_two_deletions_of_one_card_only_the_one_that_holds_is_given(harness: Harness) -> None:
+def test_only_the_current_one_of_two_deletions_of_a_card_is_delivered(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     watched(store, runtime, 1)
     restore(store, runtime, "c1")
@@ -256,7 +258,7 @@ def test_of_two_processes_under_one_id_one_works_and_the_late_acknowledgement_is
 
 @pytest.mark.promise("L12")
 @pytest.mark.parametrize("stored", [-1, "five", 2.5, 10**6, True])
-def test_a_cursor_that_cannot_be_reconciles_against_the_live_cards_then_goes_on_from_the_head(
+def test_a_consumer_with_an_invalid_cursor_reconciles_with_live_cards_and_continues_from_the_head(
     harness: Harness, stored: object
 ) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
@@ -293,7 +295,7 @@ def test_an_event_that_commits_while_a_consumer_reconciles_is_delivered_after_it
 
 
 @pytest.mark.promise("L12", "L05")
-def test_a_new_consumer_begins_where_it_said_and_a_lost_row_is_a_new_one(harness: Harness) -> None:
+def test_a_new_consumer_or_one_whose_record_was_lost_begins_at_its_configured_start(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     watched(store, runtime, 2)
     put_cards(store, "live")
@@ -382,7 +384,7 @@ def test_a_repeated_delete_an_unknown_one_and_an_archived_cards_delete(harness: 
 
 
 @pytest.mark.promise("L06")
-def test_a_plain_observer_is_told_again_only_what_was_not_acknowledged(harness: Harness) -> None:
+def test_a_plain_observer_receives_only_unacknowledged_events_again(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     watched(store, runtime, 3)
     real, times = store.consumers.acknowledge, [0]
@@ -416,7 +418,7 @@ def test_a_transactional_observer_sees_each_event_exactly_once_in_batches(harnes
 
 
 @pytest.mark.promise("L06", "L10")
-def test_a_transactional_batch_with_one_poison_event_commits_what_is_before_it_and_parks_it_alone(
+def test_a_transactional_batch_commits_the_events_before_a_poison_event_and_dead_letters_only_that(
     harness: Harness,
 ) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache("c3")
@@ -481,7 +483,7 @@ def test_a_paused_consumer_is_not_polled_and_goes_on_in_its_place(harness: Harne
 
 
 @pytest.mark.promise("L10")
-def test_a_stored_event_that_does_not_decode_parks_like_any_other_failure(harness: Harness) -> None:
+def test_a_stored_event_that_does_not_decode_is_dead_lettered_like_any_other_failure(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     watched(store, runtime, 3)
     second = next(one for one in harness.raw("lifecycle_outbox") if one["sequence"] == 2)
@@ -493,7 +495,7 @@ def test_a_stored_event_that_does_not_decode_parks_like_any_other_failure(harnes
 
 
 @pytest.mark.promise("L19")
-def test_an_event_of_a_newer_version_is_waited_for_without_a_failed_try(
+def test_an_event_of_a_newer_version_is_waited_for_without_a_failed_attempt(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()

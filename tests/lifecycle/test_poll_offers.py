@@ -136,7 +136,7 @@ def test_an_idle_consumer_is_offered_a_poll_once_something_happens_and_is_quick_
 
 
 @pytest.mark.promise("L15", "L22")
-def test_polls_are_offered_of_known_observers_alone_and_once_by_however_many_beats(harness: Harness) -> None:
+def test_polls_are_dispatched_once_and_only_for_known_observers_with_any_number_of_beats(harness: Harness) -> None:
     store, runtime = harness.acme, knowing(harness, observer(Cache()))
     watched(store, harness.runtime(), 1)
     store.consumers.register("strange", Start.BEGINNING, "test")
@@ -175,7 +175,7 @@ def test_a_wake_up_that_is_doubled_or_late_changes_nothing(harness: Harness) -> 
 
 
 @pytest.mark.promise("L17", "L09", "L14")
-def test_a_wake_up_leaves_alone_who_waits_for_a_retry_works_is_paused_or_retired(harness: Harness) -> None:
+def test_a_wake_up_skips_retrying_busy_paused_and_retired_consumers(harness: Harness) -> None:
     store, names = harness.acme, ["failing", "paused", "retired", "works", "idle"]
     runtime = knowing(harness, *(observer(Cache("c1"), name) for name in names))
     for name in names:
@@ -194,7 +194,7 @@ def test_a_wake_up_leaves_alone_who_waits_for_a_retry_works_is_paused_or_retired
 
 
 @pytest.mark.promise("L15", "L17")
-def test_a_lease_that_ends_further_ahead_than_any_may_is_nobodys_for_a_tick_and_a_wake_up_too(harness: Harness) -> None:
+def test_ticks_and_wake_ups_treat_an_impossibly_long_lease_as_expired(harness: Harness) -> None:
     """It was written before the server's clock stepped back."""
     store, cache = harness.acme, Cache()
     runtime = knowing(harness, observer(cache))

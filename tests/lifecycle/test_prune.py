@@ -57,7 +57,7 @@ def level(store: TenantStore, *consumers: str, at: int | None = None) -> None:
 
 
 @pytest.mark.promise("L13")
-def test_what_is_old_and_acknowledged_by_all_goes_and_what_is_young_or_waited_for_stays(harness: Harness) -> None:
+def test_only_old_events_that_every_consumer_has_acknowledged_are_pruned(harness: Harness) -> None:
     store = harness.acme
     tell_many(store, 4)
     harness.advance(LONG)
@@ -82,7 +82,7 @@ def test_what_is_old_and_acknowledged_by_all_goes_and_what_is_young_or_waited_fo
 
 @pytest.mark.promise("L13")
 @pytest.mark.scenario(17)
-def test_rows_beyond_a_consumer_that_was_paused_for_longer_than_the_retention_stay(harness: Harness) -> None:
+def test_events_after_the_cursor_of_a_paused_consumer_outlast_the_retention(harness: Harness) -> None:
     """C is paused 8 days with a retention of 7, D has acknowledged all (seen at: FerroEHR #3330)."""
     store, runtime = harness.acme, harness.runtime()
     watched(store, runtime, 5, consumer="c")
@@ -105,7 +105,7 @@ def test_rows_beyond_a_consumer_that_was_paused_for_longer_than_the_retention_st
 @pytest.mark.scenario(18)
 @pytest.mark.parametrize("gone", ["some", "all"])
 @pytest.mark.parametrize("able", [True, False], ids=["reconciles", "stops"])
-def test_a_cursor_below_the_retained_floor_is_told_so_and_never_reads_on_silently(
+def test_a_cursor_below_the_retained_floor_is_reported_and_never_reads_on_silently(
     harness: Harness, gone: str, *, able: bool
 ) -> None:
     """A cursor below the retained floor read on as if nothing were missing (seen at: technocore-chat PR 800)."""
@@ -135,7 +135,7 @@ def test_a_cursor_below_the_retained_floor_is_told_so_and_never_reads_on_silentl
 
 @pytest.mark.promise("L12", "L13")
 @pytest.mark.scenario(53)
-def test_a_stream_that_was_pruned_whole_has_a_consumer_from_its_beginning_reconcile(harness: Harness) -> None:
+def test_a_consumer_that_starts_from_the_beginning_of_a_fully_pruned_stream_reconciles(harness: Harness) -> None:
     """A registration that raced the pruning, or came after it, found no row and took that for an empty stream."""
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     put_cards(store, "live")
@@ -153,7 +153,7 @@ def test_a_stream_that_was_pruned_whole_has_a_consumer_from_its_beginning_reconc
 
 
 @pytest.mark.promise("L13")
-def test_a_delete_that_is_acknowledged_while_a_prune_looks_does_not_pass_for_a_cursor_that_cannot_be(
+def test_an_acknowledgement_during_pruning_is_not_mistaken_for_an_invalid_cursor(
     harness: Harness,
 ) -> None:
     store = harness.acme
@@ -193,7 +193,9 @@ def test_of_two_ticks_at_once_one_prunes(harness: Harness) -> None:
 
 
 @pytest.mark.promise("L13")
-def test_resolved_letters_go_after_the_retention_and_unresolved_ones_stay_with_their_event(harness: Harness) -> None:
+def test_resolved_dead_letters_go_after_the_retention_and_unresolved_ones_stay_with_their_event(
+    harness: Harness,
+) -> None:
     store = harness.acme
     taken = begun(store)
     first, second = tell_many(store, 2)
@@ -213,7 +215,7 @@ def test_resolved_letters_go_after_the_retention_and_unresolved_ones_stay_with_t
 
 
 @pytest.mark.promise("L13")
-def test_one_tenants_damaged_counter_keeps_no_other_from_being_pruned_and_is_told(
+def test_one_tenants_damaged_counter_keeps_no_other_from_being_pruned_and_is_reported(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name in ("acme", "beta", "gamma"):
@@ -227,7 +229,7 @@ def test_one_tenants_damaged_counter_keeps_no_other_from_being_pruned_and_is_tol
 
 
 @pytest.mark.promise("L13")
-def test_a_tenant_that_gets_no_answer_stops_no_other_and_a_store_that_answers_nobody_ends_the_prune(
+def test_one_failing_tenant_stops_no_other_and_a_store_outage_ends_pruning(
     harness: Harness,
 ) -> None:
     names = [f"t{number}" for number in range(6)]
@@ -252,7 +254,7 @@ def test_a_tenant_that_gets_no_answer_stops_no_other_and_a_store_that_answers_no
 
 @pytest.mark.promise("L10", "L12")
 @pytest.mark.parametrize("able", [True, False], ids=["reconciles", "does not"])
-def test_a_consumer_whose_row_does_not_decode_stands_alarms_once_and_waits_for_an_operator(
+def test_an_undecodable_consumer_stops_raises_one_alarm_and_waits_for_an_operator(
     harness: Harness, caplog: pytest.LogCaptureFixture, *, able: bool
 ) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
@@ -273,7 +275,7 @@ def test_a_consumer_whose_row_does_not_decode_stands_alarms_once_and_waits_for_a
 
 
 @pytest.mark.promise("L12")
-def test_a_fence_that_is_no_number_is_mended_by_the_next_lease(harness: Harness) -> None:
+def test_a_fence_that_is_no_number_is_repaired_by_the_next_lease(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     watched(store, runtime, 2)
     harness.change(CURSORS, "acme|cache", fence="broken")

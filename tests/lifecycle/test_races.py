@@ -72,7 +72,7 @@ def surroundings(harness: MongoHarness, worker: str = "worker", **limits: Any) -
 
 
 @pytest.mark.promise("L04")
-def test_numbers_that_eight_threads_are_given_have_no_holes_and_are_in_the_order_of_the_commits(
+def test_numbers_that_eight_threads_are_given_have_no_gaps_and_are_in_the_order_of_the_commits(
     mongo_harness: MongoHarness,
 ) -> None:
     store, cards = mongo_harness.acme, [f"c{number}" for number in range(48)]
@@ -129,7 +129,7 @@ def _delete_each(url: str, name: str, cards: list[str], gate: Any, told: Any) ->
 
 
 @pytest.mark.promise("L02")
-def test_two_processes_that_delete_one_card_at_once_make_one_event_and_are_told_the_same_time(
+def test_two_processes_that_delete_one_card_at_once_make_one_event_and_get_the_same_time(
     mongo_harness: MongoHarness, mongo_server: EmbeddedMongo
 ) -> None:
     store, cards = mongo_harness.acme, [f"c{number}" for number in range(24)]

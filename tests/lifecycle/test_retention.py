@@ -42,7 +42,7 @@ def consumer(consumer_id: str, cursor: int | None, *, retired: bool = False, pau
         ([consumer("new", None), consumer("broken", -1)], 0, ("broken", "new"), "broken, new has no cursor"),
     ],
 )
-def test_what_every_consumer_has_acknowledged_may_go_and_the_floor_says_who_keeps_the_rest(
+def test_the_pruning_floor_is_the_lowest_acknowledgement_and_names_the_consumers_that_hold_it(
     consumers: list[Consumer], acknowledged: int, held_by: tuple[str, ...], why: str
 ) -> None:
     floor = floor_of(consumers, 9)

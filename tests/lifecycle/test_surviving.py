@@ -104,7 +104,9 @@ def restarted(site, monkeypatch):
 
 @pytest.mark.promise("L26")
 @pytest.mark.parametrize("options", [{}, {"idempotent": True}, {"transactional": True}])
-def test_only_the_event_that_kills_its_observer_is_parked_and_its_replay_blocks_nothing(site, restarted, options):
+def test_only_the_event_that_kills_its_observer_is_dead_lettered_and_its_replay_blocks_nothing(
+    site, restarted, options
+):
     attempts = {}
 
     def observe(observation):

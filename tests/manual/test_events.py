@@ -93,7 +93,7 @@ def test_the_guide_takes_an_order_to_its_receipt(shop: Shop) -> None:
 
 
 @pytest.mark.long
-def test_the_command_makes_the_same_rule(shop: Shop) -> None:
+def test_the_command_makes_the_same_subscription(shop: Shop) -> None:
     shop.python(SUBSCRIBE)
     (shown,) = re.findall(r"^outbox subscriptions add .+", GUIDE, re.MULTILINE)
     shop.python("from shop.orders import outbox; outbox.tenant('acme').subscriptions.remove('receipts')")
@@ -103,7 +103,9 @@ def test_the_command_makes_the_same_rule(shop: Shop) -> None:
 
 
 @pytest.mark.long
-def test_rules_are_said_again_at_each_deployment_and_checked_against_a_bot_that_is_known(shop: Shop) -> None:
+def test_subscriptions_are_declared_again_at_each_deployment_and_checked_against_a_bot_that_is_known(
+    shop: Shop,
+) -> None:
     shop.python(SUBSCRIBE)
     (first,) = shop.database["trigger_subscriptions"].find()
     shop.python("import shop.bots\n" + SUBSCRIBE)
@@ -136,7 +138,7 @@ def test_an_application_that_imports_ours_keeps_its_own_celery_app(shop: Shop) -
 
 
 @pytest.mark.long
-def test_terms_that_are_one_text_are_refused_rather_than_taken_for_their_letters(shop: Shop) -> None:
+def test_a_string_given_as_a_list_of_terms_is_refused(shop: Shop) -> None:
     said = shop.python(
         SUBSCRIBE + "from outbox_core.errors import InvalidInputError\n"
         "for terms in ('order', ['order', 7]):\n"

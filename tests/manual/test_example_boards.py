@@ -113,7 +113,7 @@ def test_moves_that_arrive_twice_and_in_any_order_leave_the_card_where_the_last_
             assert (found["seq"], found["column"]) == (highest, f"column {highest}")
 
 
-def test_a_board_that_is_bound_to_no_collection_parks_its_moves_and_says_how_to_bind_it(outbox: Outbox) -> None:
+def test_a_board_that_is_bound_to_no_collection_dead_letters_its_moves_and_says_how_to_bind_it(outbox: Outbox) -> None:
     outbox.boards(T).bind("b", "mirror", "nonsense")
     outbox.boards(T).move_card("c", "doing")
     work(outbox)
@@ -160,7 +160,7 @@ def test_a_card_is_labelled_by_its_title_once_and_that_launches_nothing(outbox: 
     assert boards.card("d").labels == ("hardware",), "a run that is repeated does not bring a label back"
 
 
-def test_a_card_without_such_words_or_that_is_gone_is_left(outbox: Outbox) -> None:
+def test_a_card_without_keywords_or_a_deleted_card_is_not_labelled(outbox: Outbox) -> None:
     (event,) = [one for one in outbox.tenant(T).log.read_after(0, 10) if isinstance(one, Event)]
     run = Run(effect_id="t|x|y", tenant=T, event=event, attempt=1)
     assert examples.bots.label_by_title(run, words={"dryer": "x"}) == {"labels": []}

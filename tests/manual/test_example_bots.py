@@ -153,7 +153,7 @@ def test_call_back_tries_again_under_the_same_key_where_its_target_fails_or_hang
 
 
 @pytest.mark.promise("E33")
-def test_call_back_parks_at_once_what_its_target_refuses(outbox: Outbox, target: Target) -> None:
+def test_call_back_dead_letters_a_refused_request_at_once(outbox: Outbox, target: Target) -> None:
     subscribe(outbox, "call-back", url=target.url)
     target.answers = [404]
     append(outbox)
@@ -165,7 +165,9 @@ def test_call_back_parks_at_once_what_its_target_refuses(outbox: Outbox, target:
 
 
 @pytest.mark.promise("E33")
-def test_call_back_spends_its_budget_on_a_target_that_is_away_and_parks(outbox: Outbox, target: Target) -> None:
+def test_call_back_spends_its_attempt_budget_on_a_target_that_is_unreachable_and_is_dead_lettered(
+    outbox: Outbox, target: Target
+) -> None:
     subscribe(outbox, "call-back", url=target.url)
     target.answers = [503] * 50
     append(outbox)

@@ -23,7 +23,7 @@ def program(code: CodeType) -> list[object]:
 
 
 @each
-def test_a_mutant_applies_in_one_place_and_is_another_program(mutant: Mutant) -> None:
+def test_a_mutant_applies_in_one_place_and_changes_the_code(mutant: Mutant) -> None:
     text = (ROOT / mutant.file).read_text("utf-8")
     before, after = compile(text, mutant.file, "exec"), compile(mutant.applied_to(text), mutant.file, "exec")
     assert program(after) != program(before)
@@ -38,7 +38,7 @@ def test_mutants_name_tests_that_exist() -> None:
         assert f"def {name.partition('[')[0]}" in defined[file], test
 
 
-def test_mutants_have_names_of_their_own_say_what_they_break_and_name_promises_that_are_given() -> None:
+def test_mutants_have_unique_names_a_description_and_existing_guarantees() -> None:
     names = [mutant.name for mutant in MUTANTS]
     assert sorted(names) == sorted(set(names))
     assert all(mutant.breaks and mutant.promises for mutant in MUTANTS)

@@ -65,7 +65,7 @@ def place(tree: Path, tmp_path: Path) -> Place:
     return Place(tmp_path / "place", tree, FILES)
 
 
-def test_a_survivor_and_a_change_that_is_no_program_are_told_and_fail_the_run(
+def test_a_surviving_or_invalid_mutant_is_reported_and_fails_the_run(
     tree: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     mutants = [changed_to("return a - b", "minus"), changed_to("return b + a", "swapped"), changed_to("return (", "no")]
@@ -133,7 +133,7 @@ def test_only_a_test_that_fails_in_its_own_body_is_a_kill(
     assert place._judge(code, "")[0] is verdict
 
 
-def test_a_run_of_other_code_than_the_copy_and_one_that_told_nothing_are_no_kill(place: Place, tree: Path) -> None:
+def test_a_run_of_the_wrong_code_or_without_a_report_is_not_a_kill(place: Place, tree: Path) -> None:
     assert place._judge(1, "")[0] is Verdict.BROKEN
     report(place, failures=[failed()], passed=1, origins={"sums": str(tree / "sums" / "__init__.py")})
     assert place._judge(1, "")[0] is Verdict.BROKEN

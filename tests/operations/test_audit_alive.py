@@ -43,7 +43,7 @@ def told(report: AuditReport) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.promise("O03")
-def test_rows_that_left_by_their_time_are_no_finding(harness: Harness) -> None:
+def test_expired_effects_are_no_finding(harness: Harness) -> None:
     """Projections, drops and settled letters leave no run record: their time says that they may have left."""
     lived(harness)
     before = len(harness.raw("trigger_effects"))
@@ -61,7 +61,7 @@ def test_rows_that_left_by_their_time_are_no_finding(harness: Harness) -> None:
 @pytest.mark.long
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("cursor", ["lost", "set back"])
-def test_rows_that_left_before_a_log_was_drained_again_are_no_finding(harness: Harness, cursor: str) -> None:
+def test_effects_that_expired_before_a_log_was_drained_again_are_no_finding(harness: Harness, cursor: str) -> None:
     """They were done, the log was drained once more, found them there, and they left by their first time."""
     runtime = lived(harness)
     harness.advance(DONE_TTL - timedelta(minutes=30))
@@ -73,7 +73,7 @@ def test_rows_that_left_before_a_log_was_drained_again_are_no_finding(harness: H
 
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("cursor", ["lost", "set back by one"])
-def test_rows_without_a_run_that_left_before_they_were_looked_for_again_are_no_finding(
+def test_effects_without_a_run_that_expired_before_they_were_looked_for_again_are_no_finding(
     harness: Harness, cursor: str
 ) -> None:
     """Of a cursor that was set back, the older entry tells how long a row may have been there.
@@ -103,7 +103,7 @@ def test_rows_without_a_run_that_left_before_they_were_looked_for_again_are_no_f
 
 
 @pytest.mark.promise("O03")
-def test_what_happens_while_it_goes_on_is_no_finding(harness: Harness) -> None:
+def test_changes_during_an_audit_are_no_finding(harness: Harness) -> None:
     """After it has read the cursor: events, a drain of them, settled rows, a journal that moves, other rules."""
     runtime = lived(harness)
     append(harness.acme, runtime, "last")
@@ -124,7 +124,7 @@ def test_what_happens_while_it_goes_on_is_no_finding(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O03")
-def test_rows_of_a_batch_that_did_not_count_are_told_from_forged_ones(harness: Harness) -> None:
+def test_effects_of_an_uncommitted_batch_are_distinguished_from_forged_ones(harness: Harness) -> None:
     """A drain dies between its rows and its journal, its rule goes, and the next drain owes nothing."""
     runtime = runtime_of(harness)
     add_subscription(harness.acme, subscription("short-lived"))
@@ -164,7 +164,7 @@ def test_dead_events_that_an_operator_settled_are_no_finding(harness: Harness) -
 
 
 @pytest.mark.promise("O03")
-def test_entries_from_before_rules_were_kept_prove_nothing_and_are_no_finding(harness: Harness) -> None:
+def test_journal_entries_without_subscription_versions_are_unproven_and_no_finding(harness: Harness) -> None:
     runtime = lived(harness)
     for collection in ("rule_sets", "rule_versions"):
         for kept in harness.raw(collection):
@@ -186,7 +186,9 @@ def test_entries_from_before_rules_were_kept_prove_nothing_and_are_no_finding(ha
 @pytest.mark.long
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize(("page", "entries"), [(1, 5), (3, 5), (10, 3)])
-def test_small_pages_prove_the_same(harness: Harness, monkeypatch: pytest.MonkeyPatch, page: int, entries: int) -> None:
+def test_a_small_page_size_gives_the_same_report(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, page: int, entries: int
+) -> None:
     """Batches, their counts and their chain run over the ends of pages, which are shorter where entries are many."""
     lived_before(harness)
     runtime = runtime_of(harness)
@@ -204,7 +206,7 @@ def test_small_pages_prove_the_same(harness: Harness, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.promise("O03")
-def test_a_range_is_proven_by_itself(harness: Harness) -> None:
+def test_a_range_is_audited_by_itself(harness: Harness) -> None:
     lived_before(harness)
     harness.remove_raw("board_events", join_key(ACME, "e1"))
     assert audited(harness, first_seq=3).proven
@@ -237,7 +239,7 @@ def test_a_report_holds_the_first_findings_and_counts_the_rest(
     assert (len(report.findings), report.more) == (2, sum(report.found.values()) - 2)
 
 
-def test_it_tells_how_far_it_is(twin: TwinHarness) -> None:
+def test_an_audit_reports_its_progress(twin: TwinHarness) -> None:
     lived(twin)
     seen: list[tuple[str, int, int]] = []
     audit_tenant(twin.acme, twin.runtime(), tell=lambda *far: seen.append(far))
@@ -246,7 +248,7 @@ def test_it_tells_how_far_it_is(twin: TwinHarness) -> None:
 
 @pytest.mark.promise("O06")
 @pytest.mark.parametrize(("first_seq", "last_seq"), [(0, None), (-1, 5), (3, 2)])
-def test_a_range_that_is_none_is_refused(harness: Harness, first_seq: int, last_seq: int | None) -> None:
+def test_an_invalid_range_is_refused(harness: Harness, first_seq: int, last_seq: int | None) -> None:
     with pytest.raises(InvalidInputError, match="invalid sequence range"):
         audited(harness, first_seq, last_seq)
 
@@ -279,7 +281,7 @@ _STEPS = st.lists(
 @pytest.mark.promise("O03")
 @settings(max_examples=150)
 @given(steps=_STEPS, data=st.data())
-def test_any_history_is_proven_and_any_row_that_is_deleted_is_found(
+def test_any_history_passes_the_audit_and_any_effect_that_is_deleted_is_found(
     steps: list[tuple[str, object, object]], data: st.DataObject
 ) -> None:
     harness = TwinHarness()
@@ -314,7 +316,7 @@ def _take(harness: TwinHarness, number: int, step: str, one: object, other: obje
             run_whole(store, runtime)
 
 
-def test_the_kinds_of_rows_of_a_history_are_all_there(twin: TwinHarness) -> None:
+def test_the_sample_history_has_every_kind_of_effect(twin: TwinHarness) -> None:
     """What the tests above prove something of."""
     lived(twin)
     rows = twin.raw("trigger_effects")

@@ -56,7 +56,7 @@ def gone(harness: Harness, *effect_ids: str) -> None:
 
 
 @pytest.mark.promise("O03")
-def test_a_missing_row_stands_again_once_is_audited_and_runs(harness: Harness) -> None:
+def test_a_missing_effect_is_recreated_once_is_audited_and_runs(harness: Harness) -> None:
     runtime, ran = pending(harness, "e1", "e2", "e3")
     before = harness.row(E1)
     gone(harness, E1, E2)
@@ -99,7 +99,7 @@ def test_a_second_repair_finds_nothing_and_writes_nothing(harness: Harness) -> N
 
 
 @pytest.mark.promise("O03")
-def test_of_two_operators_at_once_one_makes_each_row(harness: Harness) -> None:
+def test_two_concurrent_repairs_create_each_effect_once(harness: Harness) -> None:
     """The second one makes the row after the first one has seen that it is not there."""
     pending(harness, "e1")
     gone(harness, E1)
@@ -120,7 +120,7 @@ def test_of_two_operators_at_once_one_makes_each_row(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O03", "E37")
-def test_a_finished_launch_whose_row_is_made_again_is_recognised(harness: Harness) -> None:
+def test_a_finished_launch_whose_effect_is_made_again_is_recognised(harness: Harness) -> None:
     """The audit has seen no run, and by the time of the repair its bot has run: a worker had it in hand."""
     runtime, ran = pending(harness, "e1")
     row = harness.row(E1)
@@ -141,7 +141,7 @@ def test_a_finished_launch_whose_row_is_made_again_is_recognised(harness: Harnes
 
 
 @pytest.mark.promise("O03", "O09")
-def test_a_row_waits_where_its_rule_is_paused_now(harness: Harness) -> None:
+def test_an_effect_waits_where_its_subscription_is_paused_now(harness: Harness) -> None:
     pending(harness, "e1")
     gone(harness, E1)
     harness.acme.subscriptions.remove("s")
@@ -152,7 +152,7 @@ def test_a_row_waits_where_its_rule_is_paused_now(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O03", "E34")
-def test_a_row_whose_rule_is_gone_is_made_and_dropped_with_its_reason(harness: Harness) -> None:
+def test_an_effect_whose_subscription_is_gone_is_made_and_dropped_with_its_reason(harness: Harness) -> None:
     runtime, _ran = pending(harness, "e1")
     gone(harness, E1)
     harness.acme.subscriptions.remove("s")
@@ -178,7 +178,7 @@ def test_nothing_is_made_for_a_card_that_is_gone(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O03", "E15")
-def test_dead_events_stand_again_as_dead_letters(harness: Harness) -> None:
+def test_dead_events_are_recreated_as_dead_letters(harness: Harness) -> None:
     lived_before(harness)
     letters = ("acme|#event|acme|poison", "acme|#event|acme|unreadable")
     gone(harness, *letters)
@@ -194,7 +194,7 @@ def test_dead_events_stand_again_as_dead_letters(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O03")
-def test_what_no_repair_can_mend_stays_as_it_is(harness: Harness) -> None:
+def test_an_unrepairable_finding_is_left_unchanged(harness: Harness) -> None:
     lived_before(harness)
     harness.change("trigger_effects", "acme|e1|things", seq=4)
     harness.remove_raw("board_events", join_key(ACME, "e2"))
@@ -217,7 +217,7 @@ def test_an_audit_alone_writes_nothing(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O03")
-def test_a_row_that_another_tenant_holds_under_its_key_is_not_taken(harness: Harness) -> None:
+def test_an_effect_that_another_tenant_holds_under_its_key_is_not_taken(harness: Harness) -> None:
     pending(harness, "e1")
     harness.change("trigger_effects", E1, tenant_id="other")
     report = repaired(harness)
@@ -226,7 +226,7 @@ def test_a_row_that_another_tenant_holds_under_its_key_is_not_taken(harness: Har
 
 
 @pytest.mark.promise("O03")
-def test_a_row_may_be_as_old_as_its_event_and_is_not_made_again(harness: Harness) -> None:
+def test_an_effect_that_may_have_expired_since_its_event_is_not_recreated(harness: Harness) -> None:
     """A drain died after it had made the rows; another moves the cursor days later, when they have run, and left."""
     append(harness.acme, harness.runtime(), "e0")
     drain_whole(harness.acme, harness.runtime())
@@ -245,7 +245,7 @@ def test_a_row_may_be_as_old_as_its_event_and_is_not_made_again(harness: Harness
 
 
 @pytest.mark.promise("O03", "O01")
-def test_what_an_operator_had_discarded_is_not_made_again(harness: Harness) -> None:
+def test_a_discarded_effect_is_not_recreated(harness: Harness) -> None:
     pending(harness, "e1")
     harness.change("trigger_effects", E1, state="failed", updated_at=harness.now())
     with harness.acme.transactions.begin() as transaction:
@@ -258,7 +258,7 @@ def test_what_an_operator_had_discarded_is_not_made_again(harness: Harness) -> N
 
 
 @pytest.mark.promise("O03")
-def test_an_audit_of_a_tenant_that_is_none_leaves_nothing(harness: Harness) -> None:
+def test_an_audit_of_an_unknown_tenant_writes_nothing(harness: Harness) -> None:
     assert audit_tenant(harness.acme, harness.runtime()).proven
     assert harness.raw("trigger_cursors") == []
 
@@ -266,7 +266,7 @@ def test_an_audit_of_a_tenant_that_is_none_leaves_nothing(harness: Harness) -> N
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("call", ["effects.restore", "transaction.commit"])
-def test_a_repair_that_dies_leaves_rows_and_their_audit_or_neither(harness: Harness, when: When, call: str) -> None:
+def test_a_repair_that_dies_leaves_effects_and_their_audit_or_neither(harness: Harness, when: When, call: str) -> None:
     pending(harness, "e1", "e2")
     gone(harness, E1, E2)
     dying = FaultyStore(harness.store, Fault(call, when))
@@ -285,7 +285,7 @@ def test_a_repair_that_dies_leaves_rows_and_their_audit_or_neither(harness: Harn
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("call", ["effects.restore", "transaction.commit"])
 @pytest.mark.parametrize("when", When)
-def test_an_answer_that_is_lost_is_asked_for_again(harness: Harness, when: When, call: str) -> None:
+def test_a_repair_retries_after_a_lost_response(harness: Harness, when: When, call: str) -> None:
     pending(harness, "e1", "e2")
     gone(harness, E1, E2)
     error = UnclearCommitError if call == "transaction.commit" else TransientError
@@ -298,7 +298,7 @@ def test_an_answer_that_is_lost_is_asked_for_again(harness: Harness, when: When,
 
 @pytest.mark.long
 @pytest.mark.promise("O03")
-def test_many_rows_are_made_in_several_transactions(harness: Harness) -> None:
+def test_many_effects_are_made_in_several_transactions(harness: Harness) -> None:
     pending(harness, *(f"e{number}" for number in range(1, 231)))
     effect_ids = [row["_id"] for row in harness.raw("trigger_effects")]
     gone(harness, *effect_ids)

@@ -39,7 +39,7 @@ def told(report: AuditReport) -> list[str]:
 
 
 @pytest.mark.promise("O03")
-def test_a_history_with_something_of_each_kind_is_proven(harness: Harness) -> None:
+def test_a_history_with_something_of_each_kind_passes_the_audit(harness: Harness) -> None:
     lived(harness)
     report = audited(harness)
     assert told(report) == []
@@ -60,7 +60,7 @@ def test_a_history_with_something_of_each_kind_is_proven(harness: Harness) -> No
 @pytest.mark.long
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("cursor", ["lost", "set back"])
-def test_a_log_that_was_drained_twice_is_proven(harness: Harness, cursor: str) -> None:
+def test_a_log_that_was_drained_twice_passes_the_audit(harness: Harness, cursor: str) -> None:
     runtime = lived(harness)
     drained_again(harness, runtime, cursor=cursor)
     assert told(audited(harness)) == []
@@ -314,7 +314,7 @@ def brief(report: AuditReport) -> tuple[str, ...]:
 @pytest.mark.long
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("what", TAMPERED)
-def test_what_a_person_changed_is_found_and_nothing_else(lived_through: Harness, what: str) -> None:
+def test_an_audit_finds_exactly_the_manual_changes(lived_through: Harness, what: str) -> None:
     tamper, found = TAMPERED[what]
     tamper(lived_through)
     report = audited(lived_through)
@@ -324,7 +324,9 @@ def test_what_a_person_changed_is_found_and_nothing_else(lived_through: Harness,
 
 
 @pytest.mark.promise("O03")
-def test_altered_rules_of_then_are_told_once_and_prove_nothing(lived_through: Harness) -> None:
+def test_altered_subscription_versions_are_reported_once_and_leave_their_events_unproven(
+    lived_through: Harness,
+) -> None:
     _rule_changed(lived_through)
     report = audited(lived_through)
     assert set(report.found) == {"rules_missing"}
@@ -333,7 +335,7 @@ def test_altered_rules_of_then_are_told_once_and_prove_nothing(lived_through: Ha
 
 
 @pytest.mark.promise("O03")
-def test_a_cursor_that_was_moved_ahead_is_mended_by_setting_it_back(lived_through: Harness) -> None:
+def test_a_cursor_that_was_moved_ahead_is_repaired_by_setting_it_back(lived_through: Harness) -> None:
     """As the finding recommends; what was drained beyond the gap meanwhile stays."""
     harness, runtime = lived_through, runtime_of(lived_through)
     _cursor_ahead(harness)
@@ -353,7 +355,7 @@ def test_a_cursor_that_was_moved_ahead_is_mended_by_setting_it_back(lived_throug
 
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("lost", [1, 3, EVENTS - 1, EVENTS])
-def test_a_journal_that_lost_an_entry_is_mended_by_draining_again(lived_through: Harness, lost: int) -> None:
+def test_a_journal_that_lost_an_entry_is_repaired_by_draining_again(lived_through: Harness, lost: int) -> None:
     """As the finding recommends: from two below the first number that is missing."""
     _without_entry(lost)(lived_through)
     lived_through.advance(timedelta(minutes=1))

@@ -130,7 +130,7 @@ def edges(row: Any) -> list[str]:
 
 
 @pytest.mark.promise("O01")
-def test_a_replay_runs_each_letter_again_with_a_fresh_budget_at_once(harness: Harness) -> None:
+def test_a_replay_runs_each_dead_letter_again_with_a_fresh_attempt_budget_at_once(harness: Harness) -> None:
     runtime, machine = failed(harness, 3)
     machine.broken = False
     report = settle(harness, runtime)
@@ -147,7 +147,7 @@ def test_a_replay_runs_each_letter_again_with_a_fresh_budget_at_once(harness: Ha
 
 
 @pytest.mark.promise("O01")
-def test_a_letter_that_fails_again_meanwhile_is_not_replayed_twice_by_one_command(harness: Harness) -> None:
+def test_a_dead_letter_that_fails_again_meanwhile_is_not_replayed_twice_by_one_command(harness: Harness) -> None:
     """Its bot runs between two pages, and parks it again."""
     runtime, _ = failed(harness, 5)
     runs: list[int] = []
@@ -165,7 +165,7 @@ def test_a_letter_that_fails_again_meanwhile_is_not_replayed_twice_by_one_comman
 
 
 @pytest.mark.promise("O01")
-def test_what_is_parked_after_the_command_began_is_left_alone(harness: Harness) -> None:
+def test_dead_letters_created_after_the_command_began_are_left_alone(harness: Harness) -> None:
     runtime, _ = failed(harness, 3)
     moments = sorted(row["updated_at"] for row in harness.raw("trigger_effects"))
     harness.change("trigger_effects", "acme|e2|s", updated_at=moments[-1] + timedelta(seconds=5))
@@ -176,7 +176,7 @@ def test_what_is_parked_after_the_command_began_is_left_alone(harness: Harness) 
 
 
 @pytest.mark.promise("O01")
-def test_letters_are_settled_no_faster_than_the_rate_in_pages(harness: Harness) -> None:
+def test_dead_letters_are_settled_no_faster_than_the_rate_in_pages(harness: Harness) -> None:
     runtime, _ = failed(harness, 25)
     told: list[tuple[int, float]] = []
     began = runtime.clock.monotonic()
@@ -187,7 +187,7 @@ def test_letters_are_settled_no_faster_than_the_rate_in_pages(harness: Harness) 
 
 
 @pytest.mark.promise("O01")
-def test_who_is_stopped_leaves_whole_pages_and_the_same_again_goes_on(harness: Harness) -> None:
+def test_a_stopped_command_finishes_its_page_and_a_repeat_continues(harness: Harness) -> None:
     runtime, _ = failed(harness, 7)
     told: list[SettleReport] = []
     halted = replace(runtime, stopping=lambda: len(told) == 2)
@@ -200,7 +200,7 @@ def test_who_is_stopped_leaves_whole_pages_and_the_same_again_goes_on(harness: H
 
 @pytest.mark.promise("O01")
 @pytest.mark.parametrize("settling", list(Settling))
-def test_of_two_operators_at_once_each_letter_is_settled_by_one(harness: Harness, settling: Settling) -> None:
+def test_of_two_operators_at_once_each_dead_letter_is_settled_by_one(harness: Harness, settling: Settling) -> None:
     """The second one settles two of them after the first has read its page."""
     runtime, _ = failed(harness, 4)
     seconds: list[SettleReport] = []
@@ -223,7 +223,7 @@ def test_of_two_operators_at_once_each_letter_is_settled_by_one(harness: Harness
 
 @pytest.mark.promise("O01")
 @pytest.mark.parametrize("settling", list(Settling))
-def test_what_another_replayed_and_failed_anew_is_not_settled_by_who_had_listed_it(
+def test_a_dead_letter_that_is_replayed_and_fails_again_after_being_listed_is_left_alone(
     harness: Harness, settling: Settling
 ) -> None:
     """Between a page's listing and its turn the other's replay runs: what failed then is a letter that nobody saw."""
@@ -250,7 +250,7 @@ def test_what_another_replayed_and_failed_anew_is_not_settled_by_who_had_listed_
 
 
 @pytest.mark.promise("O01")
-def test_the_pace_is_that_of_the_whole_command_and_makes_up_for_nothing() -> None:
+def test_the_rate_applies_to_the_whole_command_and_does_not_catch_up_after_a_delay() -> None:
     harness = TwinHarness()
     runtime = harness.runtime()
     for tenant in (harness.acme, harness.other):
@@ -268,7 +268,7 @@ def test_the_pace_is_that_of_the_whole_command_and_makes_up_for_nothing() -> Non
 
 
 @pytest.mark.promise("O01")
-def test_a_time_finer_than_a_stored_one_ends_its_pages(harness: Harness) -> None:
+def test_paging_ends_with_a_time_more_precise_than_stored_times(harness: Harness) -> None:
     runtime, _ = failed(harness, 3)
     moment = harness.now().replace(microsecond=432_000)
     for number in (1, 2, 3):
@@ -281,7 +281,7 @@ def test_a_time_finer_than_a_stored_one_ends_its_pages(harness: Harness) -> None
 
 
 @pytest.mark.promise("O01")
-def test_an_end_that_is_yet_to_come_lets_no_letter_be_replayed_twice(harness: Harness) -> None:
+def test_a_future_end_time_replays_no_dead_letter_twice(harness: Harness) -> None:
     runtime, _ = failed(harness, 3)
     letters = DeadLetters(harness.store, runtime, ACME, dead_filter(until=datetime(2100, 1, 1, tzinfo=UTC)))
 
@@ -293,7 +293,7 @@ def test_an_end_that_is_yet_to_come_lets_no_letter_be_replayed_twice(harness: Ha
 
 
 @pytest.mark.promise("O01")
-def test_a_row_that_has_failed_a_try_and_never_was_parked_is_no_letter(harness: Harness) -> None:
+def test_a_retrying_effect_is_not_a_dead_letter(harness: Harness) -> None:
     def bot(_run: Run) -> None:
         raise ValueError("not yet")
 
@@ -323,7 +323,7 @@ def test_an_answer_that_is_lost_settles_nothing_twice_and_loses_nothing(
 
 
 @pytest.mark.promise("O01")
-def test_a_store_that_stays_away_ends_it_and_what_was_done_stands(harness: Harness) -> None:
+def test_a_lasting_outage_ends_the_command_and_keeps_its_progress(harness: Harness) -> None:
     runtime, _ = failed(harness, 4)
     away = Fault("effects.replay", When.BEFORE, TransientError, times=1_000)
     reports: list[SettleReport] = []
@@ -336,7 +336,7 @@ def test_a_store_that_stays_away_ends_it_and_what_was_done_stands(harness: Harne
 
 
 @pytest.mark.promise("O01")
-def test_a_row_that_the_store_refuses_keeps_none_of_its_page(harness: Harness) -> None:
+def test_a_refused_effect_does_not_block_the_rest_of_its_page(harness: Harness) -> None:
     runtime, _ = failed(harness, 3)
 
     def replay(transaction: Any, keys: Sequence[str], said: OperatorRequest, **more: Any) -> object:
@@ -365,7 +365,7 @@ def unreadable(harness: Harness, *event_ids: str, **more: Any) -> Runtime:
 
 
 @pytest.mark.promise("O01", "E15")
-def test_a_dead_event_that_can_be_read_again_gets_the_rows_that_it_is_owed_now(harness: Harness) -> None:
+def test_a_dead_event_that_can_be_read_again_gets_effects_for_its_current_matches(harness: Harness) -> None:
     runtime = unreadable(harness, "broken")
     harness.change("board_events", join_key(ACME, "broken"), type="thing")
     harness.hints.sent.clear()
@@ -409,7 +409,7 @@ def test_an_event_that_fails_again_stays_and_its_healthy_neighbours_are_replayed
 
 
 @pytest.mark.promise("O01")
-def test_a_dead_event_whose_card_is_gone_owes_nothing_any_more(harness: Harness) -> None:
+def test_a_dead_event_whose_card_is_gone_creates_no_effect(harness: Harness) -> None:
     """As in a drain: the card must still stand."""
     store = harness.acme
     with store.transactions.begin() as transaction:
@@ -457,7 +457,7 @@ def test_a_number_that_holds_another_event_now_is_not_matched_for_the_dead_one(h
 @pytest.mark.promise("O01")
 @pytest.mark.parametrize("call", ["effects.materialize", "effects.rematched", "transaction.commit", "log.read_after"])
 @pytest.mark.parametrize("when", list(When))
-def test_an_answer_lost_while_an_event_is_matched_again_loses_and_doubles_nothing(
+def test_an_response_lost_while_an_event_is_matched_again_loses_and_doubles_nothing(
     harness: Harness, call: str, when: When
 ) -> None:
     runtime = unreadable(harness, "broken")
@@ -536,7 +536,7 @@ def test_a_discarded_delivery_is_resolved_and_one_whose_consumer_is_gone_says_wh
 
 
 @pytest.mark.promise("O01")
-def test_letters_of_all_kinds_and_tenants_come_in_pages_in_one_order(harness: Harness) -> None:
+def test_dead_letters_of_all_kinds_and_tenants_come_in_pages_in_one_order(harness: Harness) -> None:
     runtime, _ = failed(harness, 3)
     parked(harness.acme, 3)
     parked(harness.other, 2)
@@ -582,7 +582,7 @@ def test_a_dry_run_writes_nothing_and_says_how_many_and_the_replay_does_as_many(
 
 
 @pytest.mark.promise("O01")
-def test_named_letters_are_settled_and_one_that_is_not_there_stops_all_before_anything(harness: Harness) -> None:
+def test_named_dead_letters_are_settled_and_one_that_is_not_there_stops_all_before_anything(harness: Harness) -> None:
     runtime, _ = failed(harness, 3)
     _, (event_id,) = parked(harness.other, 1)
     delivery = delivery_letter_id("other", "cache", event_id)
@@ -602,7 +602,7 @@ def test_named_letters_are_settled_and_one_that_is_not_there_stops_all_before_an
 
 @pytest.mark.promise("O01", "O06")
 @pytest.mark.parametrize("letter_id", ["", "acme", "acme|e1", "a b|e1|s", 7])
-def test_what_is_no_letters_id_is_refused(harness: Harness, letter_id: Any) -> None:
+def test_an_invalid_dead_letter_id_is_refused(harness: Harness, letter_id: Any) -> None:
     with pytest.raises(InvalidInputError):
         whole_letter(harness.store, letter_id)
 
@@ -622,7 +622,7 @@ def test_what_is_no_letters_id_is_refused(harness: Harness, letter_id: Any) -> N
         {"rate": True},
     ],
 )
-def test_who_does_not_say_who_asks_and_why_changes_nothing(harness: Harness, wrong: dict[str, Any]) -> None:
+def test_a_request_without_an_operator_and_a_reason_changes_nothing(harness: Harness, wrong: dict[str, Any]) -> None:
     runtime, _ = failed(harness, 1)
     letters = DeadLetters(harness.store, runtime, ACME, dead_filter())
     for settle_them in (letters.replay, letters.discard):
@@ -653,6 +653,6 @@ def test_who_does_not_say_who_asks_and_why_changes_nothing(harness: Harness, wro
         {"until": "yesterday"},
     ],
 )
-def test_a_term_that_is_none_is_refused(wrong: dict[str, Any]) -> None:
+def test_an_invalid_term_is_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(InvalidInputError, match=next(iter(wrong))):
         dead_filter(**wrong)

@@ -101,7 +101,7 @@ def drained(harness: Harness, event_id: str = "e1", **event: Any) -> Runtime:
     return runtime
 
 
-class TestWhatDidNotMatch:
+class TestMismatches:
     @pytest.mark.parametrize(
         ("rule", "event", "term", "text"),
         [
@@ -115,7 +115,7 @@ class TestWhatDidNotMatch:
             ({"labels": ("ship",)}, {}, Term.LABELS, "needs labels [ship], the event had []"),
         ],
     )  # fmt: skip
-    def test_each_term_says_what_the_rule_demands_and_what_the_event_had(
+    def test_each_term_says_what_the_subscription_demands_and_what_the_event_had(
         self, harness: Harness, rule: dict[str, Any], event: dict[str, Any], term: Term, text: str
     ) -> None:
         add_subscription(harness.acme, subscription(**rule))
@@ -127,7 +127,7 @@ class TestWhatDidNotMatch:
         assert (found.stands, found.rows) == (DrainStatus.DRAINED, ())
         assert of_rule(harness).reasons[0].name == term.value
 
-    def test_of_several_rules_the_nearest_is_named(self, harness: Harness) -> None:
+    def test_of_several_subscriptions_the_nearest_is_named(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription("far", sources=("forge",)))
         add_subscription(harness.acme, subscription("near", types=("thing",), labels=("ship",)))
         drained(harness)
@@ -135,11 +135,11 @@ class TestWhatDidNotMatch:
             "did not fire: none of 2 subscriptions matched; the closest, near, needs labels [ship], the event had []"
         )
 
-    def test_where_there_was_no_rule(self, harness: Harness) -> None:
+    def test_an_event_without_any_subscription_is_explained(self, harness: Harness) -> None:
         drained(harness)
         assert of_event(harness, "e1").verdict == "did not fire: there were no subscriptions"
 
-    def test_an_event_that_was_there_before_the_rule(self, harness: Harness) -> None:
+    def test_an_event_that_was_there_before_the_subscription(self, harness: Harness) -> None:
         runtime = harness.runtime()
         append(harness.acme, runtime, "e1")
         add_subscription(harness.acme, subscription())
@@ -193,7 +193,7 @@ class TestWhatDidNotMatch:
         assert [row.effect_id for row in found.rows] == ["acme|#event|acme|e1"]
         assert found.rows[0].text.startswith("a dead event since ")
 
-    def test_an_event_that_fails_each_time_then_one_that_is_parked(self, harness: Harness) -> None:
+    def test_an_event_that_fails_each_time_then_one_that_is_dead_lettered(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         runtime = harness.runtime(poison_ticks=2)
         append(harness.acme, runtime, "e1", "e2")
@@ -214,8 +214,10 @@ class TestWhatDidNotMatch:
         assert of_event(harness, "e2").verdict.startswith("fired: ")
 
 
-class TestRulesOfThen:
-    def test_a_rule_that_was_edited_is_judged_as_it_was_and_what_changed_is_told(self, harness: Harness) -> None:
+class TestEarlierSubscriptionVersions:
+    def test_a_subscription_that_was_edited_is_explained_as_it_was_and_what_changed_is_reported(
+        self, harness: Harness
+    ) -> None:
         store = harness.acme
         add_subscription(store, subscription(types=("thing",), vars={"token": "hush"}))
         drained(harness)
@@ -234,7 +236,7 @@ class TestRulesOfThen:
         assert "hush" not in repr(found)
         assert "whisper" not in repr(found)
 
-    def test_a_rule_that_was_removed_or_disabled_since(self, harness: Harness) -> None:
+    def test_a_subscription_that_was_removed_or_disabled_since(self, harness: Harness) -> None:
         for sub_id in ("kept", "gone", "off"):
             add_subscription(harness.acme, subscription(sub_id))
         drained(harness)
@@ -251,7 +253,7 @@ class TestRulesOfThen:
         assert texts["off"].endswith("; it will be dropped because its subscription is disabled")
         assert texts["kept"].endswith("; waiting for a worker")
 
-    def test_a_rule_that_was_made_later_or_was_disabled_then(self, harness: Harness) -> None:
+    def test_a_subscription_that_was_made_later_or_was_disabled_then(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription("off"))
         harness.acme.subscriptions.set_enabled("off", enabled=False)
         harness.advance(timedelta(minutes=1))
@@ -267,7 +269,7 @@ class TestRulesOfThen:
         assert found.verdict.startswith("did not fire: none of 2 subscriptions matched")
         assert of_rule(harness, "late").reasons[0].text == "the subscription did not exist or was disabled"
 
-    def test_events_drained_long_ago_wherever_their_entries_stand(self, harness: Harness) -> None:
+    def test_events_drained_long_ago_wherever_their_entries_are_stored(self, harness: Harness) -> None:
         """More batches than stand on a cursor: the older entries have moved to the journal."""
         # One look goes through all of them, however slow the machine is.
         runtime = harness.runtime(event_batch=1, slice_time=timedelta(seconds=19))
@@ -285,7 +287,9 @@ class TestRulesOfThen:
             assert bool(found.rules) is matched
         assert of_rule(harness, limit=500).matched == 1
 
-    def test_an_event_of_an_older_version_is_judged_by_the_rules_of_now_and_says_so(self, harness: Harness) -> None:
+    def test_an_event_of_an_older_version_is_judged_by_the_current_subscriptions_and_says_so(
+        self, harness: Harness
+    ) -> None:
         add_subscription(harness.acme, subscription(labels=("ship",)))
         drained(harness)
         (cursor,) = harness.raw("trigger_cursors")
@@ -301,7 +305,7 @@ class TestRulesOfThen:
         assert found.drained is None
         assert "no journal entry covers it" in found.text
 
-    def test_a_log_that_was_drained_twice_tells_of_the_rules_of_both_times(self, harness: Harness) -> None:
+    def test_a_log_that_was_drained_twice_reports_the_subscriptions_of_both_times(self, harness: Harness) -> None:
         for sub_id, types in (("first", "thing"), ("edited", "thing"), ("never", "other")):
             add_subscription(harness.acme, subscription(sub_id, types=(types,)))
         runtime = drained(harness)
@@ -333,7 +337,7 @@ class TestRulesOfThen:
 
 
 class TestBeforeTheDrain:
-    def test_one_that_nobody_has_drained_is_tried_with_the_rules_of_now(self, harness: Harness) -> None:
+    def test_an_undrained_event_is_matched_against_the_current_subscriptions(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         add_subscription(harness.acme, subscription("off"))
         harness.acme.subscriptions.set_enabled("off", enabled=False)
@@ -345,7 +349,7 @@ class TestBeforeTheDrain:
         )
         assert (found.stands, [rule.sub_id for rule in found.rules]) == (DrainStatus.WAITING, ["sub"])
 
-    def test_one_whose_card_is_gone_will_launch_nothing(self, harness: Harness) -> None:
+    def test_an_event_whose_card_is_gone_will_launch_nothing(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         append(harness.acme, harness.runtime(), "e1", source="board", type="moved", subject="lost", state="done")
         found = of_event(harness, "e1")
@@ -360,7 +364,7 @@ class TestBeforeTheDrain:
         assert found.text == f"waiting for a drain: tenant acme was {DRAINED_PAUSE}"
         assert DRAINED_PAUSE not in of_event(harness, "e1", pause(PauseKind.TENANT, tenant="other")).text
 
-    def test_a_hole_before_it_and_the_hole_itself(self, harness: Harness) -> None:
+    def test_a_gap_before_it_and_the_gap_itself(self, harness: Harness) -> None:
         runtime = harness.runtime()
         append(harness.acme, runtime, "e1")
         harness.acme.log.allocate(1)
@@ -384,7 +388,7 @@ class TestBeforeTheDrain:
         assert told in found.text
         assert told in found.verdict
 
-    def test_a_drain_that_goes_on_meanwhile_leaves_no_event_without_its_rows(self, harness: Harness) -> None:
+    def test_a_drain_that_goes_on_meanwhile_leaves_no_event_without_its_effects(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         runtime = harness.runtime()
         append(harness.acme, runtime, "e1")
@@ -411,8 +415,8 @@ class TestBeforeTheDrain:
         )
 
 
-class TestRows:
-    def test_a_delivered_row_tells_its_try_and_its_run(self, harness: Harness) -> None:
+class TestEffects:
+    def test_a_delivered_effect_reports_its_attempt_and_its_run(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription(vars={"token": "hush"}))
         runtime = harness.runtime({"bot": lambda run, token: {"said": token[:0]}})  # noqa: ARG005 - a bot's signature
         append(harness.acme, runtime, "e1")
@@ -459,7 +463,7 @@ class TestRows:
         ]
         assert {one.error_class for one in found.rows[0].tries} == {"KeyError"}
 
-    def test_a_worker_that_was_lost_is_named_once_its_row_is_taken_again(self, harness: Harness) -> None:
+    def test_a_worker_that_was_lost_is_named_once_its_effect_is_taken_again(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         drained(harness)
         claim(harness.acme, 1, LEASE, worker="lost")
@@ -476,7 +480,7 @@ class TestRows:
         assert (second.worker, second.ended) == ("next", "in hand")
 
     @pytest.mark.parametrize("kind", [PauseKind.SUBSCRIPTION, PauseKind.BOT])
-    def test_a_paused_row_says_who_paused_it(self, harness: Harness, kind: PauseKind) -> None:
+    def test_a_paused_effect_says_who_paused_it(self, harness: Harness, kind: PauseKind) -> None:
         add_subscription(harness.acme, subscription(paused=True))
         drained(harness)
         said = pause(
@@ -486,7 +490,7 @@ class TestRows:
         assert "no pause is active" in of_event(harness, "e1").rows[0].text
         assert of_rule(harness, "sub", said).verdict.startswith(f"is enabled, but {kind} ")
 
-    def test_a_row_that_was_put_off_says_by_whom(self, harness: Harness) -> None:
+    def test_an_effect_that_was_put_off_says_by_whom(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
 
         def later(run: Any) -> None:  # noqa: ARG001 - a bot's signature
@@ -507,7 +511,7 @@ class TestRows:
             ("given back", "released without running", "")
         ]
 
-    def test_a_row_of_a_bot_that_nobody_knows(self, harness: Harness) -> None:
+    def test_an_effect_of_a_bot_that_nobody_knows(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         append(harness.acme, harness.runtime(), "e1")
         drain_whole(harness.acme, harness.runtime())
@@ -516,7 +520,7 @@ class TestRows:
         assert row.text.endswith("; the worker had no handler for it: this worker does not know the bot 'bot'")
         assert row.tries[0].text == "had no handler for it"
 
-    def test_a_row_that_was_given_back_unrun(self, harness: Harness) -> None:
+    def test_an_effect_that_was_given_back_unrun(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         drained(harness)
         held = claim(harness.acme, 1, LEASE)
@@ -532,7 +536,7 @@ class TestRows:
             ("edited", "dropped: its subscription was edited and no longer matched"),
         ],
     )
-    def test_a_row_that_was_dropped(self, harness: Harness, since: str, text: str) -> None:
+    def test_an_effect_that_was_dropped(self, harness: Harness, since: str, text: str) -> None:
         add_subscription(harness.acme, subscription())
         runtime = drained(harness)
         if since == "disabled":
@@ -546,7 +550,7 @@ class TestRows:
         assert row.text.startswith(text)
         assert [one.ended for one in row.tries] == ["drop"]
 
-    def test_what_operators_did_is_told_with_who_and_why(self, harness: Harness) -> None:
+    def test_operators_actions_are_shown_with_their_names_and_reasons(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
 
         def fails(run: Any) -> None:  # noqa: ARG001 - a bot's signature
@@ -578,7 +582,7 @@ class TestRows:
         ]
         assert found.verdict == "effect expired; its last run failed: DefinitiveError: no"
 
-    def test_rows_that_have_left_are_told_apart_from_rows_that_are_missing(self, harness: Harness) -> None:
+    def test_expired_effects_are_distinguished_from_missing_ones(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         runtime = drained(harness)
         run_whole(harness.acme, runtime)
@@ -592,7 +596,7 @@ class TestRows:
         assert of_rule(harness).rows == {"gone": 2}
 
     @pytest.mark.long
-    def test_what_fired_stays_fired_when_its_rows_have_left(self, harness: Harness) -> None:
+    def test_a_match_is_still_shown_after_its_effects_expire(self, harness: Harness) -> None:
         runtime = lived(harness)
         expected = {}
         for seq in range(1, EVENTS + 1):
@@ -612,7 +616,7 @@ class TestRows:
         assert len(rest) < EVENTS
         del runtime
 
-    def test_a_run_tells_of_a_row_that_no_batch_of_the_journal_owed(self, harness: Harness) -> None:
+    def test_a_run_record_reveals_an_effect_that_is_not_in_the_journal(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         run_whole(harness.acme, drained(harness))
         harness.remove_raw("trigger_effects", "acme|e1|sub")
@@ -624,7 +628,7 @@ class TestRows:
         assert found.verdict == "fired: subscription sub: effect expired; its bot finished"
         assert [(one.effect_id, one.run is not None) for one in found.left] == [("acme|e1|sub", True)]
 
-    def test_rows_of_a_drain_that_died_before_its_cursor_moved(self, harness: Harness) -> None:
+    def test_effects_of_a_drain_that_died_before_its_cursor_moved(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         runtime = drained(harness)
         run_whole(harness.acme, runtime)
@@ -634,7 +638,7 @@ class TestRows:
         assert found.verdict.startswith("fired: subscription sub, bot bot: its bot finished, at ")
         assert "; the cursor has not reached it yet: waiting for a drain" in found.verdict
 
-    def test_a_rule_that_cannot_be_read(self, harness: Harness) -> None:
+    def test_a_subscription_that_cannot_be_read(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         drained(harness)
         (rule,) = harness.raw("trigger_subscriptions")
@@ -648,7 +652,7 @@ class TestRows:
             "did not fire: there were no subscriptions; an unreadable subscription matches nothing: "
         )
 
-    def test_a_damaged_row_is_told_as_far_as_it_can_be(self, harness: Harness) -> None:
+    def test_a_damaged_effect_is_reported_as_far_as_it_can_be(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         drained(harness)
         for damage in (
@@ -668,7 +672,7 @@ class TestCards:
             harness.acme.cards.put(Card(tenant_id="acme", card_id=card_id, **fields), transaction)
             transaction.commit()
 
-    def test_a_card_s_events_come_newest_first_each_with_its_verdict(self, harness: Harness) -> None:
+    def test_a_cards_events_come_newest_first_each_with_its_verdict(self, harness: Harness) -> None:
         self.put(harness, state="doing", labels=("bug",))
         add_subscription(harness.acme, subscription(labels=("ship",)))
         runtime = harness.runtime({"bot": lambda run: None})  # noqa: ARG005 - a bot's signature
@@ -724,7 +728,7 @@ class TestSubscriptions:
         assert (few.first_seq, few.last_seq, few.looked_at, few.matched) == (7, 8, 2, 0)
         assert "; most common reason: " in few.verdict
 
-    def test_one_that_is_removed_is_told_of_as_long_as_it_is_remembered(self, harness: Harness) -> None:
+    def test_a_removed_subscription_is_explained_while_its_history_is_kept(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         drained(harness)
         harness.acme.subscriptions.remove("sub")
@@ -734,7 +738,7 @@ class TestSubscriptions:
         with pytest.raises(SubscriptionNotFoundError, match="no subscription 'none'"):
             of_rule(harness, "none")
 
-    def test_one_that_is_disabled_and_one_of_a_tenant_without_events(self, harness: Harness) -> None:
+    def test_a_disabled_subscription_and_one_of_a_tenant_without_events(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         assert of_rule(harness).verdict == "is enabled; no events have been drained yet"
         harness.acme.subscriptions.set_enabled("sub", enabled=False)
@@ -742,7 +746,7 @@ class TestSubscriptions:
 
 
 class TestRuns:
-    def test_a_run_is_told_backwards(self, harness: Harness) -> None:
+    def test_a_run_is_traced_back_to_its_event(self, harness: Harness) -> None:
         TestCards().put(harness, state="doing")
         add_subscription(harness.acme, subscription())
         runtime = drained(harness, source="board", subject="c1")
@@ -760,7 +764,7 @@ class TestRuns:
         assert found.card is not None
         assert found.card.state == "doing"
 
-    def test_a_run_stays_longer_than_its_row(self, harness: Harness) -> None:
+    def test_a_run_stays_longer_than_its_effect(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         runtime = drained(harness)
         run_whole(harness.acme, runtime)
@@ -771,7 +775,7 @@ class TestRuns:
         assert found.verdict.startswith("effect expired; its bot finished at ")
         assert found.event is not None
 
-    def test_a_dead_event_is_a_row_too(self, harness: Harness) -> None:
+    def test_a_dead_event_is_an_effect_too(self, harness: Harness) -> None:
         runtime = harness.runtime()
         append(harness.acme, runtime, "e1")
         harness.change("board_events", "acme|e1", type=7)
@@ -781,7 +785,7 @@ class TestRuns:
         assert found.event is not None
         assert (found.event.seq, found.rule, found.card) == (1, None, None)
 
-    def test_a_row_whose_event_is_not_there(self, harness: Harness) -> None:
+    def test_an_effect_whose_event_is_not_there(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         drained(harness)
         harness.remove_raw("board_events", "acme|e1")
@@ -791,7 +795,7 @@ class TestRuns:
 
 
 @pytest.mark.promise("O06")
-def test_what_is_not_there_is_said_in_one_line(harness: Harness) -> None:
+def test_a_missing_object_is_reported_in_one_line(harness: Harness) -> None:
     append(harness.acme, harness.runtime(), "e1")
     for event, text in (
         ("none", "tenant acme has no event 'none' in its log"),

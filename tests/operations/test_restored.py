@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.quick, pytest.mark.promise("O10")]
 HOUR = timedelta(hours=1)
 
 
-def test_counters_are_lifted_and_unfinished_work_is_held_once(mongo_harness):
+def test_counters_are_raised_and_unfinished_work_is_held_once(mongo_harness):
     world, store = World(mongo_harness), mongo_harness.acme
     world.append("ran")
     world.work()

@@ -152,7 +152,7 @@ def ran(*more: Execution, **fields: Any) -> Callable[[Evidence], Evidence]:
     return lambda told: replace(told, executions=(*base, *more), **fields)
 
 
-def test_a_good_history_passes_and_its_figures_are_told() -> None:
+def test_a_good_history_passes_and_its_figures_are_reported() -> None:
     stores = good()
     verdict = judge(reader(stores), ran()(evidence(stores)))
     assert verdict.violations == ()
@@ -310,7 +310,7 @@ DOCTORED: dict[str, tuple[Callable[[Stores], object], str]] = {
 
 
 @pytest.mark.parametrize("what", DOCTORED)
-def test_a_doctored_history_is_condemned(what: str) -> None:
+def test_a_tampered_history_has_violations(what: str) -> None:
     change, said = DOCTORED[what]
     stores = good()
     told = ran()(evidence(stores))
@@ -333,13 +333,13 @@ def test_a_doctored_history_is_condemned(what: str) -> None:
         (ran(replace(AGAIN, ended=False)), f"effect {PLAIN} was executed 2 times in 1 claims"),
     ],
 )
-def test_executions_that_break_their_promise_are_condemned(told: Callable[[Evidence], Evidence], said: str) -> None:
+def test_executions_that_break_their_guarantee_are_violations(told: Callable[[Evidence], Evidence], said: str) -> None:
     stores = good()
     violations = judge(reader(stores), told(evidence(stores))).violations
     assert any(said in line for line in violations), violations
 
 
-def test_a_row_that_was_written_by_hand_must_end_as_failed_and_unrun() -> None:
+def test_an_effect_that_was_written_by_hand_must_end_as_failed_and_unrun() -> None:
     stores = good()
     forged = {**row("f", "plain", 1, state="failed", last_error="refused", outcome=None), "_id": "other|f|plain"}
     stores["trigger_effects"]["other|f|plain"] = forged
@@ -353,7 +353,7 @@ def test_a_row_that_was_written_by_hand_must_end_as_failed_and_unrun() -> None:
     )
 
 
-def test_a_row_that_was_parked_late_counts_an_attempt_for_each_worker_that_died_parking_it() -> None:
+def test_a_late_dead_letter_counts_an_attempt_for_each_worker_that_died_storing_it() -> None:
     stores = good()
     stores["trigger_effects"]["acme|b|fails"] |= {"attempts": 6, "claims": 6}
     assert judge(reader(stores), ran(deaths=1)(evidence(stores))).violations == ()
@@ -364,7 +364,7 @@ def test_a_row_that_was_parked_late_counts_an_attempt_for_each_worker_that_died_
     )
 
 
-def test_what_runs_nothing_must_not_run() -> None:
+def test_a_run_under_a_subscription_that_should_run_nothing_is_a_violation() -> None:
     stores = good()
     rules = tuple(
         replace(rule, promise=Promise.RUNS_NOTHING) if rule.sub_id == "plain" else rule
@@ -374,7 +374,7 @@ def test_what_runs_nothing_must_not_run() -> None:
     assert violations == (f"effect {PLAIN} was executed, and its rule runs nothing",)
 
 
-def test_what_may_be_repeated_may_be_and_an_earlier_claims_run_may_stand() -> None:
+def test_permitted_repeats_and_a_run_record_of_an_earlier_claim_are_accepted() -> None:
     """A worker wrote the run and died before the row: the next claim settles by the record, and repeats nothing."""
     stores = good()
     stores["trigger_effects"][PLAIN] |= {"claims": 2, "claim_id": "k2", "attempts": 1}
@@ -385,7 +385,7 @@ def test_what_may_be_repeated_may_be_and_an_earlier_claims_run_may_stand() -> No
     assert judge(reader(stores), replace(told, may_repeat=frozenset({MOVE}))).violations != ()
 
 
-def test_what_owes_nothing_is_owed_nothing() -> None:
+def test_an_effect_for_an_event_that_should_match_nothing_is_a_violation() -> None:
     stores = good()
     for key, fields in (("acme|a", {"run_id": "r"}), ("acme|b", {"reason": "watchdog"}), ("acme|m", {})):
         stores["board_events"][key] |= fields
@@ -405,7 +405,9 @@ def test_what_owes_nothing_is_owed_nothing() -> None:
         (DOCTORED["the flag was cleared over an event"]),
     ],
 )
-def test_what_must_never_be_is_condemned_at_any_moment(change: Callable[[Stores], object], said: str) -> None:
+def test_safety_violations_are_reported_while_work_is_in_progress(
+    change: Callable[[Stores], object], said: str
+) -> None:
     stores = good()
     told = evidence(stores)
     assert judge_progress(reader(stores), told).violations == ()
@@ -413,7 +415,7 @@ def test_what_must_never_be_is_condemned_at_any_moment(change: Callable[[Stores]
     assert any(said in line for line in judge_progress(reader(stores), told).violations)
 
 
-def test_what_is_on_its_way_is_no_fault_before_it_rests() -> None:
+def test_unfinished_work_is_no_violation_until_the_final_check() -> None:
     """Drained to 3 of 6, one row claimed, the rest not there yet."""
     stores = good()
     stores["event_sequences"]["acme"] |= {"undrained": True}
@@ -425,7 +427,7 @@ def test_what_is_on_its_way_is_no_fault_before_it_rests() -> None:
     assert len(judge(reader(stores), told).violations) >= 3
 
 
-def test_every_check_condemns_something() -> None:
+def test_every_check_has_a_case_that_violates_it() -> None:
     """A check that no doctored history breaks would be worthless."""
     condemning = set()
     for change, _ in DOCTORED.values():

@@ -347,7 +347,7 @@ STORED: dict[str, tuple[Callable[[Stores], object], str]] = {
 
 
 @pytest.mark.parametrize("what", STORED)
-def test_a_doctored_store_is_condemned(what: str) -> None:
+def test_a_tampered_store_has_violations(what: str) -> None:
     change, said = STORED[what]
     stores = good()
     given = watch(stores)
@@ -432,14 +432,14 @@ HEARD: dict[str, tuple[Callable[[Watch], Watch], str]] = {
 
 
 @pytest.mark.parametrize("what", HEARD)
-def test_a_doctored_account_is_condemned(what: str) -> None:
+def test_a_tampered_record_of_observations_has_violations(what: str) -> None:
     change, said = HEARD[what]
     stores = good()
     violations = judged(stores, change(watch(stores)))
     assert any(said in line for line in violations), violations
 
 
-def test_what_may_be_repeated_may_be() -> None:
+def test_permitted_repeated_deliveries_are_accepted() -> None:
     stores = good()
     given = also(told("plain", 5), told("plain", 4, replayed=True), JOURNAL[6])(watch(stores))
     # The last reconciliation was given what lives then.
@@ -449,7 +449,7 @@ def test_what_may_be_repeated_may_be() -> None:
     assert judged(stores, replace(given, may_repeat=frozenset(allowed))) == ()
 
 
-def test_a_retired_consumer_keeps_nothing_and_rests_as_such() -> None:
+def test_a_retired_consumer_without_dead_letters_or_deliveries_is_accepted() -> None:
     stores = good()
     stores[CURSORS]["acme|plain"] |= {"retired_at": AT, "last_acked_sequence": 0}
     given = watch(stores)
@@ -459,7 +459,7 @@ def test_a_retired_consumer_keeps_nothing_and_rests_as_such() -> None:
     assert judged(stores, given) == ()
 
 
-def test_every_check_condemns_something() -> None:
+def test_every_check_has_a_case_that_violates_it() -> None:
     """A check that no doctored history breaks would be worthless."""
     condemning = set()
     for what in (*STORED, *HEARD):

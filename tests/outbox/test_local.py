@@ -35,7 +35,7 @@ def local(
     return outbox
 
 
-def test_an_append_returns_when_what_it_called_for_has_run_in_the_calling_thread() -> None:
+def test_an_append_returns_when_its_effects_have_run_in_the_calling_thread() -> None:
     ran: list[tuple[str, int]] = []
     outbox = Outbox.local(bots={"act": lambda run: ran.append((run.event.event_id, threading.get_ident()))})
     outbox.subscribe("acme", "orders", "act", types=["order"])
@@ -51,7 +51,7 @@ def test_an_append_returns_when_what_it_called_for_has_run_in_the_calling_thread
 
 
 @pytest.mark.promise("O04")
-def test_its_figures_hold_what_it_has_counted_and_no_thread_is_made_for_them() -> None:
+def test_local_metrics_include_the_counters_and_need_no_thread() -> None:
     # Those that earlier tests have left may end meanwhile.
     before = {*threading.enumerate()}
     outbox = Outbox.local(bots={"act": lambda run: run.event.event_id})
@@ -83,7 +83,7 @@ def test_what_became_of_an_event_is_explained_here_too() -> None:
     )
 
 
-def test_what_a_bot_appends_is_worked_when_the_bot_is_done_and_before_the_first_append_returns() -> None:
+def test_events_that_a_bot_appends_run_after_it_and_before_the_first_append_returns() -> None:
     said: list[str] = []
 
     def act(run: Run) -> None:
@@ -100,7 +100,7 @@ def test_what_a_bot_appends_is_worked_when_the_bot_is_done_and_before_the_first_
 
 
 @pytest.mark.parametrize("transactional", [False, True])
-def test_a_row_that_fails_is_tried_again_by_settle_all_once_it_is_due(transactional: bool) -> None:  # noqa: FBT001 - a parameter
+def test_an_effect_that_fails_is_tried_again_by_settle_all_once_it_is_due(transactional: bool) -> None:  # noqa: FBT001 - a parameter
     tries: list[int] = []
     clock = MemoryClock(frozen=True)
 
@@ -128,7 +128,7 @@ def test_a_row_that_fails_is_tried_again_by_settle_all_once_it_is_due(transactio
     assert outbox.tenant("acme").log.head().last_seq == (2 if transactional else 1)
 
 
-def test_an_append_in_a_transaction_calls_for_nothing_before_its_commit() -> None:
+def test_an_append_in_a_transaction_runs_nothing_before_its_commit() -> None:
     ran: list[str] = []
     outbox = local(lambda run: ran.append(run.event.event_id))
 
@@ -184,7 +184,7 @@ def test_settle_all_waits_for_another_thread_that_is_at_work(monkeypatch: pytest
     assert outbox.tenant("acme").effects.counts() == {"done:delivered": 2}
 
 
-def test_one_that_makes_work_as_fast_as_it_is_done_is_left_and_told_of(
+def test_endlessly_generated_work_is_abandoned_and_reported(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(outbox_core.local, "_MAX_TURNS", 20)
@@ -268,7 +268,7 @@ def test_a_function_that_is_registered_keeps_its_declaration() -> None:
 
 
 @pytest.mark.promise("O06")
-def test_what_is_no_bot_is_refused_in_one_line() -> None:
+def test_an_invalid_bot_is_refused_in_one_line() -> None:
     with pytest.raises(ConfigurationError, match="is not registered; decorate it with @bot"):
         Outbox.local(bots=[print])
     with pytest.raises(ConfigurationError, match="'act': 7 is not callable"):
@@ -278,7 +278,7 @@ def test_what_is_no_bot_is_refused_in_one_line() -> None:
 
 
 @pytest.mark.promise("O06")
-def test_what_is_no_projector_is_refused_in_one_line() -> None:
+def test_an_invalid_projector_is_refused_in_one_line() -> None:
     with pytest.raises(ConfigurationError, match="is not registered; decorate it with @projector"):
         Outbox.local(projectors=[print])
     with pytest.raises(ConfigurationError, match="'page': 7 is not callable"):

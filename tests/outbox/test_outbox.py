@@ -77,7 +77,7 @@ def test_an_append_is_numbered_once_and_only_the_first_of_an_idle_tenant_hints(o
     assert heard.turns == [("acme", None)]
 
 
-def test_a_hint_of_the_applications_own_leaves_at_once_and_names_a_tenant(outbox: Outbox, heard: Heard) -> None:
+def test_a_hint_of_the_applications_own_is_sent_at_once_and_names_a_tenant(outbox: Outbox, heard: Heard) -> None:
     outbox.hint("acme")
     assert heard.turns == [("acme", None)]
     with pytest.raises(InvalidInputError, match="tenant"):
@@ -118,7 +118,7 @@ def test_what_a_transaction_writes_and_appends_commits_together_or_not_at_all(ou
         ("acme", {"type": "order", "occurred_at": "yesterday"}, "occurred_at"),
     ],
 )
-def test_an_event_that_is_none_is_refused_by_name_and_nothing_is_written(
+def test_an_invalid_event_is_refused_by_name_and_nothing_is_written(
     tenant: str, event: dict[str, object], named: str, outbox: Outbox
 ) -> None:
     with pytest.raises(InvalidInputError, match=named):
@@ -198,7 +198,7 @@ def test_a_token_is_accepted_and_ignored(token: str, outbox: Outbox) -> None:
 
 
 @pytest.mark.promise("O07")
-def test_a_database_that_is_away_is_a_transient_error_that_a_tick_logs_in_one_line_without_a_secret(
+def test_a_database_that_is_unreachable_is_a_transient_error_that_a_tick_logs_in_one_line_without_a_secret(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     url = "mongodb://user:hunter2@127.0.0.1:1/?serverSelectionTimeoutMS=100"

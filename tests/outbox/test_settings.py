@@ -100,7 +100,7 @@ def test_every_limit_is_a_variable_of_its_name(monkeypatch: pytest.MonkeyPatch) 
         ("OUTBOX_CLAIM_BATCH", "0", ("CLAIM_BATCH", "at least 1")),
     ],
 )
-def test_limits_that_break_a_relation_are_refused_by_name(
+def test_inconsistent_limits_are_refused_by_name(
     variable: str, text: str, named: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(variable, text)
@@ -148,7 +148,7 @@ def test_variables_of_tests_of_the_development_stack_and_of_kubernetes_are_left_
 
 
 @pytest.mark.promise("O06")
-def test_all_that_is_wrong_is_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_invalid_settings_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTBOX_DRAIN_TICK", "soon")
     monkeypatch.setenv("OUTBOX_EVENT_BATCH", "many")
     monkeypatch.setenv("OUTBOX_MONGO_DB", "a b")
@@ -182,7 +182,7 @@ def test_a_wrong_address_is_named_and_its_password_is_not(
 
 
 @pytest.mark.promise("O07")
-def test_no_secret_is_in_what_settings_print_as(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_printed_settings_contain_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTBOX_MONGO_URL", "mongodb://user:hunter2@host/")
     monkeypatch.setenv("OUTBOX_BROKER_URL", "redis://:hunter2@host/0")
     monkeypatch.setenv("OUTBOX_GITHUB_SECRET", "hunter2")
@@ -198,7 +198,7 @@ def test_no_secret_is_in_what_settings_print_as(monkeypatch: pytest.MonkeyPatch)
     ("variable", "taken"),
     [("OUTBOX_LOG_FORMAT", ["plain", "JSON", "console"]), ("OUTBOX_TRACES", ["off", "APP", "env"])],
 )
-def test_a_choice_takes_its_words_in_any_case_and_names_them_to_whoever_gives_another(
+def test_a_choice_ignores_case_and_its_error_lists_the_valid_values(
     variable: str, taken: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for text in taken:

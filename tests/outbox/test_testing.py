@@ -26,7 +26,7 @@ def outbox_with(function: Callable[..., object], **more: object) -> OutboxTest:
     return outbox
 
 
-def test_nothing_runs_but_by_the_call_and_what_ran_is_returned() -> None:
+def test_work_runs_only_on_request_and_the_runs_are_returned() -> None:
     calls: list[str] = []
 
     def act(run: Run) -> dict[str, int]:
@@ -73,7 +73,7 @@ def test_time_moves_by_the_test_alone_and_only_forward() -> None:
         outbox.advance(timedelta(seconds=-1))
 
 
-def test_a_failure_waits_through_its_backoff_and_parks_after_its_budget() -> None:
+def test_a_failure_waits_through_its_backoff_and_is_dead_lettered_after_its_attempt_budget() -> None:
     def act(run: Run) -> None:
         times.append(outbox.now)
         raise ValueError(f"try {run.attempt}")
@@ -128,7 +128,7 @@ def test_run_to_the_end_says_what_is_due_and_run_by_nobody() -> None:
     assert [row.delivered for row in outbox.effects()] == [False, True]
 
 
-def test_a_bot_that_nobody_knows_leaves_its_row_waiting_and_says_so() -> None:
+def test_a_bot_that_nobody_knows_leaves_its_effect_waiting_and_says_so() -> None:
     outbox = outbox_with(lambda _: None)
     outbox.subscribe("unknown", "typo", types=["order"])
     outbox.append(type="order")
@@ -169,7 +169,7 @@ def test_what_a_bot_appends_runs_in_the_same_call_and_other_tenants_are_seen() -
     outbox.assert_delivered("act", times=2)
 
 
-def test_one_that_makes_work_without_end_is_told_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endlessly_generated_work_is_reported_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outbox_core.local._MAX_ROUNDS", 20)
 
     def act(_: Run) -> None:
@@ -181,7 +181,7 @@ def test_one_that_makes_work_without_end_is_told_in_one_line(monkeypatch: pytest
         outbox.drain_and_run_all()
 
 
-def test_an_assertion_that_fails_lists_every_row() -> None:
+def test_an_assertion_that_fails_lists_every_effect() -> None:
     def act(run: Run) -> None:
         if run.event.event_id == "2":
             raise DefinitiveError("no address")

@@ -53,7 +53,7 @@ pytestmark = [pytest.mark.long, pytest.mark.varied, pytest.mark.timeout(300 + AS
 )
 @pytest.mark.scenario(1, 7, 8, 25, 30, 46, 48, 53, 59, 60, 62)
 @pytest.mark.parametrize("cast", CASTS)
-def test_whatever_the_order_of_their_calls_nothing_that_is_promised_breaks(cast: str) -> None:
+def test_no_order_of_store_calls_breaks_a_guarantee(cast: str) -> None:
     """Stalled writers (watermill #311), clocks apart (occurrent #659), stale recoveries (dbos-transact-py #742).
 
     Rescuers that come late (river #1302), renewals slower than the lease (pgqueuer #430), and what was measured here.
@@ -66,7 +66,7 @@ def test_whatever_the_order_of_their_calls_nothing_that_is_promised_breaks(cast:
 
 @pytest.mark.promise("E13", "E14", "E26", "E28", "E36", "E37", "E43", "E46")
 @pytest.mark.parametrize("cast", CASTS)
-def test_by_chance_with_a_death_a_fault_and_time_that_passes_nothing_breaks_either(cast: str) -> None:
+def test_random_orders_with_a_crash_a_fault_and_passing_time_break_no_guarantee(cast: str) -> None:
     seeds = ASKED or (CASTS[cast].seeds if SOAK else min(CASTS[cast].seeds, ENOUGH_SEEDS))
     assert explore_seeds(cast, range(SEED, SEED + seeds)).schedules == seeds
 

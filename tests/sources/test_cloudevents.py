@@ -49,7 +49,7 @@ def binary(body: bytes = b"", **headers: str) -> NewEvent:
     return read_body({**named, **{name.replace("_", "-"): value for name, value in headers.items()}}, body, LIMITS)
 
 
-class TestWhatConforms:
+class TestValidEvents:
     """Examples of the specification's rules: each is taken, and nothing of it is lost."""
 
     def test_the_smallest_event_is_type_and_source_and_its_data_is_the_event_itself(self) -> None:
@@ -83,7 +83,7 @@ class TestWhatConforms:
         ],
         ids=str,
     )
-    def test_it_is_taken_and_kept_whole(self, more: dict[str, Any]) -> None:
+    def test_a_valid_event_is_accepted_and_stored_whole(self, more: dict[str, Any]) -> None:
         given = {**ce(), **more}
         assert read_json(given, LIMITS).data == given
 
@@ -103,7 +103,7 @@ class TestWhatConforms:
         assert read(time=text).occurred_at == instant
 
     @pytest.mark.promise("E20")
-    def test_rules_match_its_type_its_subject_s_state_and_its_extensions(self) -> None:
+    def test_subscriptions_match_its_type_its_subjects_state_and_its_extensions(self) -> None:
         event = read(action="Paid", state="late", repo="acme/shop", author="mia", labels="urgent, big ,", priority=3)
         seen = event.attributes
         assert (seen.action, seen.snapshot.state, seen.snapshot.repo, seen.snapshot.author) == (
@@ -127,20 +127,20 @@ class TestWhatConforms:
         seen = read(state=17, action=True).attributes
         assert (seen.snapshot.state, seen.action) == ("17", "true")
 
-    def test_no_extension_can_pass_itself_off_as_a_machine_s_hand_or_a_run(self) -> None:
+    def test_no_extension_can_imitate_an_automated_reason_or_a_run(self) -> None:
         event = read(reason="watchdog", runid="r", source="/board")
         assert not event.attributes.machine_caused
         assert not event.attributes.observational
         assert not event.attributes.concerns_card
 
-    def test_its_trace_context_becomes_the_event_s_and_a_malformed_one_counts_as_none(self) -> None:
+    def test_its_trace_context_becomes_the_events_and_a_malformed_one_counts_as_none(self) -> None:
         parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
         assert read(traceparent=parent, tracestate="a=1").trace == {"traceparent": parent, "tracestate": "a=1"}
         assert read(traceparent="nonsense", tracestate="a=1").trace == {}
 
 
 @pytest.mark.promise("E46")
-class TestItsId:
+class TestEventId:
     """Source and id together say which event it is."""
 
     def test_one_id_from_two_sources_is_two_events_and_the_same_pair_is_one(self) -> None:
@@ -197,7 +197,7 @@ VIOLATIONS: list[tuple[object, str]] = [
 
 @pytest.mark.promise("O06")
 @pytest.mark.parametrize(("wrong", "said"), VIOLATIONS, ids=[said for _, said in VIOLATIONS])
-def test_what_breaks_the_specification_is_refused_in_one_line(wrong: object, said: str) -> None:
+def test_an_event_that_breaks_the_specification_is_refused_in_one_line(wrong: object, said: str) -> None:
     with pytest.raises(InvalidInputError) as refused:
         read_json(wrong, LIMITS)
     assert said in str(refused.value)
@@ -205,7 +205,7 @@ def test_what_breaks_the_specification_is_refused_in_one_line(wrong: object, sai
 
 
 @pytest.mark.promise("O06", "E09")
-def test_what_is_over_a_limit_of_the_log_is_refused_before_anything_is_taken() -> None:
+def test_an_event_over_a_limit_of_the_log_is_refused_before_anything_is_stored() -> None:
     with pytest.raises(EventTooLargeError, match=r"data is .* the limit is 262144"):
         read(data="x" * 262_144)
     with pytest.raises(EventTooLargeError, match="the set of attributes that subscriptions match"):
@@ -259,7 +259,7 @@ class TestHttp:
             ("application/json", b"", {}),
         ],
     )
-    def test_a_binary_mode_s_body_is_kept_as_its_content_type_says(
+    def test_a_binary_modes_body_is_kept_as_its_content_type_says(
         self, kind: str, body: bytes, kept: dict[str, Any]
     ) -> None:
         event = binary(body, **({"Content_Type": kind} if kind else {}))
@@ -293,23 +293,21 @@ class TestHttp:
         ],
         ids=lambda value: str(value)[:40],
     )
-    def test_a_request_that_is_none_is_refused_in_one_line(
-        self, headers: dict[str, str], body: bytes, said: str
-    ) -> None:
+    def test_an_invalid_request_is_refused_in_one_line(self, headers: dict[str, str], body: bytes, said: str) -> None:
         with pytest.raises(InvalidInputError) as refused:
             read_body(headers, body, LIMITS)
         assert said in str(refused.value)
         assert "\n" not in str(refused.value)
 
     @pytest.mark.promise("O06")
-    def test_one_wrong_event_makes_its_batch_wrong_by_its_place(self) -> None:
+    def test_one_invalid_event_fails_its_batch_with_its_position(self) -> None:
         with pytest.raises(InvalidInputError, match=r"^event 2: id missing"):
             read_bodies(BATCHED, json.dumps([ce(), ce(id=None)]).encode(), LIMITS)
         with pytest.raises(InvalidInputError, match="a JSON array"):
             read_bodies(BATCHED, b"{}", LIMITS)
 
     @pytest.mark.promise("O06")
-    def test_a_body_that_claims_json_and_is_none_is_refused(self) -> None:
+    def test_a_body_with_a_json_content_type_and_invalid_json_is_refused(self) -> None:
         with pytest.raises(InvalidInputError, match="the body should be application/json: not JSON"):
             binary(b"{", Content_Type="application/json")
 
@@ -325,7 +323,7 @@ def lines(raw: bytes, max_bytes: int = MAX_BODY_BYTES) -> list[str]:
 class TestAFile:
     """One event a line, one over many lines, or an array."""
 
-    def test_the_three_forms_say_the_same(self) -> None:
+    def test_the_three_file_formats_give_the_same_events(self) -> None:
         events = [ce(id="1"), ce(id="2")]
         apart = b"\n".join(json.dumps(event).encode() for event in events)
         assert lines(apart) == lines(b"\xef\xbb\xbf\r\n" + apart + b"\n\n") == ["1", "2"]
@@ -334,7 +332,7 @@ class TestAFile:
         assert lines(b"") == lines(b"\n \n") == lines(b"[]") == []
 
     @pytest.mark.promise("O06")
-    def test_a_bad_one_is_told_by_its_place_and_the_others_are_read(self) -> None:
+    def test_an_invalid_event_is_reported_by_position_and_the_others_are_read(self) -> None:
         good, bad = json.dumps(ce()).encode(), json.dumps(ce(id=None)).encode()
         assert lines(good + b"\n\n" + bad + b"\n[]\n" + good) == [
             "1",
@@ -352,7 +350,7 @@ class TestAFile:
         assert lines(json.dumps(ce(id=None), indent=1).encode())[0].startswith("the event: id missing")
 
     @pytest.mark.promise("O06")
-    def test_a_line_above_the_bound_is_told_and_passed_over(self) -> None:
+    def test_a_line_above_the_bound_is_reported_and_passed_over(self) -> None:
         good = json.dumps(ce()).encode()
         huge = json.dumps(ce(data="x" * 5_000)).encode()
         assert lines(huge + b"\n" + good, max_bytes=1_000) == [

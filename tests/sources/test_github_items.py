@@ -72,7 +72,7 @@ def read(payload: dict[str, Any]) -> tuple[Delivery, CardChange]:
     return said, said.change
 
 
-def test_a_classic_card_stands_in_its_column_on_the_board_of_its_project() -> None:
+def test_a_classic_card_is_in_its_column_on_the_board_of_its_project() -> None:
     said, change = read(classic(came_from=4))
     assert (said.source, said.type, said.action, said.subject, said.actor) == (
         "board",
@@ -94,14 +94,14 @@ def test_a_classic_card_stands_in_its_column_on_the_board_of_its_project() -> No
     assert said.data["url"].endswith("/cards/21")
 
 
-def test_a_classic_card_that_shows_an_issue_has_no_note_and_tells_of_its_content() -> None:
+def test_a_classic_card_that_shows_an_issue_has_no_note_and_reports_its_content() -> None:
     said, change = read(classic("converted", note=None, content_url="https://api.github.com/repos/acme/pumps/issues/1"))
     assert (change.title, change.body, change.from_state) == ("", "", None)
     assert said.data["content_url"] == "https://api.github.com/repos/acme/pumps/issues/1"
     assert read(classic("edited", note="N"))[1].title == "N"
 
 
-def test_an_item_stands_where_its_projects_status_says() -> None:
+def test_an_items_column_is_its_project_status() -> None:
     said, change = read(item(changes=status("Todo", "In Progress")))
     assert (said.type, said.subject, change.board) == ("projects_v2_item", "gh.item.33", "gh.project.PVT_x-1")
     assert (change.state, change.from_state) == ("In Progress", "Todo")
@@ -156,7 +156,7 @@ def test_a_deletion_ends_the_card(payload: dict[str, Any]) -> None:
     assert apply_change("t", None, read(payload)[1]).gone
 
 
-def test_what_is_missing_leaves_the_cards() -> None:
+def test_missing_fields_leave_the_cards_fields_unchanged() -> None:
     bare = {"action": "edited", "project_card": {"id": 21}}
     _, change = read(bare)
     assert (change.board, change.state, change.title, change.archived, change.repo) == (None, None, None, None, None)
@@ -182,7 +182,7 @@ def test_a_project_whose_id_fits_no_key_is_hashed() -> None:
         (item(archived_at="yesterday"), r"\$\.projects_v2_item\.archived_at"),
     ],
 )
-def test_what_is_not_as_github_sends_it_is_refused_by_its_path(payload: dict[str, Any], path: str) -> None:
+def test_a_malformed_payload_is_refused_with_the_path_of_the_field(payload: dict[str, Any], path: str) -> None:
     kind = "projects_v2_item" if "projects_v2_item" in payload else "project_card"
     with pytest.raises(InvalidInputError, match=path):
         read_delivery({"X-GitHub-Event": kind, "X-GitHub-Delivery": "d"}, json.dumps(payload).encode(), secret=None)

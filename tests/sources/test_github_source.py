@@ -57,7 +57,7 @@ def refused(payload: object, kind: str = "issues") -> str:
 
 class TestEnvelope:
     @pytest.mark.promise("O06")
-    def test_a_right_signature_over_the_raw_body_is_taken_whatever_the_case_of_the_header(self) -> None:
+    def test_a_right_signature_over_the_raw_body_is_accepted_whatever_the_case_of_the_header(self) -> None:
         raw = json.dumps(issue_payload(), indent=3).encode()
         read = read_delivery(headers() | {"x-HUB-signature-256": signature(raw)}, raw, secret=SECRET)
         assert read.event_id == "d-1"
@@ -89,7 +89,7 @@ class TestEnvelope:
             read_delivery(headers() | {"X-Hub-Signature-256": signature(raw)}, raw + b" ", secret=SECRET)
 
     @pytest.mark.promise("O06")
-    def test_an_empty_secret_is_a_wrong_setting_and_not_no_secret(self) -> None:
+    def test_an_empty_secret_is_a_configuration_error(self) -> None:
         with pytest.raises(ConfigurationError, match="secret is empty"):
             read_delivery(headers(), b"{}", secret="")
 
@@ -109,7 +109,7 @@ class TestEnvelope:
     @pytest.mark.parametrize(
         ("payload", "name"), [(None, "null"), ([], "an array"), ("x", "a string"), (1, "a number")]
     )
-    def test_a_payload_that_is_no_object_is_refused_by_what_it_is(self, payload: object, name: str) -> None:
+    def test_a_payload_that_is_no_object_is_refused_with_its_type(self, payload: object, name: str) -> None:
         assert name in refused(payload)
 
     @pytest.mark.promise("O06")
@@ -135,7 +135,7 @@ class TestEnvelope:
         assert "delivery" not in taken(issue_payload()).data
 
     @pytest.mark.promise("O06")
-    def test_a_delivery_id_without_end_is_refused(self) -> None:
+    def test_an_oversized_delivery_id_is_refused(self) -> None:
         with pytest.raises(InvalidInputError, match="200"):
             read_delivery(headers(delivery="x" * 201), json.dumps(issue_payload()).encode(), secret=None)
 
@@ -167,7 +167,7 @@ class TestCards:
         assert change is not None
         assert (change.labels_added, change.labels_removed) == ((), ())
 
-    def test_a_missing_field_leaves_the_cards_and_a_null_empties_it(self) -> None:
+    def test_a_missing_field_is_kept_and_a_null_empties_it(self) -> None:
         missing = taken(issue_payload()).change
         emptied = issue_payload(body=None)
         emptied["issue"]["assignee"] = None
@@ -241,7 +241,7 @@ class TestCards:
             ({"label": {"name": "x" * 101}}, "$.label.name"),
         ],
     )
-    def test_what_a_card_kind_must_have_is_named_by_its_path(self, broken: dict[str, Any], path: str) -> None:
+    def test_a_missing_required_field_is_named_by_its_path(self, broken: dict[str, Any], path: str) -> None:
         assert f"{path}: " in refused(issue_payload() | broken)
 
     @pytest.mark.promise("O06")
@@ -250,7 +250,7 @@ class TestCards:
 
 
 class TestComments:
-    def test_a_comment_speaks_of_its_card_and_changes_nothing(self) -> None:
+    def test_a_comment_refers_to_its_card_and_changes_nothing(self) -> None:
         comment = {"id": 5, "body": "hm", "user": {"login": "ida"}, "updated_at": "2026-11-02T11:00:00Z"}
         read = taken(
             issue_payload("created", state="open", labels=[{"name": "bug"}]) | {"comment": comment}, "issue_comment"
@@ -278,7 +278,7 @@ class TestComments:
     @pytest.mark.parametrize(
         "kind", ["pull_request_review", "pull_request_review_comment", "pull_request_review_thread"]
     )
-    def test_a_review_speaks_of_its_pull_request(self, kind: str) -> None:
+    def test_a_review_refers_to_its_pull_request(self, kind: str) -> None:
         read = taken(pull_payload("submitted") | {"review": {"id": 3, "state": "approved"}}, kind)
         assert (read.subject, read.source, read.data["comment"]["state"]) == ("gh.pr.9001", FORGE, "approved")
 
@@ -315,7 +315,7 @@ class TestBounds:
         assert read.change is not None
         assert len(read.change.body or "") == MAX_BODY_CHARS
 
-    def test_an_address_that_is_none_is_left_out(self) -> None:
+    def test_an_invalid_address_is_left_out(self) -> None:
         read = taken(issue_payload(html_url="javascript:alert(1)"))
         assert read.change is not None
         assert (read.change.link, read.data.get("url")) == (None, None)
@@ -502,14 +502,14 @@ class TestLines:
         checked = check_lines(io.BytesIO(raw), secret=None)
         assert (checked.deliveries, checked.bad) == (2, 0)
 
-    def test_a_file_of_bad_lines_is_counted_whole_and_told_of_in_part(self) -> None:
+    def test_all_bad_lines_are_counted_and_only_some_are_listed(self) -> None:
         checked = check_lines(io.BytesIO(b"x\n" * 500), secret=None)
         assert (checked.bad, len(checked.errors)) == (500, MAX_ERRORS)
 
 
 @pytest.mark.parametrize("path", delivery_files(), ids=lambda path: path.stem)
 class TestFiles:
-    def test_every_delivery_of_a_real_file_is_taken_or_ignored_with_a_reason(self, path: Path) -> None:
+    def test_every_delivery_of_a_real_file_is_accepted_or_ignored_with_a_reason(self, path: Path) -> None:
         with path.open("rb") as stream:
             read = [line.said for line in read_lines(stream, secret=None)]
         assert [error for error in read if isinstance(error, InvalidInputError)] == []

@@ -107,7 +107,9 @@ def deliveries_in(path: Path) -> list[Delivery]:
 
 @pytest.mark.promise("E46")
 @pytest.mark.parametrize("path", delivery_files(), ids=lambda path: path.stem)
-def test_a_whole_file_taken_twice_gives_each_delivery_one_event_and_leaves_the_cards(place: Place, path: Path) -> None:
+def test_a_whole_file_ingested_twice_gives_each_delivery_one_event_and_leaves_the_cards(
+    place: Place, path: Path
+) -> None:
     said = deliveries_in(path)
     first = [place.ingest(one) for one in said]
     ids = [one.event_id for one in said]
@@ -194,7 +196,7 @@ def test_a_card_first_seen_through_a_label_begins_with_its_whole_list(place: Pla
     )
 
 
-def test_a_comment_sees_the_stored_card_and_without_one_what_it_says_itself(place: Place) -> None:
+def test_a_comment_uses_the_stored_card_or_else_its_own_payload(place: Place) -> None:
     def comment(delivery_id: str) -> Delivery:
         payload = issue_payload("created", state="open", labels=[{"name": "spent"}]) | {"comment": {"id": 1}}
         return delivery(payload, "issue_comment", delivery_id)
@@ -228,7 +230,7 @@ def test_a_comment_on_a_pull_request_finds_its_card_by_the_link_and_only_the_ten
 
 
 @pytest.mark.promise("E11")
-def test_a_deleted_card_skips_its_other_events_and_a_rule_on_deletions_fires(place: Place) -> None:
+def test_a_deleted_card_skips_its_other_events_and_a_subscription_on_deletions_fires(place: Place) -> None:
     place.ingest(labeled("bug", "d-1"))
     place.ingest(delivery(issue_payload("deleted"), delivery_id="d-2"))
     place.ingest(delivery(issue_payload("created") | {"comment": {"id": 1}}, "issue_comment", "d-3"))
@@ -243,7 +245,7 @@ def test_a_deleted_card_skips_its_other_events_and_a_rule_on_deletions_fires(pla
 
 @pytest.mark.promise("E46")
 @pytest.mark.scenario(47)
-def test_one_delivery_taken_by_eight_at_once_is_one_event_and_one_change(place: Place) -> None:
+def test_one_delivery_ingested_by_eight_at_once_is_one_event_and_one_change(place: Place) -> None:
     one = labeled("bug", "d-1")
     with ThreadPoolExecutor(8) as pool:
         done = list(pool.map(lambda _: place.ingest(one), range(8)))
@@ -399,7 +401,7 @@ def test_a_death_at_any_store_call_leaves_all_or_nothing_and_the_next_try_comple
 @pytest.mark.promise("E46")
 @pytest.mark.scenario(47)
 @pytest.mark.parametrize("times", [1, 3])
-def test_a_commit_whose_answers_are_lost_gives_one_event_and_one_change(place: Place, times: int) -> None:
+def test_a_commit_whose_responses_are_lost_gives_one_event_and_one_change(place: Place, times: int) -> None:
     assert place.database is not None
     admin = place.database.client.admin
     data = {"failCommands": ["commitTransaction"], "closeConnection": True}
@@ -414,7 +416,7 @@ def test_a_commit_whose_answers_are_lost_gives_one_event_and_one_change(place: P
 class TestCards:
     """The port's own promises."""
 
-    def test_standing_is_what_exists_and_is_not_deleted(self, place: Place) -> None:
+    def test_standing_returns_only_cards_that_exist_and_are_not_deleted(self, place: Place) -> None:
         place.write(Card(tenant_id=TENANT, card_id="a"))
         place.write(Card(tenant_id=TENANT, card_id="b", deleted_at=datetime(2026, 1, 1, tzinfo=UTC)))
         assert place.tenant.cards.standing(["a", "b", "c"]) == {"a"}
@@ -449,7 +451,7 @@ class TestCards:
             place.write(replace(current, version=version, title="lost"))
         assert place.card("a") == current
 
-    def test_a_put_in_a_transaction_that_is_left_is_undone(self, place: Place) -> None:
+    def test_a_put_in_an_abandoned_transaction_is_rolled_back(self, place: Place) -> None:
         with place.tenant.transactions.begin() as transaction:
             place.tenant.cards.put(Card(tenant_id=TENANT, card_id="a"), transaction)
             assert place.tenant.cards.get("a", transaction).version == 1

@@ -64,7 +64,7 @@ def test_a_file_of_the_other_form_is_refused_in_a_line_that_says_so(outbox: Outb
 
 @pytest.mark.promise("E46")
 @pytest.mark.parametrize("form", ["lines", "array", "spread"])
-def test_a_file_in_each_form_is_taken_once_however_often_it_is_given(outbox: Outbox, form: str) -> None:
+def test_a_file_in_each_form_is_ingested_once_however_often_it_is_given(outbox: Outbox, form: str) -> None:
     many = [ce(number, data={"number": number}) | {"id": f"o-{number}"} for number in range(250)]
     text = {
         "lines": "\n".join(map(json.dumps, many)),
@@ -82,13 +82,13 @@ def test_a_file_in_each_form_is_taken_once_however_often_it_is_given(outbox: Out
 
 
 @pytest.mark.promise("E46")
-def test_an_event_that_stands_twice_in_a_file_is_taken_once_and_counted_so(outbox: Outbox) -> None:
+def test_an_event_that_appears_twice_in_a_file_is_ingested_once_and_counted_so(outbox: Outbox) -> None:
     code, out, _ = ingest("\n".join(map(json.dumps, [ce("a"), ce("b"), ce("a"), ce("a", source="/other")])), "--json")
     assert (code, json.loads(out)["taken"], json.loads(out)["known"]) == (0, 3, 1)
     assert len(events(outbox)) == 3
 
 
-def test_it_is_matched_by_its_type_and_its_extensions_and_owes_its_effect(outbox: Outbox) -> None:
+def test_it_is_matched_by_its_type_and_its_extensions_and_creates_an_effect(outbox: Outbox) -> None:
     rule = Subscription(
         tenant_id="acme",
         sub_id="r",
@@ -152,7 +152,7 @@ def test_a_batch_with_one_bad_event_and_another_format_are_refused_whole(outbox:
 
 
 @pytest.mark.promise("O06")
-def test_an_unknown_format_is_refused_with_those_there_are(outbox: Outbox) -> None:
+def test_an_unknown_format_is_refused_with_a_list_of_formats(outbox: Outbox) -> None:
     result = CliRunner().invoke(command, ["ingest", "-", "--tenant", "acme", "--format", "avro"], input="")
     assert result.exit_code == 2
     assert "'avro' is not one of 'github', 'cloudevents'" in result.stderr
@@ -163,7 +163,7 @@ class TestHttp:
     """Requests as the library of other people's senders makes them."""
 
     @pytest.mark.promise("E46")
-    def test_both_modes_and_a_batch_are_taken_and_a_repeat_is_the_same_event(self, outbox: Outbox) -> None:
+    def test_both_modes_and_a_batch_are_ingested_and_a_repeat_is_the_same_event(self, outbox: Outbox) -> None:
         sent = CloudEvent({"id": "1", "source": "/shop", "type": "order.placed", "subject": "order-1"}, {"a": 1})
         structured, in_binary = to_structured_event(sent), to_binary_event(sent)
         first = outbox.ingest_cloudevent("acme", structured.headers, structured.body)
@@ -176,7 +176,7 @@ class TestHttp:
         assert events(outbox)[0].attributes.subject == "order-1"
 
     @pytest.mark.promise("O06")
-    def test_a_wrong_one_writes_nothing(self, outbox: Outbox) -> None:
+    def test_an_invalid_request_writes_nothing(self, outbox: Outbox) -> None:
         with pytest.raises(InvalidInputError, match="event 2: id missing"):
             outbox.ingest_cloudevents(
                 "acme",
@@ -188,7 +188,7 @@ class TestHttp:
         assert events(outbox) == []
 
     @pytest.mark.promise("E09", "O06")
-    def test_the_deployment_s_own_limit_counts(self, mongo_server: EmbeddedMongo, outbox: Outbox) -> None:
+    def test_the_deployments_own_limit_counts(self, mongo_server: EmbeddedMongo, outbox: Outbox) -> None:
         database = outbox.settings.mongo_db
         small = Outbox.from_settings(
             Settings(mongo_url=SecretStr(mongo_server.url), mongo_db=database, limits=Limits(max_event_bytes=1_000))

@@ -36,7 +36,7 @@ def rule(**given: Any) -> Subscription:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_rule_that_can_never_fire_is_told_why(never: Subscription, why: str) -> None:
+def test_a_subscription_that_can_never_fire_gets_a_warning_with_the_reason(never: Subscription, why: str) -> None:
     assert unmatchable_terms(never) == (why,)
 
 
@@ -62,6 +62,6 @@ def test_a_rule_that_can_never_fire_is_told_why(never: Subscription, why: str) -
         ),
     ],
 )
-def test_nothing_is_said_against_a_rule_that_some_event_matches(fires: Subscription, on: Attributes) -> None:
+def test_a_subscription_that_can_match_gets_no_warning(fires: Subscription, on: Attributes) -> None:
     assert mismatch(fires, on) is None
     assert unmatchable_terms(fires) == ()

@@ -96,7 +96,7 @@ def test_consumers_stay_in_a_schema_that_is_in_use_whatever_the_role_may_read(si
     assert outbox.lifecycle is outbox.postgres
 
 
-def test_the_answer_outlasts_the_connection_and_the_setting_needs_none(site, monkeypatch):
+def test_the_consumers_location_is_remembered_and_its_setting_needs_no_connection(site, monkeypatch):
     outbox = site.open()
     assert outbox.lifecycle is outbox.store
     outbox.close()

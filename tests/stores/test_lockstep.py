@@ -330,7 +330,7 @@ class Lockstep(TwoStores):
 
 
 @pytest.mark.promise("E01", "E12", "E13", "E25", "E26", "E28", "E30", "E41", "E45", "O01")
-def test_the_twin_and_mongodb_answer_and_store_the_same_whatever_is_done(harness_databases: MongoDatabases) -> None:
+def test_memory_and_mongodb_agree_on_any_sequence_of_calls(harness_databases: MongoDatabases) -> None:
     class Machine(Lockstep):
         def __init__(self) -> None:
             super().__init__(harness_databases)

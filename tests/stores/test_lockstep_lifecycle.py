@@ -275,7 +275,7 @@ def _entry(store: TenantStore, after: int, *, unreadable: bool) -> StreamEntry |
 
 
 @pytest.mark.promise("L04", "L06", "L07", "L10", "L11", "L13", "L14")
-def test_the_twin_and_mongodb_answer_and_store_the_same_of_consumers_whatever_is_done(
+def test_memory_and_mongodb_agree_on_any_sequence_of_consumer_calls(
     harness_databases: MongoDatabases,
 ) -> None:
     class Machine(LifecycleLockstep):

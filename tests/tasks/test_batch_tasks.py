@@ -257,7 +257,7 @@ def test_a_coroutine_an_eager_call_and_a_direct_call(app, timed):
         (lambda task, _: task.retry(args=(1,)), "use call.retry"),
     ],
 )
-def test_what_a_batch_cannot_do_gets_one_error(define, timed, body, says):
+def test_unsupported_operations_in_a_batch_get_one_error(define, timed, body, says):
     _, result = send(define(body), "ab")
     timed.run_to_the_end()
     assert says in str(result.result)

@@ -108,7 +108,7 @@ def test_an_invalid_call_raises_and_stores_nothing(echo, rows, options, problem)
     assert rows() == []
 
 
-def test_what_cannot_be_durable_is_refused(app, echo, rows, session):
+def test_a_call_that_cannot_be_durable_is_refused(app, echo, rows, session):
     plain = app.task(name="plain", base=Task)(lambda *_: None)
     for call, problem in [
         (chord([echo.s(), plain.s()], echo.s().set(countdown="soon")).delay, "countdown"),
@@ -150,7 +150,7 @@ def test_a_call_needs_an_outbox_and_a_reachable_database():
             task.delay()
 
 
-def test_a_distant_eta_is_only_a_row(echo, rows, work):
+def test_a_distant_eta_is_only_a_stored_call(echo, rows, work):
     eta = datetime.now(UTC).replace(microsecond=0) + timedelta(days=30)
     echo.apply_async(eta=eta)
     work()

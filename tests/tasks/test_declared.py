@@ -26,7 +26,7 @@ def seen(app, kit):
     return tenants
 
 
-def test_it_matches_the_later_events_of_every_tenant_and_is_stored_once(kit, seen):
+def test_a_declared_subscription_matches_the_later_events_of_every_tenant_and_is_stored_once(kit, seen):
     for tenant in ("acme", "apex"):
         kit.publish("placed", tenant=tenant)
         kit.publish("paid", tenant=tenant)
@@ -37,14 +37,14 @@ def test_it_matches_the_later_events_of_every_tenant_and_is_stored_once(kit, see
         assert len(kit.outbox.twin.storage.documents(name)) == 1
 
 
-def test_the_kit_imports_and_stores_it(app, kit, monkeypatch):
+def test_the_kit_imports_and_stores_a_declared_subscription(app, kit, monkeypatch):
     monkeypatch.setattr(app.loader, "import_default_modules", lambda: app.task(name="mail", on=PLACED)(lambda _: None))
     app.task(name="order")(lambda: app.outbox.publish("placed")).delay()
     kit.run_to_the_end()
     kit.assert_delivered("mail")
 
 
-def test_it_is_paused_for_all_tenants_or_for_one(kit, cli, seen):
+def test_a_declared_subscription_is_paused_for_all_tenants_or_for_one(kit, cli, seen):
     cli("pause", "subscription", "mail", "--why", "test")
     kit.outbox.pause_subscription("acme", "mail", **OPERATOR)
     for tenant in ("acme", "apex"):
@@ -152,7 +152,7 @@ def test_a_new_version_applies_at_once_and_a_former_one_returns_after_a_minute(f
     assert fleet.start("again", ["b"]) == ["b"]
 
 
-def test_absence_does_not_end_it_but_a_task_without_on_does(fleet):
+def test_a_declared_subscription_survives_a_missing_task_and_ends_when_the_task_drops_on(fleet):
     fleet.start("own", ["a"])
     fleet.start("other", task="other")
     fleet.stop("own")
@@ -169,7 +169,7 @@ def test_a_removal_lasts_until_a_worker_starts(fleet, cli):
     assert fleet.start("next", ["a"]) == ["a"]
 
 
-def test_it_waits_for_the_workers_of_an_earlier_release_and_says_so(fleet, kit, caplog):
+def test_a_declared_subscription_waits_for_the_workers_of_an_earlier_release_and_says_so(fleet, kit, caplog):
     fleet.start("released", is_earlier=True)
     assert fleet.start("own", ["a"]) == fleet.run(120) == []
     text = "is not active while workers of 0.3.0 or earlier are live (released)"

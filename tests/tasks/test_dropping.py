@@ -30,7 +30,7 @@ def test_a_call_of_a_removed_task_frees_its_key(app, kit, echo, how):
     assert (orphan.state, following.get(1)) == ("REVOKED", ["next"])
 
 
-def test_a_process_without_celery_tasks_drops_it_too():
+def test_a_process_without_celery_tasks_drops_a_call_too():
     outbox = Outbox.local(bots={})
     outbox.enqueue(NewTask(tenant_id="acme", task_id="t", bot_id="removed", message="{}", due=timedelta(days=1)))
     outbox.revoke("t")
@@ -38,14 +38,14 @@ def test_a_process_without_celery_tasks_drops_it_too():
     assert outbox.tenant("acme").effects.counts() == {"done:revoked": 1}
 
 
-def test_arguments_that_cannot_be_decoded_do_not_make_it_a_dead_letter(app, kit, echo):
+def test_arguments_that_cannot_be_decoded_do_not_make_a_dropped_call_a_dead_letter(app, kit, echo):
     result = echo.apply_async((1,), serializer="pickle")
     app.outbox.revoke(result.id)
     kit.drain_and_run_all()
     assert (outcomes(kit), result.state) == (["revoked"], "REVOKED")
 
 
-def test_it_needs_no_permit(app, kit):
+def test_dropping_a_call_needs_no_permit(app, kit):
     hourly = app.task(name="hourly", rate_limit="1/h")(lambda *_: None)
     hourly.delay()
     kit.drain_and_run_all()
@@ -56,7 +56,7 @@ def test_it_needs_no_permit(app, kit):
     assert outcomes(kit) == ["delivered", "revoked", "delivered", "revoked"]
 
 
-def test_on_mongodb_it_leaves_its_limited_queue_and_its_pause(app, work):
+def test_on_mongodb_a_dropped_call_leaves_its_limited_queue_and_its_pause(app, work):
     hourly = app.task(name="hourly", rate_limit="1/h")(lambda: None)
     free = app.task(name="free")(lambda: None)
     app.outbox.pause_bot("free", **OPERATOR)

@@ -17,7 +17,7 @@ def order(flows):
     return flows._task("order", lambda _, what: flows.do(what), throws=(OSError,), ordering_key=lambda _: "cart")
 
 
-def test_it_reaches_the_caller_and_the_error_links_and_is_no_dead_letter(flows, order):
+def test_an_expected_error_reaches_the_caller_and_the_error_links_and_is_no_dead_letter(flows, order):
     result = order.apply_async(("sold out",), link_error=flows.errback.s(), link=flows.value.si("link"))
     order.delay("next")
     flows.work()
@@ -32,7 +32,7 @@ def test_it_reaches_the_caller_and_the_error_links_and_is_no_dead_letter(flows, 
     assert outbox.find_tasks(name="order").change("retry", **OPERATOR).settled == 0
 
 
-def test_it_fails_a_chord_and_reaches_a_calling_task(flows, order):
+def test_an_expected_error_fails_a_chord_and_reaches_a_calling_task(flows, order):
     def checkout(self):
         try:
             self.step.call("order", order.si("sold out"))
@@ -47,7 +47,7 @@ def test_it_fails_a_chord_and_reaches_a_calling_task(flows, order):
     assert "sold out is down" in flows.ran("value")
 
 
-def test_it_ends_the_task_that_its_chain_has_replaced(flows, order):
+def test_an_expected_error_ends_the_task_that_its_chain_has_replaced(flows, order):
     result = flows._task("start", lambda self: self.replace(order.si("sold out") | flows.value.si(1))).delay()
     for _ in range(2):
         flows.work()

@@ -170,7 +170,7 @@ def test_a_numeric_secret_is_hidden_in_progress_and_in_the_error(app, work):
 
 
 @pytest.mark.parametrize(("search", "found"), [("order_id=17", 1), ("order", 1), ("YWJj==", 1), ("17", 2)])
-def test_a_search_tells_names_from_values(app, search, found):
+def test_a_search_distinguishes_names_from_values(app, search, found):
     task = app.task(name="note")(lambda order_id, text: (order_id, text))
     task.delay(1, "order_id=17, x")
     task.delay(17, "YWJj==")

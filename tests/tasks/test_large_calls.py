@@ -38,7 +38,7 @@ def chunks(app, mongo_harness):
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-def test_a_call_of_16_mib_runs_and_its_row_stays_small(flows, serializer):
+def test_a_call_of_16_mib_runs_and_its_document_stays_small(flows, serializer):
     flows.app.conf.accept_content = ["json", "pickle"]
     value = "x" * 16 * MIB
     result = flows.value.apply_async(("small", value), serializer=serializer, ignore_result=True)
@@ -107,7 +107,7 @@ def test_a_large_result_is_passed_on_and_its_group_shares_it(flows, mongo_harnes
     assert len(chunks(flows.app, mongo_harness)) <= 2
 
 
-def test_a_wide_group_shares_a_result_that_would_fit_in_a_row(flows, mongo_harness, monkeypatch):
+def test_a_wide_group_shares_a_result_that_would_fit_in_a_document(flows, mongo_harness, monkeypatch):
     monkeypatch.setattr(calls, "_INLINE_CANVAS_BYTES", 10_000)
     page = BIG[:20_000]
     group(flows.value.si(number, page) for number in range(5)).delay()

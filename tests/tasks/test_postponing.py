@@ -13,7 +13,7 @@ HOURS = 3_600
 @pytest.mark.parametrize("batch", [None, Batch(wait=0)])
 @pytest.mark.parametrize("place", ["body", "before_start"])
 @pytest.mark.parametrize("refusals", [2, 100])
-def test_it_uses_no_retry_and_its_end_is_reported_as_any_failure(app, kit, batch, place, refusals):
+def test_postponing_uses_no_retry_and_its_end_is_reported_as_any_failure(app, kit, batch, place, refusals):
     retries, reports = [], []
 
     def ask(task, *_):
@@ -45,7 +45,7 @@ def test_the_end_of_requeuing_is_reported(app, kit):
     assert result.state == "FAILURE"
 
 
-def test_a_finished_step_renews_its_time(app, kit):
+def test_a_finished_step_renews_the_time_allowed_for_postponing(app, kit):
     refused = []
 
     def fetch(page):

@@ -57,7 +57,7 @@ def assert_failed_once(flows, result, cause=CAUSE):
 
 @pytest.mark.parametrize("backend", ["cache+memory://", "outbox"])
 @pytest.mark.parametrize("transactional", [False, True])
-def test_its_result_its_error_links_and_the_rest_of_its_chain_fail(flows, refuse, transactional, backend):
+def test_a_refused_outcome_fails_the_result_and_the_chain_and_calls_error_links(flows, refuse, transactional, backend):
     flows.app.conf.result_backend = backend
     refuse()
     first = refused_task(flows, transactional=transactional).si().on_error(flows.errback.s())
@@ -79,7 +79,7 @@ def test_a_task_without_follow_on_tasks_fails_too(flows, refuse):
 
 
 @pytest.mark.parametrize("transactional", [False, True])
-def test_its_chord_fails(flows, refuse, transactional):
+def test_a_refused_outcome_fails_its_chord(flows, refuse, transactional):
     refuse()
     member = refused_task(flows, transactional=transactional).si()
     result = chord([flows.value.si(1), member], flows.total.s().on_error(flows.errback.s())).delay()
@@ -89,7 +89,7 @@ def test_its_chord_fails(flows, refuse, transactional):
     assert (flows.ran("value").count("refused"), flows.ran("errback")) == (1, [result.id])
 
 
-def test_its_caller_gets_the_error(flows, refuse):
+def test_the_caller_of_a_task_with_a_refused_outcome_gets_the_error(flows, refuse):
     refuse()
     child = refused_task(flows)
 

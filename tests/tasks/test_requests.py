@@ -55,7 +55,7 @@ def test_a_task_is_inspected_terminated_and_limited_like_any_other(deploy):
 
 
 @pytest.mark.long
-def test_a_request_class_is_told_of_termination_and_as_in_celery_not_of_success(deploy):
+def test_a_request_class_is_notified_of_termination_and_as_in_celery_not_of_success(deploy):
     shop = deploy()
     shop.worker("-c1")
     quick, stuck = shop.hold_gil.delay(0), shop.hold_gil.delay(600)

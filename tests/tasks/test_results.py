@@ -42,7 +42,7 @@ def state(shop, result):
 
 
 @pytest.mark.parametrize("transactional", [False, True])
-def test_the_result_is_in_the_row_and_appears_only_with_the_outcome(shop, transactional):
+def test_the_result_is_in_the_document_and_appears_only_with_the_outcome(shop, transactional):
     seen = []
 
     def report(task):

@@ -124,7 +124,7 @@ def test_a_task_and_a_bot_share_a_limit_and_its_hold(app):
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_what_hold_limit_takes(app, api, kit, caplog, until, seconds, warning):
+def test_the_arguments_that_hold_limit_accepts(app, api, kit, caplog, until, seconds, warning):
     limit = Limit("api", concurrency=5)
     app.task(name="first", bind=True, limit=limit)(lambda self: self.hold_limit(until)).delay()
     kit.drain_and_run_all()

@@ -234,7 +234,7 @@ def test_the_number_of_signals_is_limited(timed, monkeypatch):
         outbox.signal(result.id, "item")
 
 
-def test_a_worker_is_told_when_a_signal_makes_a_task_due(app, mongo_harness):
+def test_a_worker_is_notified_when_a_signal_makes_a_task_due(app, mongo_harness):
     flows = Flows(app)
     result = collector(flows, 1).apply_async(queue="mail", tenant="acme")
     app.outbox.run_slice("acme", queue="mail")

@@ -339,7 +339,7 @@ def test_a_write_that_is_repeated_after_a_lost_response_adds_no_run(site, monkey
 
 @pytest.mark.parametrize("rival", ["call", "claim"])
 @pytest.mark.usefixtures("locking")
-def test_a_transaction_with_an_old_snapshot_is_told_to_run_again(app, client, rival):
+def test_a_transaction_with_an_old_snapshot_must_run_again(app, client, rival):
     site = Site(app)
     sync = site.task()
     if rival == "claim":

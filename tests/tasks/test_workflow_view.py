@@ -254,7 +254,7 @@ def test_expired_members_are_counted(stored):
     assert stored.app.outbox.workflow(result.id).nodes[0].note == "1 failed, 3 succeeded"
 
 
-def test_rows_of_the_last_release_show_what_their_messages_say(stored):
+def test_documents_of_the_last_release_show_what_their_messages_say(stored):
     stored.broken.add("bad")
     steps = (stored.value.s(1) | stored.value.s("bad") | stored.total.s()).delay()
     body = chord([stored.value.s(1), stored.value.s("bad")], stored.total.s()).delay()

@@ -43,7 +43,7 @@ def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-def test_a_rule_that_cannot_be_read_is_told_once_and_stands_while_events_are_drained_without_it(
+def test_an_unreadable_subscription_is_logged_once_and_its_alarm_lasts_while_events_are_drained(
     harness: Harness, runtime: Runtime, meters: StoredMeters, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = harness.acme
@@ -66,7 +66,7 @@ def test_a_rule_that_cannot_be_read_is_told_once_and_stands_while_events_are_dra
 
 
 @pytest.mark.promise("E08")
-def test_an_event_that_is_parked_is_told_once_and_stands_for_a_while(
+def test_a_dead_event_is_logged_once_and_its_alarm_lasts_for_a_while(
     harness: Harness, runtime: Runtime, meters: StoredMeters, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = harness.acme
@@ -83,7 +83,7 @@ def test_an_event_that_is_parked_is_told_once_and_stands_for_a_while(
     assert harness.store.metrics.read(20).dead["event"] == 1, "it waits for an operator all the same"
 
 
-def test_a_counter_below_its_cursor_stands_until_it_is_lifted(
+def test_the_alarm_for_a_counter_below_its_cursor_lasts_until_the_counter_is_raised(
     harness: Harness, runtime: Runtime, meters: StoredMeters
 ) -> None:
     store = harness.acme

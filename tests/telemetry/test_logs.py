@@ -75,7 +75,7 @@ def no_structlog() -> Iterator[None]:
     structlog.contextvars.clear_contextvars()
 
 
-def test_a_json_line_is_one_object_with_its_fields_and_what_is_bound() -> None:
+def test_a_json_line_is_one_object_with_its_fields_and_bound_context() -> None:
     log = Log("json")
     with bound(tenant="acme", worker="w", claim_id="c"), bound(effect_id="acme|e|s", bot="send"):
         log.logger.warning("sent %d of\n%s", 1, "two")
@@ -129,7 +129,7 @@ def test_extra_fields_and_arguments_stay_out_of_a_json_line() -> None:
 
 
 @pytest.mark.usefixtures("no_structlog")
-def test_a_bots_structlog_lines_go_the_same_way_and_cannot_pass_for_ours() -> None:
+def test_a_bots_structlog_lines_use_the_same_handler_and_cannot_imitate_the_outboxs() -> None:
     log = Log("json")
     configure_structlog("json")
     bots = structlog.wrap_logger(log.logger)
@@ -168,7 +168,7 @@ def test_plain_leaves_the_form_that_a_handler_had() -> None:
     assert log.lines == ["<at mongodb://***@db>"]
 
 
-def test_dressing_twice_is_dressing_once() -> None:
+def test_applying_a_log_format_twice_changes_nothing() -> None:
     log = Log("plain", logging.Formatter("<%(message)s>"))
     before = log.logger.handlers[0].formatter
     apply_format(log.logger, "json")
@@ -196,7 +196,7 @@ def test_a_process_of_ours_logs_to_stderr_once_and_an_applications_handlers_stay
     assert len(root.handlers) == 1
 
 
-def test_what_is_bound_ends_with_its_block_however_that_ends() -> None:
+def test_bound_log_context_ends_with_its_block_however_that_ends() -> None:
     def inside() -> None:
         with bound(tenant="b", effect_id="", claim_id="c"):
             assert log_context() == {"tenant": "b", "bot": "x", "claim_id": "c"}
@@ -224,7 +224,7 @@ def test_threads_of_a_pool_do_not_see_what_another_bound() -> None:
     assert found == [({"tenant": "a"}, {}), ({"tenant": "b"}, {})]
 
 
-def test_a_bots_own_lines_carry_its_row_and_its_claim_and_the_next_bots_do_not(twin: TwinHarness) -> None:
+def test_a_bots_own_lines_carry_its_effect_and_its_claim_and_the_next_bots_do_not(twin: TwinHarness) -> None:
     seen: list[dict[str, str]] = []
 
     def bot(run: Run) -> None:

@@ -57,7 +57,7 @@ def meters(kept: Kept, every_s: float | None = None) -> StoredMeters:
     return StoredMeters(kept, MovableClock(), every_s=every_s)
 
 
-def test_what_is_counted_is_handed_on_once() -> None:
+def test_counts_are_flushed_once() -> None:
     kept = Kept()
     counting = meters(kept)
     for _ in range(3):
@@ -68,7 +68,7 @@ def test_what_is_counted_is_handed_on_once() -> None:
     assert kept.counts == [{("settled", "done"): 6.0, ("fenced_out", ""): 1.0}]
 
 
-def test_a_count_never_says_more_than_there_was_whatever_becomes_of_the_flush() -> None:
+def test_a_failed_flush_never_overcounts() -> None:
     kept = Kept()
     counting = meters(kept)
     kept.fails_after = 1
@@ -80,7 +80,7 @@ def test_a_count_never_says_more_than_there_was_whatever_becomes_of_the_flush() 
 
 
 @pytest.mark.parametrize("alarms", [0, 1], ids=["counts alone", "after an alarm"])
-def test_what_was_never_sent_is_handed_on_later(alarms: int) -> None:
+def test_unsent_counts_are_flushed_later(alarms: int) -> None:
     kept = Kept()
     counting = meters(kept)
     counting.count(Count.FENCED_OUT, 5)
@@ -95,7 +95,7 @@ def test_what_was_never_sent_is_handed_on_later(alarms: int) -> None:
     assert len(kept.conditions) == alarms
 
 
-def test_an_alarm_that_was_not_stored_is_told_again_and_a_stored_one_once_a_minute() -> None:
+def test_an_alarm_that_was_not_stored_is_reported_again_and_a_stored_one_once_a_minute() -> None:
     kept, clock = Kept(), MovableClock()
     telling = StoredMeters(kept, clock, every_s=None)
     kept.fails_before = 1
@@ -127,7 +127,7 @@ def test_neither_labels_nor_alarms_grow_without_end() -> None:
     assert max(len(one.subject) + len(one.text) for one in kept.conditions) < 3_000
 
 
-def test_a_thread_hands_on_by_itself_and_ends_with_the_process() -> None:
+def test_a_thread_flushes_by_itself_and_ends_with_the_process() -> None:
     kept = Kept()
     before = set(threading.enumerate())
     counting = meters(kept, every_s=0.01)
@@ -141,7 +141,7 @@ def test_a_thread_hands_on_by_itself_and_ends_with_the_process() -> None:
     assert not {*threading.enumerate()} - before
 
 
-def test_a_process_that_may_have_no_more_threads_counts_on_and_hands_it_on_once_it_may(
+def test_a_process_that_cannot_start_a_thread_keeps_counting_and_flushes_when_it_can(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refused(_thread: threading.Thread) -> None:
@@ -158,14 +158,14 @@ def test_a_process_that_may_have_no_more_threads_counts_on_and_hands_it_on_once_
     counting.close()
 
 
-def test_the_first_few_have_names_and_the_rest_one() -> None:
+def test_the_largest_counts_keep_their_labels_and_the_rest_share_one() -> None:
     counts = [("a", 1), ("b", 7), ("c", 3), ("d", 3)]
     assert first_of(counts, 2, REST) == {"b": 7, "c": 3, REST: 4}
     assert first_of(counts, 4, REST) == dict(counts)
     assert first_of([], 2, REST) == {}
 
 
-def test_a_process_that_tells_nothing_has_no_thread() -> None:
+def test_a_process_that_reports_nothing_has_no_thread() -> None:
     before = {*threading.enumerate()}
     meters(Kept(), every_s=0.01).flush()
     assert not {*threading.enumerate()} - before

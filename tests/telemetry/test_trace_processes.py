@@ -150,7 +150,9 @@ assert os.waitpid(child, 0)[1] == 0
     ("variable", "text", "said"),
     [("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "5000", "max_export_batch_size"), ("OTEL_BSP_SCHEDULE_DELAY", "0", "schedule")],
 )
-def test_a_wrong_variable_is_told_once_and_costs_no_further_span_anything(variable: str, text: str, said: str) -> None:
+def test_a_wrong_variable_is_reported_once_and_costs_no_further_span_anything(
+    variable: str, text: str, said: str
+) -> None:
     counting = """
 from opentelemetry.sdk.trace import TracerProvider
 made, init = [], TracerProvider.__init__

@@ -147,7 +147,7 @@ def test_a_batch_of_two_requests_events_runs_each_in_the_trace_of_its_own_reques
 
 @pytest.mark.promise("O05")
 @pytest.mark.parametrize("transactional", [False, True])
-def test_each_try_is_a_span_of_the_events_trace_and_tells_what_its_row_tells(
+def test_each_attempt_is_a_span_in_the_events_trace_and_agrees_with_its_effect(
     transactional: bool,  # noqa: FBT001 - a parameter
     harness: Harness,
     traced: Traced,
@@ -176,7 +176,7 @@ def test_each_try_is_a_span_of_the_events_trace_and_tells_what_its_row_tells(
 
 
 @pytest.mark.promise("O05")
-def test_what_asks_to_be_retried_later_has_not_failed(harness: Harness, traced: Traced) -> None:
+def test_retry_later_does_not_mark_the_span_as_failed(harness: Harness, traced: Traced) -> None:
     def bot(_run: Run) -> None:
         raise RetryLater(timedelta(seconds=1))
 
@@ -238,7 +238,9 @@ def test_an_append_in_a_session_of_the_callers_own_takes_its_context_along(mongo
 
 
 @pytest.mark.promise("O05")
-def test_a_row_without_a_context_begins_a_trace_of_its_own_wherever_it_is_run(harness: Harness, traced: Traced) -> None:
+def test_an_effect_without_a_context_begins_a_trace_of_its_own_wherever_it_is_run(
+    harness: Harness, traced: Traced
+) -> None:
     """A Celery task may have a span of its own, in which rows of many traces run."""
     store, runtime = harness.acme, traced.runtime({"bot": lambda _run: None})
     add_subscription(store, subscription("s"))
@@ -279,7 +281,7 @@ def test_a_context_that_comes_with_an_event_is_kept_and_linked(harness: Harness,
 
 
 @pytest.mark.promise("O05")
-def test_a_replayed_drain_and_a_replayed_row_stay_in_the_events_trace(harness: Harness, traced: Traced) -> None:
+def test_a_replayed_drain_and_a_replayed_effect_stay_in_the_events_trace(harness: Harness, traced: Traced) -> None:
     """A second worker takes over a row whose first one died, and a second drain what the first one had matched."""
     store, runtime = harness.acme, traced.runtime({"bot": lambda _run: None})
     add_subscription(store, subscription("s"))
@@ -302,9 +304,7 @@ def test_a_replayed_drain_and_a_replayed_row_stay_in_the_events_trace(harness: H
 
 
 @pytest.mark.promise("O05")
-def test_what_an_operator_replays_a_dead_event_too_runs_in_the_trace_of_its_event(
-    harness: Harness, traced: Traced
-) -> None:
+def test_replayed_effects_and_dead_events_run_in_the_trace_of_their_event(harness: Harness, traced: Traced) -> None:
     broken = [True]
 
     def bot(_run: Run) -> None:
@@ -351,7 +351,7 @@ HOSTILE: list[dict[str, Any]] = [
 
 @pytest.mark.promise("O05")
 @pytest.mark.parametrize("carrier", HOSTILE)
-def test_a_carrier_that_is_none_harms_nothing(carrier: dict[str, str], harness: Harness, traced: Traced) -> None:
+def test_an_invalid_trace_carrier_is_harmless(carrier: dict[str, str], harness: Harness, traced: Traced) -> None:
     store, runtime = harness.acme, traced.runtime({"bot": lambda _run: None})
     add_subscription(store, subscription("s"))
     append_events(store, runtime, [replace(new_event("e"), trace=carrier), new_event("next")])
@@ -367,7 +367,7 @@ def test_a_carrier_that_is_none_harms_nothing(carrier: dict[str, str], harness: 
 @pytest.mark.parametrize(
     "stored", [{"traceparent": 5}, {"traceparent": ["00"]}, {"traceparent": None}, "text", 7, None]
 )
-def test_a_row_whose_stored_context_was_forged_runs_all_the_same(
+def test_an_effect_whose_stored_context_was_forged_runs_all_the_same(
     stored: object, harness: Harness, traced: Traced
 ) -> None:
     store, runtime = harness.acme, traced.runtime({"bot": lambda _run: None})
@@ -450,7 +450,7 @@ def test_tracing_that_raises_harms_nothing(broken: type, fails: bool, harness: H
 
 
 @pytest.mark.promise("O05")
-def test_without_a_provider_the_context_of_whoever_appends_is_handed_on(harness: Harness) -> None:
+def test_without_a_provider_the_appenders_context_is_propagated(harness: Harness) -> None:
     """An application that has the API alone, behind a proxy that traces."""
     store = harness.acme
     runtime = replace(harness.runtime(), spans=OtelSpans(trace.NoOpTracerProvider))
@@ -463,7 +463,7 @@ def test_without_a_provider_the_context_of_whoever_appends_is_handed_on(harness:
     assert without.trace == {}
 
 
-def test_what_was_current_before_a_block_is_current_after_it(harness: Harness, traced: Traced) -> None:
+def test_the_previous_trace_context_is_restored_after_a_block(harness: Harness, traced: Traced) -> None:
     def bot(_run: Run) -> None:
         raise ValueError("no")
 

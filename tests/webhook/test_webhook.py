@@ -170,7 +170,7 @@ def played(harness: Harness, effect_id: str) -> Document:
 
 @pytest.mark.promise("E37")
 @pytest.mark.parametrize("name", ["shop", "turning"])
-def test_a_receiver_that_verifies_by_the_rules_gets_the_event_and_the_status_is_kept(
+def test_a_receiver_that_verifies_the_signature_gets_the_event_and_the_status_is_kept(
     harness: Harness, receiver: Receiver, name: str
 ) -> None:
     row = played(harness, owed(harness, url=receiver.url, secret=name))
@@ -228,7 +228,7 @@ def test_a_retry_after_is_waited_for_and_no_longer(harness: Harness, receiver: R
 
 @pytest.mark.promise("E33")
 @pytest.mark.parametrize("status", [301, 307, 400, 404, 410])
-def test_what_a_receiver_refuses_for_good_parks_at_once_and_no_redirect_is_followed(
+def test_a_permanent_refusal_is_dead_lettered_at_once_and_no_redirect_is_followed(
     harness: Harness, receiver: Receiver, status: int
 ) -> None:
     receiver.body = b"  <p>\n gone\x07</p>"
@@ -242,7 +242,7 @@ def test_what_a_receiver_refuses_for_good_parks_at_once_and_no_redirect_is_follo
 
 
 @pytest.mark.promise("E33")
-def test_a_receiver_that_is_away_costs_the_budget_of_attempts(harness: Harness) -> None:
+def test_a_receiver_that_is_unreachable_costs_the_budget_of_attempts(harness: Harness) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unused.getsockname()[1]}/"
@@ -271,7 +271,7 @@ def test_a_receiver_that_is_away_costs_the_budget_of_attempts(harness: Harness) 
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_rule_that_cannot_work_or_an_address_that_is_not_public_parks_at_once(
+def test_a_subscription_that_cannot_work_or_an_address_that_is_not_public_is_dead_lettered_at_once(
     twin: Harness, wrong: dict[str, Any], said: str
 ) -> None:
     attempts, real_connect = [], socket.socket.connect
@@ -297,7 +297,7 @@ def test_a_rule_that_cannot_work_or_an_address_that_is_not_public_parks_at_once(
     [{}, {"url": "u"}, {"secret": "s"}, {"url": "u", "secret": "s", "retries": 3}],
     ids=" ".join,
 )
-def test_a_rule_with_other_vars_than_url_and_secret_is_refused_where_it_is_made(vars_: dict[str, Any]) -> None:
+def test_a_subscription_with_other_vars_than_url_and_secret_is_refused_where_it_is_made(vars_: dict[str, Any]) -> None:
     outbox = Outbox.local()
     with pytest.raises(InvalidInputError, match="bot 'webhook' takes"):
         outbox.subscribe("acme", "tell", "webhook", vars=vars_)
@@ -309,7 +309,7 @@ def test_a_rule_with_other_vars_than_url_and_secret_is_refused_where_it_is_made(
 
 
 @pytest.mark.promise("O07")
-def test_no_secret_and_no_token_of_an_address_is_in_a_row_a_run_or_a_log(
+def test_no_secret_and_no_token_of_an_address_is_in_an_effect_a_run_or_a_log(
     harness: Harness, receiver: Receiver, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -418,7 +418,7 @@ def never_reading(server: Scripted, connection: socket.socket) -> None:
 @pytest.mark.long
 @pytest.mark.promise("E32")
 @pytest.mark.parametrize("act", [silent, dripping_headers, never_reading], ids=lambda act: act.__name__)
-def test_a_server_that_dawdles_in_any_way_is_left_at_the_deadline(scripted: Any, act: Any) -> None:
+def test_a_slow_server_is_abandoned_at_the_deadline(scripted: Any, act: Any) -> None:
     server = scripted(act)
     started = time.monotonic()
     with awake() as seconds:
@@ -461,7 +461,7 @@ def test_a_body_without_end_is_read_to_its_bound_and_a_success_s_body_not_at_all
     ],
     ids=["nothing", "no HTTP", "cut short", "no status", "too many headers"],
 )
-def test_what_is_no_http_is_a_failed_try(scripted: Any, sent: bytes) -> None:
+def test_a_response_that_is_not_http_is_a_failed_attempt(scripted: Any, sent: bytes) -> None:
     def act(_: Scripted, connection: socket.socket) -> None:
         read_request(connection)
         connection.sendall(sent)
@@ -495,7 +495,7 @@ def resolving(monkeypatch: pytest.MonkeyPatch, *answers: list[str]) -> list[str]
     return asked
 
 
-def test_a_name_that_moves_after_its_check_is_reached_where_it_was_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_whose_dns_changes_is_reached_at_the_checked_address(monkeypatch: pytest.MonkeyPatch) -> None:
     """DNS rebinding: the second answer would lead to an address that is not permitted."""
     outside = Receiver(address="127.0.0.2")
     inside = Receiver(address="127.0.0.1", port=outside.port)
@@ -513,7 +513,7 @@ def test_a_name_that_moves_after_its_check_is_reached_where_it_was_checked(monke
         inside.stop()
 
 
-def test_of_a_name_s_addresses_the_refused_are_left_out_and_the_dead_passed_over(
+def test_forbidden_and_unreachable_addresses_of_a_host_are_skipped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     outside = Receiver(address="127.0.0.2")
@@ -554,7 +554,7 @@ def certified(tmp_path: Path) -> tuple[Path, Path]:
     return certificate, key
 
 
-def test_tls_verifies_the_name_though_the_connection_goes_to_a_number(
+def test_tls_verifies_the_name_though_the_connection_goes_to_an_ip_address(
     monkeypatch: pytest.MonkeyPatch,
     certified: tuple[Path, Path],
     scripted: Any,

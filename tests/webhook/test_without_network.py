@@ -82,17 +82,17 @@ class TestVerdict:
         raise_for_status(answer(status), NOW)
 
     @pytest.mark.parametrize("status", [300, 301, 302, 304, 307, 308])
-    def test_a_redirect_parks_and_says_so(self, status: int) -> None:
+    def test_a_redirect_is_dead_lettered_and_says_so(self, status: int) -> None:
         with pytest.raises(DefinitiveError, match="redirects are not followed"):
             raise_for_status(answer(status, location="http://127.0.0.1/"), NOW)
 
     @pytest.mark.parametrize("status", [400, 401, 403, 404, 405, 409, 410, 413, 422, 451])
-    def test_another_4xx_parks(self, status: int) -> None:
+    def test_another_4xx_is_dead_lettered(self, status: int) -> None:
         with pytest.raises(DefinitiveError, match=f"https://shop.example answered {status}: gone"):
             raise_for_status(answer(status, "gone", retry_after="5"), NOW)
 
     @pytest.mark.parametrize("status", [408, 425, 429, 500, 501, 502, 503, 504, 599, 999])
-    def test_not_now_and_the_server_s_own_fault_are_a_failed_try(self, status: int) -> None:
+    def test_temporary_refusals_and_server_errors_are_failed_attempts(self, status: int) -> None:
         with pytest.raises(NotDeliveredError) as said:
             raise_for_status(answer(status), NOW)
         assert not isinstance(said.value, DefinitiveError)
@@ -127,7 +127,7 @@ class TestVerdict:
     ) -> None:
         assert retry_after({"retry-after": text}, NOW) == delay
 
-    def test_a_date_is_held_against_the_answer_s_own_clock(self) -> None:
+    def test_a_retry_after_date_is_compared_with_the_responses_date(self) -> None:
         theirs = NOW - timedelta(hours=5)
         headers = {
             "retry-after": format_datetime(theirs + timedelta(minutes=3), usegmt=True),
@@ -217,7 +217,7 @@ class TestAddresses:
         with pytest.raises(OutboxError):
             addresses_of(target.host, target.port, target.allowed)
 
-    def test_a_name_that_does_not_resolve_is_a_failed_try(self) -> None:
+    def test_a_name_that_does_not_resolve_is_a_failed_attempt(self) -> None:
         with pytest.raises(NotDeliveredError, match="does not resolve"):
             addresses_of("no-such-host.invalid", 443, Allowed.of([]))
         with pytest.raises(NotDeliveredError, match="does not resolve"):
@@ -242,7 +242,7 @@ class TestTarget:
             "//x",
         ],
     )
-    def test_what_is_no_address_is_refused_without_being_repeated(self, url: str) -> None:
+    def test_an_invalid_url_is_refused_without_being_quoted(self, url: str) -> None:
         with pytest.raises(DefinitiveError) as refused:
             Target.of(url + ("?token=SECRET" if url else ""), [])
         assert "SECRET" not in str(refused.value)
@@ -313,7 +313,9 @@ class TestSettings:
 
     @pytest.mark.promise("O06")
     @pytest.mark.parametrize("value", ["http://hooks.internal", "10.0.0.0/99", "a b", "300.1.1.1", "x,*.internal"])
-    def test_what_is_neither_host_nor_network_is_refused(self, monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+    def test_an_allowlist_entry_that_is_neither_host_nor_network_is_refused(
+        self, monkeypatch: pytest.MonkeyPatch, value: str
+    ) -> None:
         monkeypatch.setenv("OUTBOX_WEBHOOK_ALLOW_PRIVATE", value)
         with pytest.raises(ConfigurationError, match=r"OUTBOX_WEBHOOK_ALLOW_PRIVATE: .* is not a host or network"):
             load_settings()

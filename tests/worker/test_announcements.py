@@ -195,7 +195,7 @@ def test_a_pool_of_ordinary_tasks_leaves_work_to_a_free_worker_that_takes_it(mon
     assert worker.claimed() == claimed
 
 
-def test_a_full_worker_tells_the_others_a_few_times_and_then_leaves_it_to_their_polls(mongo_harness, monkeypatch):
+def test_a_full_worker_notifies_the_others_a_few_times_and_then_leaves_it_to_their_polls(mongo_harness, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: elapsed_s)
     monkeypatch.setattr("outbox_core.stores.mongo.announcing._OVERFLOW_WRITE_S", 10)
     mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")]))

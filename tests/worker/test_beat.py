@@ -82,13 +82,13 @@ def test_however_often_a_tick_is_due_one_of_each_kind_waits(broker: Broker) -> N
     assert one.tick(*"ab" * 60) == 2
 
 
-def test_a_kind_that_comes_late_finds_its_place_whatever_waits(broker: Broker) -> None:
+def test_a_tick_of_another_kind_is_sent_whatever_is_already_queued(broker: Broker) -> None:
     one = broker.beat()
     assert one.tick(*"aaaa") == 1
     assert one.tick(*"bbbb") == 1
 
 
-def test_beats_add_one_of_each_kind_each_at_most_and_those_that_are_started_meanwhile_none(broker: Broker) -> None:
+def test_each_beat_queues_at_most_one_tick_of_each_kind_and_newly_started_beats_none(broker: Broker) -> None:
     first, second = broker.beat(), broker.beat()
     assert first.tick("a") == 1
     broker.take()
@@ -112,14 +112,14 @@ def test_a_flood_holds_ticks_back_until_it_has_been_read_and_a_broker_that_is_em
     assert one.tick("a", "b") == 2
 
 
-def test_what_waits_in_one_queue_holds_nothing_of_another_back_nor_what_names_none(broker: Broker) -> None:
+def test_a_backlog_holds_back_only_the_ticks_of_its_own_queue(broker: Broker) -> None:
     one = broker.beat()
     assert one.tick("a", "b") == 2
     assert one.tick("elsewhere", "elsewhere", queue=OTHER) == 1
     assert one.tick("anywhere", "anywhere", queue=OTHER) == 2
 
 
-def test_where_a_queue_cannot_be_looked_into_beat_sends_as_it_did_and_says_so(
+def test_beat_sends_as_usual_and_logs_it_if_a_queue_cannot_be_inspected(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def away(_producer: object, _queue: str) -> int:

@@ -77,7 +77,7 @@ def test_an_effect_that_kills_its_workers_uses_attempts_in_the_end(harness):
     assert attempts == [0, 0, 0, 0, 0, 1, 2]
 
 
-def test_another_workers_setting_spares_nothing(harness):
+def test_another_workers_setting_does_not_save_an_attempt(harness):
     cutoff_of(Worker(harness, "me"), [])
     job = start(Worker(harness, "other"), queue="#limit:bot")
     harness.advance(2 * LEASE)

@@ -63,7 +63,7 @@ def test_a_drain_that_must_end_as_more_is_appended_hints_for_it(harness: Harness
 
 
 @pytest.mark.promise("E13")
-def test_a_drain_that_lost_at_a_cursor_which_has_not_moved_clears_no_flag(harness: Harness) -> None:
+def test_a_drain_that_loses_the_race_for_an_unmoved_cursor_keeps_the_undrained_flag(harness: Harness) -> None:
     """A peer that waited before a hole has only noted a mark: nobody else moves the cursor."""
     store, runtime = harness.acme, harness.runtime()
     append(store, runtime, "a")
@@ -112,7 +112,7 @@ def test_a_drain_that_must_end_sends_a_hint_for_the_rest(harness: Harness) -> No
 
 
 @pytest.mark.promise("E03")
-def test_a_drain_that_got_no_further_than_a_hole_leaves_it_to_the_tick(harness: Harness) -> None:
+def test_a_drain_that_got_no_further_than_a_gap_leaves_it_to_the_tick(harness: Harness) -> None:
     """A hint would bring the next one at once, for as long as the grace."""
     store, runtime = harness.acme, harness.runtime()
     store.log.allocate(1)
@@ -154,7 +154,7 @@ def test_a_tick_that_another_beat_has_just_done_offers_nothing(harness: Harness)
 
 
 @pytest.mark.promise("E01", "E07")
-def test_a_rule_that_was_answered_for_before_an_event_was_appended_sees_it(harness: Harness) -> None:
+def test_a_subscription_created_before_an_append_matches_it_during_a_drain(harness: Harness) -> None:
     """Both come while a drain is between its cursor and the log."""
     store, runtime = harness.acme, harness.runtime()
     append(store, runtime, "a")

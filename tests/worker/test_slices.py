@@ -75,7 +75,7 @@ def raising(error: Exception | type[Exception]) -> Callable[..., Any]:
 
 
 @pytest.mark.promise("E35")
-def test_what_a_bot_returns_is_kept_and_its_row_says_delivered(harness: Harness) -> None:
+def test_what_a_bot_returns_is_kept_and_its_effect_says_delivered(harness: Harness) -> None:
     def bot(run: Run, greeting: str, event: Mapping[str, Any]) -> object:
         return [greeting, event["type"], event["data"], run.attempt, run.tenant]
 
@@ -102,7 +102,7 @@ def test_a_result_that_is_too_large_is_dropped_and_one_that_is_no_json_is_descri
 
 @pytest.mark.promise("E33")
 @pytest.mark.scenario(11)
-def test_a_row_that_fails_is_tried_once_a_backoff_by_all_workers_together_and_parks_after_five(
+def test_an_effect_that_fails_is_tried_once_a_backoff_by_all_workers_together_and_is_dead_lettered_after_five(
     harness: Harness,
 ) -> None:
     """Twelve workers sweep; one attempt per backoff in the whole cluster (CAP 1797)."""
@@ -128,7 +128,7 @@ def test_a_row_that_fails_is_tried_once_a_backoff_by_all_workers_together_and_pa
 
 
 @pytest.mark.promise("E33")
-def test_an_error_text_is_cut_and_a_definitive_error_parks_at_once(harness: Harness) -> None:
+def test_an_error_text_is_cut_and_a_definitive_error_is_dead_lettered_at_once(harness: Harness) -> None:
     (effect_id,) = owed(harness, "a")
     run_whole(harness.acme, harness.runtime({"bot": raising(DefinitiveError("x" * 10_000))}))
     row = harness.row(effect_id)
@@ -138,7 +138,7 @@ def test_an_error_text_is_cut_and_a_definitive_error_parks_at_once(harness: Harn
 
 @pytest.mark.promise("E33")
 @pytest.mark.scenario(13)
-def test_a_target_that_is_down_for_an_hour_parks_nothing_where_the_bot_says_later(harness: Harness) -> None:
+def test_an_hour_of_retry_later_creates_no_dead_letter(harness: Harness) -> None:
     """(open-bank-oss PR 4163)"""
     down, runs = [True], Counter[str]()
 
@@ -159,7 +159,7 @@ def test_a_target_that_is_down_for_an_hour_parks_nothing_where_the_bot_says_late
 
 
 @pytest.mark.promise("E33")
-def test_a_bot_that_says_later_for_more_than_a_day_fails(harness: Harness) -> None:
+def test_a_bot_that_raises_retry_later_for_more_than_a_day_fails(harness: Harness) -> None:
     (effect_id,) = owed(harness, "a")
     runtime = harness.runtime({"bot": raising(RetryLater(timedelta(hours=30)))})
     run_whole(harness.acme, runtime)
@@ -181,7 +181,7 @@ def test_a_bot_that_says_later_for_more_than_a_day_fails(harness: Harness) -> No
         ("edit", "subscription_no_longer_matches"),
     ],
 )
-def test_a_rule_that_was_removed_disabled_or_edited_drops_what_is_queued_with_its_reason(
+def test_a_subscription_that_was_removed_disabled_or_edited_drops_what_is_queued_with_its_reason(
     harness: Harness, change: str, outcome: str
 ) -> None:
     """A subscription is deleted with rows queued (svix 1511)."""
@@ -201,7 +201,7 @@ def test_a_rule_that_was_removed_disabled_or_edited_drops_what_is_queued_with_it
 
 @pytest.mark.promise("E34")
 @pytest.mark.parametrize("call", ["subscriptions.get", "log.get", "effects.finished_runs"])
-def test_a_read_that_fails_before_the_run_gives_the_rows_back_at_no_cost(harness: Harness, call: str) -> None:
+def test_a_read_that_fails_before_the_run_gives_the_effects_back_at_no_cost(harness: Harness, call: str) -> None:
     (effect_id,) = owed(harness, "a")
     # A row that was claimed before: of a first claim nobody asks for a finished run.
     harness.acme.effects.release(claim(harness.acme, 1, LEASE), [effect_id])
@@ -216,7 +216,7 @@ def test_a_read_that_fails_before_the_run_gives_the_rows_back_at_no_cost(harness
 
 
 @pytest.mark.promise("E34")
-def test_a_rule_that_cannot_be_read_retries_and_drops_nothing(harness: Harness) -> None:
+def test_a_subscription_that_cannot_be_read_retries_and_drops_nothing(harness: Harness) -> None:
     (effect_id,) = owed(harness, "a")
     harness.change("trigger_subscriptions", join_key(ACME, "s"), vars=17)
     run_whole(harness.acme, harness.runtime({"bot": raising(AssertionError)}))
@@ -226,7 +226,7 @@ def test_a_rule_that_cannot_be_read_retries_and_drops_nothing(harness: Harness) 
 
 
 @pytest.mark.promise("E21", "O08")
-def test_a_row_without_a_kind_is_a_launch_and_unknown_fields_survive_every_write(harness: Harness) -> None:
+def test_an_effect_without_a_kind_is_a_launch_and_unknown_fields_survive_every_write(harness: Harness) -> None:
     runs: Counter[str] = Counter()
     (effect_id,) = owed(harness, "a")
     row = harness.row(effect_id)
@@ -241,7 +241,7 @@ def test_a_row_without_a_kind_is_a_launch_and_unknown_fields_survive_every_write
 
 
 @pytest.mark.promise("E24")
-def test_a_row_under_another_tenants_key_is_refused_and_recorded(harness: Harness) -> None:
+def test_an_effect_under_another_tenants_key_is_refused_and_recorded(harness: Harness) -> None:
     runs: Counter[str] = Counter()
     add_subscription(harness.other, subscription("s", tenant=OTHER))
     (effect_id,) = owed(harness, "a")
@@ -254,7 +254,7 @@ def test_a_row_under_another_tenants_key_is_refused_and_recorded(harness: Harnes
 
 
 @pytest.mark.promise("E24")
-def test_another_tenants_rule_of_the_same_id_runs_nothing(harness: Harness) -> None:
+def test_another_tenants_subscription_of_the_same_id_runs_nothing(harness: Harness) -> None:
     (effect_id,) = owed(harness, "a")
     harness.acme.subscriptions.remove("s")
     add_subscription(harness.other, subscription("s", tenant=OTHER))
@@ -275,7 +275,7 @@ def test_a_bot_or_kind_that_this_worker_does_not_know_is_passed_over_at_no_cost(
 
 
 @pytest.mark.promise("E27")
-def test_a_row_whose_lease_is_over_before_its_turn_is_not_run(harness: Harness) -> None:
+def test_an_effect_whose_lease_is_over_before_its_turn_is_not_run(harness: Harness) -> None:
     """The first bot takes longer than the lease while no renewal gets through."""
     runs: Counter[str] = Counter()
 
@@ -315,7 +315,9 @@ def test_a_stale_workers_late_settle_changes_nothing_and_is_counted(harness: Har
 
 @pytest.mark.promise("E26")
 @pytest.mark.parametrize("times", [1, 3])
-def test_a_settle_whose_answer_was_lost_is_told_from_one_that_was_fenced_out(harness: Harness, times: int) -> None:
+def test_a_settle_whose_response_was_lost_is_distinguished_from_one_that_was_fenced_out(
+    harness: Harness, times: int
+) -> None:
     (effect_id,) = owed(harness, "a")
     faulty = FaultyStore(harness.store, transient_at("effects.settle_claims", When.AFTER, times))
     report = run_slice(faulty.tenant(ACME), harness.runtime({"bot": counting(Counter())}))
@@ -326,7 +328,7 @@ def test_a_settle_whose_answer_was_lost_is_told_from_one_that_was_fenced_out(har
 
 @pytest.mark.promise("E28", "E29")
 @pytest.mark.scenario(33)
-def test_a_bot_that_kills_its_process_parks_itself_and_costs_each_neighbour_one_attempt_in_all(
+def test_a_bot_that_kills_its_process_is_dead_lettered_and_costs_each_neighbour_one_attempt(
     harness: Harness,
 ) -> None:
     """(secator 1284)"""
@@ -357,7 +359,7 @@ def test_a_bot_that_kills_its_process_parks_itself_and_costs_each_neighbour_one_
 
 
 @pytest.mark.promise("E30")
-def test_neither_lease_over_nor_pending_rows_starve_under_a_steady_stream_of_the_others(harness: Harness) -> None:
+def test_neither_expired_nor_pending_effects_starve_under_a_steady_stream_of_the_others(harness: Harness) -> None:
     runs: Counter[str] = Counter()
     old = owed(harness, "o1", "o2", "o3")
     claim(harness.acme, 3, LEASE)
@@ -423,7 +425,7 @@ def test_a_first_claim_asks_for_no_finished_run_and_any_other_does(harness: Harn
 
 @pytest.mark.promise("E37", "E39")
 @pytest.mark.parametrize("lost", ["the row, for a drain", "the row, for a turn", "the row's count of claims"])
-def test_a_finished_run_is_recognised_although_its_row_does_not_tell_of_it(harness: Harness, lost: str) -> None:
+def test_a_finished_run_is_recognised_although_its_effect_does_not_record_it(harness: Harness, lost: str) -> None:
     """A week after it is done a row leaves, and where a cursor was lost the log is drained again: its run is there."""
     (effect_id,) = owed(harness, "a")
     runs: Counter[str] = Counter()
@@ -466,7 +468,7 @@ def test_write_conflicts_of_a_transactional_bot_spend_no_attempt(harness: Harnes
 
 
 @pytest.mark.promise("E37")
-def test_a_transactional_bot_that_raises_leaves_nothing_and_appends_what_it_said_only_when_done(
+def test_a_transactional_bots_writes_and_events_are_stored_only_if_it_succeeds(
     harness: Harness,
 ) -> None:
     runs: Counter[str] = Counter()
@@ -489,7 +491,7 @@ def test_a_transactional_bot_that_raises_leaves_nothing_and_appends_what_it_said
 
 @pytest.mark.promise("E37")
 @pytest.mark.scenario(50)
-def test_a_transactional_bot_that_lost_its_row_commits_nothing(mongo_harness: Harness) -> None:
+def test_a_transactional_bot_that_lost_its_effect_commits_nothing(mongo_harness: Harness) -> None:
     """Not on the twin: its transactions are serial, so nothing can take a row during one."""
     harness = mongo_harness
     runs: Counter[str] = Counter()
@@ -546,7 +548,7 @@ def test_an_error_whose_text_no_store_can_hold_costs_its_neighbours_nothing(harn
 
 @pytest.mark.promise("E40")
 @pytest.mark.scenario(12, 27)
-def test_a_full_batch_of_rows_that_always_fail_does_not_hide_a_fresh_one(harness: Harness) -> None:
+def test_a_full_batch_of_effects_that_always_fail_does_not_hide_a_fresh_one(harness: Harness) -> None:
     """(MassTransit PR 6216, river 1318)"""
 
     def then(run: Run) -> None:
@@ -562,7 +564,7 @@ def test_a_full_batch_of_rows_that_always_fail_does_not_hide_a_fresh_one(harness
 
 
 @pytest.mark.promise("E40")
-def test_a_due_retry_is_not_hidden_by_a_steady_stream_of_fresh_rows(harness: Harness) -> None:
+def test_a_due_retry_is_not_hidden_by_a_steady_stream_of_fresh_effects(harness: Harness) -> None:
     runs: Counter[str] = Counter()
 
     def then(run: Run) -> None:
@@ -587,7 +589,7 @@ def test_a_due_retry_is_not_hidden_by_a_steady_stream_of_fresh_rows(harness: Har
 
 @pytest.mark.promise("E41")
 @pytest.mark.scenario(28, 58)
-def test_a_shutdown_gives_unrun_rows_back_at_their_old_place_and_charges_nothing(harness: Harness) -> None:
+def test_a_shutdown_gives_unrun_effects_back_at_their_old_place_and_charges_nothing(harness: Harness) -> None:
     """SIGTERM while a batch is half done (solid_queue 568, pgqueuer 693)."""
     runs: Counter[str] = Counter()
     owed(harness, *(f"e{number}" for number in range(10)))
@@ -602,7 +604,7 @@ def test_a_shutdown_gives_unrun_rows_back_at_their_old_place_and_charges_nothing
 
 @pytest.mark.promise("E41")
 @pytest.mark.scenario(58)
-def test_a_slices_end_gives_back_what_one_long_bot_would_hold(harness: Harness) -> None:
+def test_the_end_of_a_slice_releases_the_effects_behind_a_long_bot(harness: Harness) -> None:
     """The heart releases the rest and settles what is done, while the bot still runs."""
     going, release = threading.Event(), threading.Event()
 
@@ -630,7 +632,7 @@ def test_a_slices_end_gives_back_what_one_long_bot_would_hold(harness: Harness) 
 @pytest.mark.long
 @pytest.mark.promise("E41")
 @pytest.mark.parametrize("when", list(When))
-def test_a_release_that_fails_is_sent_again_so_that_no_row_waits_for_its_lease(harness: Harness, when: When) -> None:
+def test_a_release_that_fails_is_sent_again_so_that_no_effect_waits_for_its_lease(harness: Harness, when: When) -> None:
     """A failover at a slice's end, or at a shutdown, would cost each row of the batch an attempt."""
     going, release, stop = threading.Event(), threading.Event(), threading.Event()
 
@@ -661,7 +663,7 @@ def test_a_release_that_fails_is_sent_again_so_that_no_row_waits_for_its_lease(h
     assert Counter((row["state"], row["attempts"]) for row in rows) == {("done", 0): 2, ("pending", 0): 3}
 
 
-def test_a_heart_renews_what_a_long_bot_has_in_hand(harness: Harness) -> None:
+def test_the_heartbeat_renews_leases_while_a_long_bot_runs(harness: Harness) -> None:
     going, release = threading.Event(), threading.Event()
 
     def then(_: Run) -> None:
@@ -690,7 +692,7 @@ def test_a_heart_renews_what_a_long_bot_has_in_hand(harness: Harness) -> None:
 @pytest.mark.promise("E45")
 @pytest.mark.scenario(14)
 @pytest.mark.parametrize("broken", [{"not_before": None}, {"not_before": "soon"}, {"seq": "one"}, {"attributes": 5}])
-def test_a_row_that_is_malformed_parks_with_its_error_and_its_batch_goes_on(
+def test_an_effect_that_is_malformed_is_dead_lettered_with_its_error_and_its_batch_goes_on(
     harness: Harness, broken: dict[str, Any]
 ) -> None:
     """(CAP, its Mongo store)"""
@@ -704,7 +706,7 @@ def test_a_row_that_is_malformed_parks_with_its_error_and_its_batch_goes_on(
     assert all(harness.row(effect_id)["state"] == "done" for effect_id in good)
 
 
-def test_a_slice_that_ends_with_rows_due_sends_a_hint(harness: Harness) -> None:
+def test_a_slice_that_ends_with_effects_due_sends_a_hint(harness: Harness) -> None:
     owed(harness, *(f"e{number}" for number in range(5)))
     runs: Counter[str] = Counter()
     first = harness.runtime({"bot": counting(runs)}, stopping=lambda: sum(runs.values()) >= 2)
@@ -717,7 +719,7 @@ def test_a_slice_that_ends_with_rows_due_sends_a_hint(harness: Harness) -> None:
     assert (again.settled, again.more) == (3, False)
 
 
-def test_an_event_missing_from_the_log_parks_its_row(harness: Harness) -> None:
+def test_an_effect_whose_event_is_missing_is_dead_lettered(harness: Harness) -> None:
     (effect_id,) = owed(harness, "a")
     harness.change("trigger_effects", effect_id, event_id="b", _id=effect_id)
     append_raw(harness.acme, "z")
@@ -726,7 +728,7 @@ def test_an_event_missing_from_the_log_parks_its_row(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E26", "E37")
-def test_a_transactional_bot_whose_row_is_another_claims_already_is_not_run_and_its_worker_is_told(
+def test_a_transactional_bot_whose_claim_is_lost_does_not_run_and_the_loss_is_reported(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     runs: Counter[str] = Counter()
@@ -784,7 +786,7 @@ def test_a_launch_whose_commit_is_unclear_is_neither_a_failure_nor_lost_to_anoth
 
 @pytest.mark.promise("E37")
 @pytest.mark.parametrize("error", [ClaimLostError, ContentionError, TransientError])
-def test_a_number_that_an_undone_launch_had_taken_is_filled_at_once(harness: Harness, error: type[Exception]) -> None:
+def test_a_number_that_an_aborted_launch_had_taken_is_filled_at_once(harness: Harness, error: type[Exception]) -> None:
     """Else the tenant's drain would wait a grace for it."""
 
     def then(run: Run) -> None:
@@ -801,7 +803,7 @@ def test_a_number_that_an_undone_launch_had_taken_is_filled_at_once(harness: Har
 
 
 @pytest.mark.promise("E45")
-def test_a_slice_goes_on_after_a_claim_that_could_only_park(harness: Harness) -> None:
+def test_a_slice_continues_after_a_claim_that_only_produced_dead_letters(harness: Harness) -> None:
     """More broken rows than a claim looks for must not wait for as many sweeps."""
     for effect_id in materialize(harness.acme, harness.limits.claim_batch + 1, now=harness.now()):
         harness.change("trigger_effects", effect_id, not_before="soon")

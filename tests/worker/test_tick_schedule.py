@@ -76,7 +76,7 @@ def test_the_deployments_intervals_take_the_place_of_the_defaults() -> None:
 
 
 @pytest.mark.promise("C08")
-def test_the_configuration_is_the_one_that_survived() -> None:
+def test_the_ready_made_app_has_the_expected_celery_settings() -> None:
     assert of_a_fresh_process(TABLE)["conf"] == {
         "accept_content": ["json"],
         "task_acks_late": False,
@@ -113,7 +113,7 @@ print(json.dumps(request.hard_limit_s))
 
 
 @pytest.mark.promise("E32")
-def test_a_bots_process_is_killed_only_after_its_time_limit_and_the_grace() -> None:
+def test_a_bots_process_is_killed_only_after_its_time_limit_and_the_grace_period() -> None:
     assert of_a_fresh_process(HARD_LIMIT) == 7 * 60 + 30
 
 

@@ -50,7 +50,7 @@ def abandoned_channel(url: str, transport_class: type) -> Any:
 @pytest.mark.promise("C03")
 @pytest.mark.scenario(36)
 @pytest.mark.parametrize("channel_of", [closed_channel, abandoned_channel])
-def test_upstream_still_takes_a_closed_connection_for_a_fault_of_the_program(
+def test_kombu_still_treats_a_closed_connection_as_a_programming_error(
     channel_of: Callable[[str, type], Any], redis_server: EmbeddedRedis
 ) -> None:
     """Where this fails, kombu has mended it: tasks/transport.py can go."""

@@ -26,7 +26,7 @@ def record(store: TenantStore, change: LifecycleChange, by: str = "ann", why: st
 
 
 @pytest.mark.promise("L01")
-def test_a_change_has_one_row_with_who_made_it_and_ids_and_counts(harness: Harness) -> None:
+def test_a_change_has_one_audit_record_with_who_made_it_and_ids_and_counts(harness: Harness) -> None:
     event = record(harness.acme, deletion(1))
     (row,) = harness.acme.audit.rows()
     assert (row.tenant_id, row.code, row.subject, row.by, row.why) == ("acme", CARD_DELETED, "c1", "ann", "done")
@@ -35,7 +35,7 @@ def test_a_change_has_one_row_with_who_made_it_and_ids_and_counts(harness: Harne
 
 
 @pytest.mark.promise("L01")
-def test_a_row_is_undone_with_its_transaction(harness: Harness) -> None:
+def test_an_audit_record_is_rolled_back_with_its_transaction(harness: Harness) -> None:
     with harness.acme.transactions.begin() as transaction:
         event = harness.acme.stream.append(deletion(1), transaction)
         harness.acme.audit.record(event, "ann", "", transaction)
@@ -44,7 +44,7 @@ def test_a_row_is_undone_with_its_transaction(harness: Harness) -> None:
 
 
 @pytest.mark.promise("L02")
-def test_a_second_row_of_one_event_is_refused_and_undoes_its_transaction(harness: Harness) -> None:
+def test_a_second_audit_record_of_one_event_is_refused_and_aborts_its_transaction(harness: Harness) -> None:
     event = record(harness.acme, deletion(1))
     store = harness.acme
     with store.transactions.begin() as transaction:
@@ -55,7 +55,7 @@ def test_a_second_row_of_one_event_is_refused_and_undoes_its_transaction(harness
     assert store.stream.head() == 1
 
 
-def test_rows_come_newest_first_by_code_and_by_subject(harness: Harness) -> None:
+def test_audit_records_come_newest_first_by_code_and_by_subject(harness: Harness) -> None:
     for number in (1, 2, 3):
         record(harness.acme, deletion(number))
         harness.advance(timedelta(seconds=1))
@@ -69,7 +69,7 @@ def test_rows_come_newest_first_by_code_and_by_subject(harness: Harness) -> None
     assert list(harness.other.audit.rows()) == []
 
 
-def test_subjects_are_those_that_have_a_row_of_one_of_the_codes(harness: Harness) -> None:
+def test_subjects_are_listed_by_the_codes_of_their_audit_records(harness: Harness) -> None:
     event = record(harness.acme, deletion(1))
     audit, subject = harness.acme.audit, event.task_id
     assert audit.subjects([CARD_RESTORED, CARD_DELETED], [subject, "none"]) == {subject}

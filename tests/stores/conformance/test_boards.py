@@ -46,7 +46,7 @@ def test_a_board_that_does_not_exist_is_not_found(harness: Harness) -> None:
         harness.acme.boards.get("nowhere", transaction)
 
 
-def test_a_write_over_a_version_that_is_not_stored_any_more_is_contention_and_undone(harness: Harness) -> None:
+def test_a_write_over_a_stale_version_conflicts_and_is_rolled_back(harness: Harness) -> None:
     first = _put(harness.acme, _board())
     _put(harness.acme, replace(first, columns=("theirs",)))
     for stale in (first, _board()):
@@ -76,7 +76,7 @@ def test_a_transaction_that_read_a_board_before_another_write_of_it_cannot_write
             harness.acme.boards.put(stored, transaction)
 
 
-def test_what_is_not_committed_is_seen_inside_alone_and_gone_after(harness: Harness) -> None:
+def test_an_uncommitted_board_is_visible_only_inside_its_transaction(harness: Harness) -> None:
     stored = _put(harness.acme, _board())
     with harness.acme.transactions.begin() as transaction:
         harness.acme.boards.put(replace(stored, binding=MIRROR), transaction)

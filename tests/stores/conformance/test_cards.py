@@ -53,7 +53,7 @@ def test_a_card_that_does_not_exist_is_not_found(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E11")
-def test_a_card_stands_while_it_is_not_deleted(harness: Harness) -> None:
+def test_standing_returns_only_cards_that_exist_and_are_not_deleted(harness: Harness) -> None:
     _put(harness.acme, _card("there"))
     _put(harness.acme, _card("deleted", deleted_at=harness.now()))
     assert harness.acme.cards.standing(["there", "deleted", "never"]) == {"there"}
@@ -61,7 +61,7 @@ def test_a_card_stands_while_it_is_not_deleted(harness: Harness) -> None:
     assert harness.acme.cards.get("deleted").gone
 
 
-def test_a_write_over_a_version_that_is_not_stored_any_more_is_contention_and_undone(harness: Harness) -> None:
+def test_a_write_over_a_stale_version_conflicts_and_is_rolled_back(harness: Harness) -> None:
     first = _put(harness.acme, _card())
     _put(harness.acme, replace(first, title="theirs"))
     for stale in (first, _card()):
@@ -118,7 +118,7 @@ def test_a_cards_field_of_a_later_version_survives_a_write(harness: Harness) -> 
     assert (document["title"], document["of_a_later_version"]) == ("new", "x")
 
 
-def test_a_columns_cards_are_those_that_stand_in_it_archived_ones_included_and_deleted_ones_not(
+def test_a_column_includes_archived_cards_and_excludes_deleted_ones(
     harness: Harness,
 ) -> None:
     now = harness.now()
@@ -165,7 +165,7 @@ def test_a_boards_cards_are_listed_by_id_page_by_page_without_what_is_gone_or_ar
 
 
 @pytest.mark.promise("L18")
-def test_deletions_are_told_of_those_that_are_deleted_outside_and_inside_a_transaction(harness: Harness) -> None:
+def test_deleted_cards_are_reported_outside_and_inside_a_transaction(harness: Harness) -> None:
     store, now = harness.acme, harness.now()
     deleted = _put(store, _card("deleted", deleted_at=now))
     _put(store, _card("there"))

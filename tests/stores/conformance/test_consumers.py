@@ -45,7 +45,7 @@ def test_a_registration_is_stored_once_and_audited(harness: Harness) -> None:
 
 
 @pytest.mark.promise("L05")
-def test_of_processes_that_register_one_consumer_at_once_one_does(harness: Harness) -> None:
+def test_only_one_of_several_concurrent_registrations_succeeds(harness: Harness) -> None:
     with ThreadPoolExecutor(4) as pool:
         rows = list(pool.map(lambda _: register(harness.other_process().tenant("acme")), range(8)))
     assert set(rows) == {row(harness.acme)}
@@ -67,7 +67,7 @@ def test_a_retired_consumer_that_is_registered_again_has_no_cursor_and_must_reco
 
 
 @pytest.mark.promise("L12")
-def test_a_look_tells_the_row_the_head_and_the_servers_time(harness: Harness) -> None:
+def test_a_snapshot_has_the_consumer_the_head_and_the_server_time(harness: Harness) -> None:
     tell_many(harness.acme, 3)
     nobody = harness.acme.consumers.look("cache")
     assert (nobody.consumer, nobody.head, nobody.replays) == (None, 3, False)
@@ -113,7 +113,7 @@ def test_a_lease_of_the_same_owner_is_taken_anew_and_the_older_one_is_void(harne
     assert harness.acme.consumers.acknowledge(second, read=0, sequence=1) is True
 
 
-def test_a_lease_that_lies_further_ahead_than_any_can_counts_as_over(harness: Harness) -> None:
+def test_an_impossibly_long_lease_counts_as_expired(harness: Harness) -> None:
     register(harness.acme)
     lease(harness.acme, owner="one")
     harness.step_server_clock_back(timedelta(seconds=5))
@@ -122,7 +122,7 @@ def test_a_lease_that_lies_further_ahead_than_any_can_counts_as_over(harness: Ha
     assert harness.acme.consumers.lease("cache", "two", LEASE) is not None
 
 
-def test_what_is_unknown_retired_or_paused_has_no_lease(harness: Harness) -> None:
+def test_an_unknown_retired_or_paused_consumer_gets_no_lease(harness: Harness) -> None:
     consumers = harness.acme.consumers
     assert consumers.lease("cache", "one", LEASE) is None
     register(harness.acme)
@@ -201,7 +201,7 @@ ENDINGS = {
 
 @pytest.mark.promise("L07", "L14")
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_what_comes_late_of_a_lease_changes_nothing(harness: Harness, ending: str) -> None:
+def test_writes_under_a_lost_lease_change_nothing(harness: Harness, ending: str) -> None:
     store = harness.acme
     tell_many(store, 3)
     late = begun(store)
@@ -215,7 +215,7 @@ def test_what_comes_late_of_a_lease_changes_nothing(harness: Harness, ending: st
 
 @pytest.mark.promise("L07")
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_an_observers_transaction_is_undone_where_the_lease_is_lost(harness: Harness, ending: str) -> None:
+def test_an_observers_transaction_is_rolled_back_where_the_lease_is_lost(harness: Harness, ending: str) -> None:
     store = harness.acme
     tell_many(store, 2)
     late = begun(store)
@@ -267,7 +267,7 @@ def test_a_consumer_begins_before_the_first_event_once(harness: Harness) -> None
 
 
 @pytest.mark.promise("L06", "L09")
-def test_an_acknowledgement_forgets_the_failed_tries(harness: Harness) -> None:
+def test_an_acknowledgement_forgets_the_failed_attempts(harness: Harness) -> None:
     taken, consumers = begun(harness.acme), harness.acme.consumers
     assert consumers.fail(taken, event_id="e1", attempts=3, delay=timedelta(minutes=5), failure_class="KeyError")
     failing = row(harness.acme).failing
@@ -288,7 +288,7 @@ def test_superseded_events_are_audited_in_one_row_with_the_acknowledgement(harne
 
 
 @pytest.mark.promise("L06", "L18")
-def test_an_acknowledgement_inside_the_observers_transaction_is_undone_with_it(harness: Harness) -> None:
+def test_an_acknowledgement_inside_the_observers_transaction_is_rolled_back_with_it(harness: Harness) -> None:
     taken, store = begun(harness.acme), harness.acme
     with store.transactions.begin() as transaction:
         store.consumers.acknowledge_in(transaction, taken, read=0, sequence=2, superseded=["e1"])
@@ -320,7 +320,7 @@ def test_reconciling_sets_whatever_cursor_there_is_to_the_head(harness: Harness,
 @pytest.mark.parametrize(
     ("stored", "cursor"), [(None, None), (0, 0), (7, 7), (-3, -1), ("three", -1), (2.5, -1), ([], -1), (True, -1)]
 )
-def test_a_cursor_that_is_no_number_from_zero_on_is_read_as_such(
+def test_a_negative_or_non_numeric_cursor_is_read_as_invalid(
     harness: Harness, stored: object, cursor: int | None
 ) -> None:
     register(harness.acme)
@@ -356,7 +356,7 @@ def test_resting_gives_the_lease_back_and_counts_idle_polls(harness: Harness) ->
 
 
 @pytest.mark.promise("L17")
-def test_waking_lets_those_be_due_that_lag_and_wait_in_idleness(harness: Harness) -> None:
+def test_waking_makes_idle_consumers_due_if_they_lag(harness: Harness) -> None:
     store, consumers = harness.acme, harness.acme.consumers
     tell_many(store, 2)
     names = ("behind", "failed", "leased", "level", "new", "paused", "retired")
@@ -397,7 +397,7 @@ def test_a_consumer_that_stopped_goes_on_once_an_operator_says_so(harness: Harne
 
 
 @pytest.mark.promise("L12", "L14")
-def test_what_is_unknown_or_retired_is_neither_reconciled_nor_skipped(harness: Harness) -> None:
+def test_an_unknown_or_retired_consumer_is_neither_reconciled_nor_skipped(harness: Harness) -> None:
     consumers = harness.acme.consumers
     for call in (consumers.require_reconcile, consumers.skip, consumers.retire):
         with pytest.raises(ConsumerNotFoundError):
@@ -410,7 +410,7 @@ def test_what_is_unknown_or_retired_is_neither_reconciled_nor_skipped(harness: H
     assert codes(harness.acme) == ["consumer-registered", "consumer-retired"]
 
 
-def test_pausing_and_resuming_tell_whom_they_changed(harness: Harness) -> None:
+def test_pausing_and_resuming_return_the_consumers_that_they_changed(harness: Harness) -> None:
     consumers = harness.acme.consumers
     for name in ("a", "b", "c"):
         register(harness.acme, name)
@@ -426,7 +426,7 @@ def test_pausing_and_resuming_tell_whom_they_changed(harness: Harness) -> None:
 
 
 @pytest.mark.promise("L13")
-def test_lags_and_ages_are_told_of_each_consumer_that_is_not_retired(harness: Harness) -> None:
+def test_lags_and_ages_are_reported_for_each_consumer_that_is_not_retired(harness: Harness) -> None:
     store, consumers = harness.acme, harness.acme.consumers
     told = tell_many(store, 2)
     harness.advance(timedelta(hours=1))
@@ -444,7 +444,7 @@ def test_lags_and_ages_are_told_of_each_consumer_that_is_not_retired(harness: Ha
 
 
 @pytest.mark.promise("L13")
-def test_the_age_of_what_was_pruned_is_that_of_the_first_event_that_is_left(harness: Harness) -> None:
+def test_the_lag_of_a_pruned_cursor_has_the_age_of_the_first_remaining_event(harness: Harness) -> None:
     tell_many(harness.acme, 3)
     harness.advance(DAY)
     assert harness.acme.stream.prune(2, SECOND, 10) == 2
@@ -455,7 +455,7 @@ def test_the_age_of_what_was_pruned_is_that_of_the_first_event_that_is_left(harn
 
 @pytest.mark.promise("L13")
 @pytest.mark.parametrize("field", ["registered_at", "start", "fence", "failing"])
-def test_a_row_that_does_not_decode_stops_itself_and_pruning_and_nobody_else(harness: Harness, field: str) -> None:
+def test_an_undecodable_consumer_stops_only_itself_and_pruning(harness: Harness, field: str) -> None:
     store, consumers = harness.acme, harness.acme.consumers
     tell_many(store, 3)
     for name in ("cache", "whole"):
@@ -473,7 +473,7 @@ def test_a_row_that_does_not_decode_stops_itself_and_pruning_and_nobody_else(har
 
 
 @pytest.mark.promise("O08")
-def test_what_a_row_lacks_has_its_default_and_what_is_not_known_of_it_survives(harness: Harness) -> None:
+def test_missing_consumer_fields_have_defaults_and_unknown_fields_survive(harness: Harness) -> None:
     store, consumers = harness.acme, harness.acme.consumers
     tell_many(store, 3)
     harness.put_raw(

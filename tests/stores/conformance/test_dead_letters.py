@@ -40,7 +40,7 @@ def state(store: TenantStore, event_id: str) -> LetterState:
 
 
 @pytest.mark.promise("L10")
-def test_parking_stores_the_letter_audits_and_moves_the_cursor_together(harness: Harness) -> None:
+def test_a_dead_letter_its_audit_record_and_the_cursor_move_commit_together(harness: Harness) -> None:
     store = harness.acme
     (event,) = tell_many(store, 1)
     taken = begun(store)
@@ -62,7 +62,7 @@ def test_parking_stores_the_letter_audits_and_moves_the_cursor_together(harness:
 
 
 @pytest.mark.promise("L10")
-def test_nothing_is_parked_from_where_the_cursor_does_not_stand(harness: Harness) -> None:
+def test_nothing_is_dead_lettered_from_a_stale_cursor(harness: Harness) -> None:
     first, second = tell_many(harness.acme, 2)
     taken = begun(harness.acme)
     assert harness.acme.consumers.acknowledge(taken, read=0, sequence=1)
@@ -75,7 +75,7 @@ def test_nothing_is_parked_from_where_the_cursor_does_not_stand(harness: Harness
 
 
 @pytest.mark.promise("L10")
-def test_a_row_that_does_not_decode_is_parked_without_a_copy(harness: Harness) -> None:
+def test_an_event_that_does_not_decode_is_dead_lettered_without_a_copy(harness: Harness) -> None:
     taken = begun(harness.acme)
     broken = UnreadableEvent(sequence=1, event_id="#sequence.1", why="it is broken", unknown=False)
     assert harness.acme.consumers.dead_letter(taken, broken, read=0, attempts=10, failure_class="UnreadableEventError")
@@ -84,7 +84,7 @@ def test_a_row_that_does_not_decode_is_parked_without_a_copy(harness: Harness) -
 
 
 @pytest.mark.promise("L13")
-def test_a_letter_keeps_its_event_when_the_stream_is_pruned(harness: Harness) -> None:
+def test_a_dead_letter_keeps_its_event_when_the_stream_is_pruned(harness: Harness) -> None:
     _, (event_id,) = parked(harness.acme)
     harness.advance(timedelta(days=31))
     assert harness.acme.stream.prune(1, MONTH, 10) == 1
@@ -94,13 +94,13 @@ def test_a_letter_keeps_its_event_when_the_stream_is_pruned(harness: Harness) ->
 
 
 @pytest.mark.promise("L10")
-def test_a_copy_that_does_not_decode_any_more_leaves_the_letter(harness: Harness) -> None:
+def test_a_copy_that_does_not_decode_any_more_leaves_the_dead_letter(harness: Harness) -> None:
     _, (event_id,) = parked(harness.acme)
     harness.change(LETTERS, f"acme|cache|{event_id}", event={"task_id": 7})
     assert harness.acme.consumers.letter("cache", event_id).event is None
 
 
-def test_letters_are_listed_in_pages_by_consumer_and_by_state(harness: Harness) -> None:
+def test_dead_letters_are_listed_in_pages_by_consumer_and_by_state(harness: Harness) -> None:
     store = harness.acme
     for name in ("a", "b"):
         parked(store, 3, name)
@@ -141,7 +141,7 @@ def test_a_replay_is_asked_for_once_and_audited(harness: Harness) -> None:
 
 
 @pytest.mark.promise("L11")
-def test_a_replay_that_succeeded_resolves_the_letter_once(harness: Harness) -> None:
+def test_a_replay_that_succeeded_resolves_the_dead_letter_once(harness: Harness) -> None:
     store, consumers = harness.acme, harness.acme.consumers
     taken, (event_id,) = parked(store)
     assert consumers.ask_replay("cache", event_id, "ann", "")
@@ -157,7 +157,7 @@ def test_a_replay_that_succeeded_resolves_the_letter_once(harness: Harness) -> N
 
 
 @pytest.mark.promise("L11")
-def test_a_replay_that_failed_puts_the_letter_back(harness: Harness) -> None:
+def test_a_replay_that_failed_puts_the_dead_letter_back(harness: Harness) -> None:
     consumers = harness.acme.consumers
     taken, (event_id,) = parked(harness.acme)
     assert consumers.ask_replay("cache", event_id, "ann", "")
@@ -170,7 +170,7 @@ def test_a_replay_that_failed_puts_the_letter_back(harness: Harness) -> None:
 
 
 @pytest.mark.promise("L11")
-def test_a_replay_inside_the_observers_transaction_is_undone_with_it_and_where_the_lease_is_lost(
+def test_a_replay_inside_the_observers_transaction_is_rolled_back_with_it_and_where_the_lease_is_lost(
     harness: Harness,
 ) -> None:
     store = harness.acme
@@ -190,7 +190,7 @@ def test_a_replay_inside_the_observers_transaction_is_undone_with_it_and_where_t
 
 
 @pytest.mark.promise("L11")
-def test_an_operator_resolves_a_letter_once_audited(harness: Harness) -> None:
+def test_an_operator_resolves_a_dead_letter_once_audited(harness: Harness) -> None:
     store, consumers = harness.acme, harness.acme.consumers
     _, (event_id,) = parked(store)
     assert [consumers.resolve("cache", event_id, "ann", "done by hand") for _ in range(2)] == [True, False]
@@ -202,7 +202,7 @@ def test_an_operator_resolves_a_letter_once_audited(harness: Harness) -> None:
 
 
 @pytest.mark.promise("L11", "L14")
-def test_a_letter_that_does_not_exist_or_whose_consumer_is_retired_is_not_replayed(harness: Harness) -> None:
+def test_a_dead_letter_that_does_not_exist_or_whose_consumer_is_retired_is_not_replayed(harness: Harness) -> None:
     consumers = harness.acme.consumers
     _, (event_id,) = parked(harness.acme)
     for call in (consumers.ask_replay, consumers.resolve):
@@ -216,7 +216,7 @@ def test_a_letter_that_does_not_exist_or_whose_consumer_is_retired_is_not_replay
 
 
 @pytest.mark.promise("L13", "L14")
-def test_retiring_a_consumer_resolves_its_letters_and_no_others(harness: Harness) -> None:
+def test_retiring_a_consumer_resolves_its_dead_letters_and_no_others(harness: Harness) -> None:
     store, consumers = harness.acme, harness.acme.consumers
     _, event_ids = parked(store, 3)
     parked(store, 1, "cache2")
@@ -229,7 +229,7 @@ def test_retiring_a_consumer_resolves_its_letters_and_no_others(harness: Harness
 
 
 @pytest.mark.promise("L13")
-def test_resolved_letters_leave_in_bounded_batches_and_unresolved_ones_stay(harness: Harness) -> None:
+def test_resolved_dead_letters_are_pruned_in_bounded_batches_and_unresolved_ones_stay(harness: Harness) -> None:
     store, consumers = harness.acme, harness.acme.consumers
     _, event_ids = parked(store, 5)
     for event_id in event_ids[:3]:
@@ -241,7 +241,7 @@ def test_resolved_letters_leave_in_bounded_batches_and_unresolved_ones_stay(harn
 
 
 @pytest.mark.promise("L11", "O01")
-def test_a_damaged_letter_is_shown_and_resolved_and_no_consumer_is_asked_to_observe_it(harness: Harness) -> None:
+def test_a_damaged_dead_letter_is_shown_and_resolved_and_no_consumer_is_asked_to_observe_it(harness: Harness) -> None:
     consumers = harness.acme.consumers
     _, (event_id,) = parked(harness.acme)
     (stored,) = harness.raw(LETTERS)
@@ -255,7 +255,7 @@ def test_a_damaged_letter_is_shown_and_resolved_and_no_consumer_is_asked_to_obse
 
 
 @pytest.mark.promise("L11", "O01")
-def test_what_was_parked_after_it_was_listed_is_left_alone(harness: Harness) -> None:
+def test_a_delivery_that_is_dead_lettered_after_the_listing_is_left_alone(harness: Harness) -> None:
     consumers = harness.acme.consumers
     _, (event_id,) = parked(harness.acme)
     listed = consumers.letter("cache", event_id).parked_at

@@ -30,7 +30,7 @@ def _move(
     return progress.commit(read, seq=seq, marks=read.marks, poison=poison or read.poison, entry=entry)
 
 
-def test_a_cursor_starts_at_nought_and_stands_from_then_on(harness: Harness) -> None:
+def test_a_cursor_starts_at_zero_and_is_then_stored(harness: Harness) -> None:
     before = harness.now()
     assert harness.acme.progress.look() is None
     assert harness.raw("trigger_cursors") == []
@@ -41,7 +41,7 @@ def test_a_cursor_starts_at_nought_and_stands_from_then_on(harness: Harness) -> 
 
 
 @pytest.mark.promise("E03", "E15")
-def test_what_a_drain_learnt_is_there_for_the_next_one(harness: Harness) -> None:
+def test_a_drains_state_is_stored_for_the_next_drain(harness: Harness) -> None:
     progress = harness.acme.progress
     read = progress.load()
     marks = (Mark(4, read.now - timedelta(seconds=7)), Mark(9, read.now))
@@ -74,7 +74,7 @@ def test_of_racing_drains_one_moves_the_cursor(harness: Harness) -> None:
     assert progress.load().entry_id == f"entry{moved.index(True)}"
 
 
-def test_a_repeat_after_a_lost_answer_moves_nothing(harness: Harness) -> None:
+def test_a_repeat_after_a_lost_response_moves_nothing(harness: Harness) -> None:
     progress = harness.acme.progress
     read = progress.load()
     assert [_move(progress, read, 3, _entry(1)), _move(progress, read, 3, _entry(1))] == [True, False]
@@ -83,7 +83,7 @@ def test_a_repeat_after_a_lost_answer_moves_nothing(harness: Harness) -> None:
     assert len(harness.journal()) == 1
 
 
-def test_the_journal_holds_each_batch_that_counted_and_each_entry_names_the_one_before(harness: Harness) -> None:
+def test_the_journal_holds_each_committed_batch_and_each_entry_names_the_one_before(harness: Harness) -> None:
     progress = harness.acme.progress
     first = progress.load()
     assert _move(progress, first, 3, _entry(1))
@@ -98,7 +98,7 @@ def test_the_journal_holds_each_batch_that_counted_and_each_entry_names_the_one_
     assert [(skip["seq"], skip["reason"]) for skip in stored["entry1"]["skips"]] == [(2, "card_gone")]
 
 
-def test_entries_stand_on_the_cursor_until_they_are_many_and_none_is_ever_missing(harness: Harness) -> None:
+def test_entries_stay_in_the_cursor_until_they_are_many_and_none_is_ever_missing(harness: Harness) -> None:
     progress = harness.acme.progress
     for number in range(1, JOURNAL_ITEMS):
         assert _move(progress, progress.load(), number, _entry(number))
@@ -139,7 +139,7 @@ def test_a_field_of_a_later_version_survives_a_commit(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O02")
-def test_the_journal_is_read_as_one_wherever_its_entries_stand(harness: Harness) -> None:
+def test_the_journal_is_read_as_one_wherever_its_entries_are_stored(harness: Harness) -> None:
     progress = harness.acme.progress
     for number in range(1, JOURNAL_ITEMS + 1):
         assert _move(progress, progress.load(), number, _spanning(number))
@@ -156,7 +156,7 @@ def test_the_journal_is_read_as_one_wherever_its_entries_stand(harness: Harness)
 
 @pytest.mark.promise("O02")
 @pytest.mark.parametrize("moved", [True, False])
-def test_an_entry_is_found_by_each_of_its_numbers_as_long_as_a_batch_may_be(harness: Harness, *, moved: bool) -> None:
+def test_a_journal_entry_is_found_by_any_number_of_the_largest_batch(harness: Harness, *, moved: bool) -> None:
     progress = harness.acme.progress
     longest = replace(_entry(1), first_seq=1, last_seq=MAX_EVENT_BATCH, skips=())
     assert _move(progress, progress.load(), MAX_EVENT_BATCH, longest)
@@ -170,7 +170,7 @@ def test_an_entry_is_found_by_each_of_its_numbers_as_long_as_a_batch_may_be(harn
 
 
 @pytest.mark.promise("O02")
-def test_an_entry_of_an_older_version_says_that_its_rules_are_not_known(harness: Harness) -> None:
+def test_an_entry_of_an_older_version_says_that_its_subscriptions_are_not_known(harness: Harness) -> None:
     progress = harness.acme.progress
     assert _move(progress, progress.load(), 1, _spanning(1))
     (cursor,) = harness.raw("trigger_cursors")

@@ -103,7 +103,7 @@ def test_a_consumer_that_must_reconcile_has_something_to_do(harness: Harness, fi
 
 
 @pytest.mark.promise("L09", "L15")
-def test_one_that_failed_is_put_off_to_its_next_try_and_is_not_idle(harness: Harness) -> None:
+def test_a_consumer_that_failed_is_put_off_to_its_next_try_and_is_not_idle(harness: Harness) -> None:
     tell_many(harness.acme, 1)
     taken = begun(harness.acme)
     consumers = harness.acme.consumers
@@ -118,7 +118,7 @@ def test_one_that_failed_is_put_off_to_its_next_try_and_is_not_idle(harness: Har
 
 
 @pytest.mark.promise("L11")
-def test_one_with_a_letter_to_replay_is_due_although_nothing_else_is_to_do(harness: Harness) -> None:
+def test_a_consumer_with_a_dead_letter_to_replay_is_due_although_nothing_else_is_to_do(harness: Harness) -> None:
     (event,) = tell_many(harness.acme, 1)
     taken, consumers = begun(harness.acme), harness.acme.consumers
     assert consumers.dead_letter(taken, event, read=0, attempts=10, failure_class="KeyError")
@@ -129,7 +129,7 @@ def test_one_with_a_letter_to_replay_is_due_although_nothing_else_is_to_do(harne
 
 
 @pytest.mark.promise("L14", "L15")
-def test_what_is_retired_paused_stopped_leased_or_not_asked_for_is_left_alone(harness: Harness) -> None:
+def test_retired_paused_stopped_leased_and_unrequested_consumers_are_left_alone(harness: Harness) -> None:
     tell_many(harness.acme, 1)
     consumers = harness.acme.consumers
     names = ("leased", "paused", "retired", "stopped", "stranger")
@@ -159,7 +159,7 @@ def test_no_more_are_offered_than_asked_for_and_the_rest_stays_due(harness: Harn
     assert due(harness, "nobody") == []
 
 
-def test_tenants_with_a_stream_are_told_in_pages(harness: Harness) -> None:
+def test_tenants_with_a_stream_are_reported_in_pages(harness: Harness) -> None:
     for number in (3, 1, 2):
         tell_many(harness.store.tenant(f"t{number}"), 1)
     maintenance = harness.store.maintenance

@@ -53,7 +53,7 @@ def ids(rows: Sequence[str], sub: str = "sub") -> list[str]:
 
 
 class TestPagesOfAState:
-    def test_live_rows_come_by_due_time_and_those_of_one_time_as_they_were_born(self, harness: Harness) -> None:
+    def test_unfinished_effects_are_listed_by_due_time_and_then_by_creation(self, harness: Harness) -> None:
         now = harness.now()
         materialize(harness.acme, 3, now=now, first=7)
         materialize(harness.acme, 4, now=now - timedelta(seconds=1))
@@ -65,7 +65,7 @@ class TestPagesOfAState:
         assert paged(lambda after: harness.acme.effects.page("claimed", after=after, limit=1)) == held
         assert paged(lambda after: harness.acme.effects.page("pending", after=after, limit=2)) == expected[2:]
 
-    def test_done_and_failed_rows_come_newest_first(self, harness: Harness) -> None:
+    def test_done_and_failed_effects_come_newest_first(self, harness: Harness) -> None:
         store = harness.acme
         materialize(store, 6, now=harness.now())
         for edge in (lifecycle.DONE, lifecycle.FAIL, lifecycle.DROP, lifecycle.FAIL, lifecycle.DONE, lifecycle.FAIL):
@@ -78,7 +78,7 @@ class TestPagesOfAState:
             found = paged(lambda after, n=limit: store.effects.page("failed", after=after, limit=n))
             assert found == ids(["e6", "e4", "e2"])
 
-    def test_of_rows_that_were_done_together_each_is_on_one_page(self, harness: Harness) -> None:
+    def test_of_effects_that_were_done_together_each_is_on_one_page(self, harness: Harness) -> None:
         store = harness.acme
         for _ in range(3):
             held = claim(store, len(materialize(store, 9, now=harness.now())), LEASE)
@@ -91,7 +91,7 @@ class TestPagesOfAState:
             assert len(found) == len(set(found)) == 18
             assert set(found[:9]) == set(ids_of(held))
 
-    def test_paused_rows_come_rule_by_rule_the_longest_due_first(self, harness: Harness) -> None:
+    def test_paused_effects_come_subscription_by_subscription_the_longest_due_first(self, harness: Harness) -> None:
         store, now = harness.acme, harness.now()
         rows = [
             new_effect(number, sub, paused=True, attributes=new_effect().attributes)
@@ -107,7 +107,7 @@ class TestPagesOfAState:
             assert found == expected[2:4]
 
     @pytest.mark.parametrize("state", [State.PENDING, State.FAILED, State.DONE])
-    def test_of_one_subscription_alone(self, harness: Harness, state: State) -> None:
+    def test_a_page_can_be_limited_to_one_subscription(self, harness: Harness, state: State) -> None:
         store = harness.acme
         for first in range(1, 30, 3):
             materialize(store, 2, now=harness.now(), first=first)
@@ -121,7 +121,7 @@ class TestPagesOfAState:
             assert sorted(found) == sorted(ids([f"e{number}" for number in range(3, 31, 3)], "rare"))
         assert store.effects.page(state, sub_id="none").rows == []
 
-    def test_a_page_looks_at_so_many_rows_and_says_where_it_ended(self, harness: Harness) -> None:
+    def test_a_page_looks_at_a_bounded_number_of_effects_and_says_where_it_ended(self, harness: Harness) -> None:
         store = harness.acme
         materialize(store, MAX_SCANNED + 20, now=harness.now())
         materialize(store, 1, now=harness.now(), first=9_999, sub_id="rare")
@@ -132,7 +132,7 @@ class TestPagesOfAState:
         whole = list_effects(store, state="pending", sub_id="rare", limit=5)
         assert [row["_id"] for row in whole.rows] == ["acme|e9999|rare"]
 
-    def test_a_row_whose_time_is_none_is_left_out(self, harness: Harness) -> None:
+    def test_an_effect_whose_time_is_invalid_is_left_out(self, harness: Harness) -> None:
         materialize(harness.acme, 3, now=harness.now())
         harness.change("trigger_effects", "acme|e2|sub", not_before="soon")
         assert paged(lambda after: harness.acme.effects.page("pending", after=after, limit=1)) == ids(["e1", "e3"])
@@ -142,19 +142,19 @@ class TestPagesOfAState:
         "after",
         ["acme|e1|sub", "done@1.2", "pending@1", "pending@1.x", "pending@1.1@", "pending@999999999999999999.1", "@1.1"],
     )
-    def test_what_is_no_place_of_this_list_is_refused(self, harness: Harness, after: str) -> None:
+    def test_an_invalid_page_position_is_refused(self, harness: Harness, after: str) -> None:
         with pytest.raises(InvalidInputError, match="after: "):
             harness.acme.effects.page("pending", after=after)
 
     @pytest.mark.promise("O06")
-    def test_a_place_among_the_rows_of_another_rule_is_refused(self, harness: Harness) -> None:
+    def test_a_position_among_the_effects_of_another_subscription_is_refused(self, harness: Harness) -> None:
         with pytest.raises(InvalidInputError, match="cursor for subscription first"):
             harness.acme.effects.page("paused", sub_id="second", after="paused@1.1@first")
         assert harness.acme.effects.page("paused", sub_id="first", after="paused@1.1@first").rows == []
 
 
-class TestAllRows:
-    def test_the_newest_events_rows_come_first_page_by_page(self, harness: Harness) -> None:
+class TestAllEffects:
+    def test_the_newest_events_effects_come_first_page_by_page(self, harness: Harness) -> None:
         store = harness.acme
         append(store, *(f"e{number}" for number in range(1, 13)))
         store.log.allocate(3)
@@ -169,7 +169,7 @@ class TestAllRows:
             found = paged(lambda after, n=limit: list_effects(store, sub_id="zub", after=after, limit=n))
             assert found == [one for one in expected if one.endswith("zub")]
 
-    def test_an_event_that_does_not_decode_shows_its_dead_letter_and_its_former_rows(self, harness: Harness) -> None:
+    def test_an_event_that_does_not_decode_shows_its_dead_letter_and_its_former_effects(self, harness: Harness) -> None:
         store = harness.acme
         append(store, "e1", "e2")
         materialize(store, 1, now=harness.now())
@@ -182,7 +182,7 @@ class TestAllRows:
             "acme|e1|sub",
         ]
 
-    def test_a_place_of_another_list_is_refused(self, harness: Harness) -> None:
+    def test_a_position_of_another_list_is_refused(self, harness: Harness) -> None:
         with pytest.raises(InvalidInputError, match="for the list 'pending', not 'events'"):
             list_effects(harness.acme, after="pending@1.1")
         assert list_effects(harness.acme, after="events@999999999999999999.7").rows == []
@@ -211,7 +211,7 @@ def test_counts_are_by_state_and_outcome(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O02")
-def test_a_history_is_every_row_of_an_event_with_its_run(harness: Harness) -> None:
+def test_a_history_is_every_effect_of_an_event_with_its_run(harness: Harness) -> None:
     store = harness.acme
     materialize(store, 2, now=harness.now())
     materialize(store, 1, now=harness.now(), first=10)
@@ -235,7 +235,7 @@ def test_a_history_is_every_row_of_an_event_with_its_run(harness: Harness) -> No
     assert len(store.effects.history_of(many)) == 4
 
 
-def test_rows_by_their_ids(harness: Harness) -> None:
+def test_effects_by_their_ids(harness: Harness) -> None:
     materialize(harness.acme, 2, now=harness.now())
     found = harness.acme.effects.rows(["acme|e2|sub", "acme|none|sub"])
     assert list(found) == ["acme|e2|sub"]
@@ -243,7 +243,7 @@ def test_rows_by_their_ids(harness: Harness) -> None:
     assert harness.acme.effects.rows([]) == {}
 
 
-def test_runs_by_their_ids_whether_or_not_the_row_is_there(harness: Harness) -> None:
+def test_runs_by_their_ids_whether_or_not_the_effect_is_there(harness: Harness) -> None:
     materialize(harness.acme, 2, now=harness.now())
     held = claim(harness.acme, 1, LEASE)
     settle_claim(harness.acme.effects, held, {"acme|e1|sub": done(run_record(harness.now(), result="r"))})
@@ -255,7 +255,7 @@ def test_runs_by_their_ids_whether_or_not_the_row_is_there(harness: Harness) -> 
 
 
 class TestTheLogBackwards:
-    def test_from_the_newest_entry_down(self, harness: Harness) -> None:
+    def test_the_log_is_read_newest_first(self, harness: Harness) -> None:
         log = harness.acme.log
         append(harness.acme, "e1", "e2", data={"a": 1})
         log.fill([log.allocate(1).first_seq])
@@ -266,7 +266,7 @@ class TestTheLogBackwards:
         assert [entry.data for entry in log.read_before(3, 1, bare=True)] == [{}]
 
     @pytest.mark.promise("O02")
-    def test_a_card_s_own_board_events(self, harness: Harness) -> None:
+    def test_a_cards_own_board_events(self, harness: Harness) -> None:
         store = harness.acme
         for number in range(1, 8):
             append(store, f"e{number}", source="forge" if number == 4 else "board", subject=f"c{number % 2}")
@@ -278,7 +278,7 @@ class TestTheLogBackwards:
         assert [entry.seq for entry in store.log.of_card("c1")] == [7, 5, 3, 1]
 
 
-def test_a_rule_s_name_is_no_pattern(harness: Harness) -> None:
+def test_a_subscriptions_name_is_no_pattern(harness: Harness) -> None:
     """Ids hold dots, which an expression would take for any character."""
     store = harness.acme
     store.subscriptions.add(subscription("a.b"))

@@ -35,7 +35,7 @@ def expire(harness):
 
 @pytest.mark.long
 @pytest.mark.promise("E25", "E26")
-def test_of_eight_claimers_and_a_thousand_rows_no_row_is_claimed_twice(harness: Harness) -> None:
+def test_of_eight_claimers_and_a_thousand_effects_no_effect_is_claimed_twice(harness: Harness) -> None:
     written = materialize(harness.acme, 1_000, now=harness.now())
 
     def claimer(number: int) -> list[Claim]:
@@ -101,7 +101,7 @@ def test_a_lease_that_ran_out_is_reclaimed_with_one_attempt_more_whoever_asks(ha
 
 
 @pytest.mark.promise("E28")
-def test_rows_whose_lease_ran_out_are_claimed_one_by_one(harness: Harness) -> None:
+def test_effects_whose_lease_ran_out_are_claimed_one_by_one(harness: Harness) -> None:
     written = materialize(harness.acme, 3, now=harness.now())
     claim(harness.acme, 10, LEASE)
     expire(harness)
@@ -113,7 +113,7 @@ def test_rows_whose_lease_ran_out_are_claimed_one_by_one(harness: Harness) -> No
 
 
 @pytest.mark.promise("E28")
-def test_a_row_that_runs_alone_does_so_after_its_release_and_shares_again_after_a_retry(harness: Harness) -> None:
+def test_an_effect_that_runs_alone_does_so_after_its_release_and_shares_again_after_a_retry(harness: Harness) -> None:
     written = materialize(harness.acme, 3, now=harness.now())
     claim(harness.acme, 1, LEASE)
     expire(harness)
@@ -132,7 +132,7 @@ def test_a_row_that_runs_alone_does_so_after_its_release_and_shares_again_after_
 
 
 @pytest.mark.promise("E28")
-def test_a_row_that_runs_alone_is_left_out_of_a_batch_that_it_does_not_lead(harness: Harness) -> None:
+def test_an_effect_that_runs_alone_is_left_out_of_a_batch_that_it_does_not_lead(harness: Harness) -> None:
     written = materialize(harness.acme, 3, now=harness.now())
     harness.change("trigger_effects", written[1], runs_alone=True)
     first = claim(harness.acme, 10, LEASE)
@@ -148,7 +148,7 @@ def test_a_workers_name_is_kept_as_it_is(harness: Harness, name: str) -> None:
 
 
 @pytest.mark.promise("E30")
-def test_reclaimed_rows_keep_their_place_in_the_due_order(harness: Harness) -> None:
+def test_reclaimed_effects_keep_their_place_in_the_due_order(harness: Harness) -> None:
     start = harness.now()
     for number in range(1, 7):
         materialize(harness.acme, 1, now=start - timedelta(minutes=10 - number), first=number)
@@ -195,7 +195,7 @@ def stand_in_line(harness: Harness, count: int) -> list[str]:
 
 
 @pytest.mark.promise("E30")
-def test_a_claim_in_a_crowd_takes_the_oldest_eighth_and_a_sample_that_others_draw_differently(harness: Harness) -> None:
+def test_a_contended_claim_takes_the_oldest_eighth_and_its_own_sample_of_the_rest(harness: Harness) -> None:
     written = stand_in_line(harness, 200)
     first, second = (claim(harness.acme, 40, LEASE, crowded=True) for _ in range(2))
     places = [written.index(effect_id) for effect_id in ids_of(first)]
@@ -208,14 +208,14 @@ def test_a_claim_in_a_crowd_takes_the_oldest_eighth_and_a_sample_that_others_dra
 
 
 @pytest.mark.promise("E30")
-def test_where_few_rows_are_due_a_claim_in_a_crowd_keeps_their_order(harness: Harness) -> None:
+def test_where_few_effects_are_due_a_claim_under_contention_keeps_their_order(harness: Harness) -> None:
     written = stand_in_line(harness, 159)
     assert ids_of(claim(harness.acme, 40, LEASE, crowded=True)) == written[:40]
     assert ids_of(claim(harness.acme, 1, LEASE, crowded=True)) == written[40:41]
 
 
 @pytest.mark.promise("E30", "E40")
-def test_neither_a_retry_nor_a_lease_that_is_over_waits_for_ever_in_a_crowd(harness: Harness) -> None:
+def test_neither_a_retry_nor_a_lease_that_is_over_waits_for_ever_under_contention(harness: Harness) -> None:
     """A steady stream keeps the line as long as it is; each claim takes its head, so every row comes to stand there."""
     (stuck,) = materialize(harness.acme, 1, now=harness.now())
     claim(harness.acme, 1, LEASE)
@@ -239,7 +239,7 @@ def test_neither_a_retry_nor_a_lease_that_is_over_waits_for_ever_in_a_crowd(harn
 
 
 @pytest.mark.promise("E28")
-def test_in_a_crowd_too_a_row_whose_lease_is_over_is_claimed_by_itself_and_shares_no_batch(harness: Harness) -> None:
+def test_under_contention_an_expired_effect_is_still_claimed_alone(harness: Harness) -> None:
     written = materialize(harness.acme, 3, now=harness.now())
     claim(harness.acme, 3, LEASE)
     expire(harness)
@@ -258,7 +258,7 @@ def test_a_claim_says_exactly_whether_others_are_due(harness: Harness, due: int,
     assert (len(held.effects), held.more) == (3, more)
 
 
-def test_a_row_that_is_not_due_yet_is_left(harness: Harness) -> None:
+def test_an_effect_that_is_not_due_yet_is_left(harness: Harness) -> None:
     materialize(harness.acme, 1, now=harness.now() + timedelta(minutes=1))
     nothing = claim(harness.acme, 10, LEASE)
     assert (nothing.effects, nothing.more, nothing.dead_lettered) == ((), False, 0)
@@ -312,7 +312,7 @@ def test_a_renewed_lease_holds_and_is_never_shortened(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E26")
-def test_only_the_claim_that_holds_a_row_renews_and_releases_it(harness: Harness) -> None:
+def test_only_the_claim_that_holds_an_effect_renews_and_releases_it(harness: Harness) -> None:
     written = materialize(harness.acme, 1, now=harness.now())
     stale = claim(harness.acme, 10, LEASE)
     expire(harness)
@@ -326,7 +326,7 @@ def test_only_the_claim_that_holds_a_row_renews_and_releases_it(harness: Harness
 
 @pytest.mark.promise("E41")
 @pytest.mark.scenario(58)
-def test_released_rows_keep_their_place_in_line_and_their_attempts(harness: Harness) -> None:
+def test_released_effects_keep_their_place_in_line_and_their_attempts(harness: Harness) -> None:
     """Scenario 58: a slice claims 200 rows, runs 5 and releases the rest."""
     start = harness.now() - timedelta(hours=1)
     for number in range(200):
@@ -345,7 +345,7 @@ def test_released_rows_keep_their_place_in_line_and_their_attempts(harness: Harn
 
 @pytest.mark.promise("E29")
 @pytest.mark.scenario(31)
-def test_a_row_reclaimed_past_its_budget_parks_and_blocks_nothing(harness: Harness) -> None:
+def test_an_effect_reclaimed_past_its_attempt_budget_is_dead_lettered_and_blocks_nothing(harness: Harness) -> None:
     """Scenario 31: the connection dies with the attempts at the limit while leased."""
     written = materialize(harness.acme, 1, now=harness.now())
     for _ in range(harness.limits.max_effect_attempts):
@@ -368,7 +368,9 @@ def test_a_row_reclaimed_past_its_budget_parks_and_blocks_nothing(harness: Harne
 @pytest.mark.promise("E45")
 @pytest.mark.parametrize("time", [None, "soon", 7, {"at": 1}, "missing"], ids=repr)
 @pytest.mark.parametrize("state", ["pending", "claimed"])
-def test_a_row_that_could_never_be_due_parks_once_nothing_else_is(harness: Harness, time: object, state: str) -> None:
+def test_an_effect_that_could_never_be_due_is_dead_lettered_once_nothing_else_is(
+    harness: Harness, time: object, state: str
+) -> None:
     materialize(harness.acme, 2, now=harness.now())
     broken = harness.row("acme|e1|sub")
     broken["state"] = state
@@ -405,7 +407,7 @@ def test_a_row_that_could_never_be_due_parks_once_nothing_else_is(harness: Harne
     ],
     ids=str,
 )
-def test_a_due_row_that_does_not_decode_parks_and_its_batch_goes_on(
+def test_a_due_effect_that_does_not_decode_is_dead_lettered_and_its_batch_goes_on(
     harness: Harness, broken: dict[str, object]
 ) -> None:
     """Scenario 14: that row parks, the rest proceed."""
@@ -420,7 +422,7 @@ def test_a_due_row_that_does_not_decode_parks_and_its_batch_goes_on(
 
 @pytest.mark.promise("E45")
 @pytest.mark.scenario(27)
-def test_pages_full_of_broken_rows_hide_no_later_one(harness: Harness) -> None:
+def test_pages_full_of_broken_effects_hide_no_later_one(harness: Harness) -> None:
     """Scenario 27: a full page of rows that cannot be rescued; later ones are still found."""
     old = harness.now() - timedelta(hours=1)
     broken = materialize(harness.acme, 9, now=old)
@@ -447,7 +449,7 @@ def test_a_malformed_count_of_claims_does_not_stop_a_claim(harness: Harness) -> 
 
 @pytest.mark.promise("E12", "E45")
 @pytest.mark.parametrize("forged", [{"event_id": "e9"}, {"sub_id": "another"}, {"event_id": "e1|sub", "sub_id": "x"}])
-def test_a_row_whose_fields_do_not_yield_its_key_parks_as_malformed(
+def test_an_effect_whose_fields_do_not_yield_its_key_is_dead_lettered_as_malformed(
     harness: Harness, forged: dict[str, object]
 ) -> None:
     materialize(harness.acme, 2, now=harness.now())
@@ -458,7 +460,7 @@ def test_a_row_whose_fields_do_not_yield_its_key_parks_as_malformed(
 
 
 @pytest.mark.promise("E24")
-def test_a_row_under_another_tenants_key_names_its_owner(harness: Harness) -> None:
+def test_an_effect_under_another_tenants_key_names_its_owner(harness: Harness) -> None:
     materialize(harness.acme, 1, now=harness.now())
     forged = {**harness.row("acme|e1|sub"), "_id": "other|e1|sub"}
     harness.put_raw("trigger_effects", forged)
@@ -478,7 +480,7 @@ def test_a_row_under_another_tenants_key_names_its_owner(harness: Harness) -> No
 
 
 @pytest.mark.promise("E21", "O08")
-def test_a_row_of_an_older_version_is_a_launch_with_defaults_and_keeps_what_is_not_known(harness: Harness) -> None:
+def test_an_effect_of_an_older_version_is_a_launch_with_defaults_and_keeps_what_is_not_known(harness: Harness) -> None:
     materialize(harness.acme, 1, now=harness.now())
     row = harness.row("acme|e1|sub")
     kept = {
@@ -498,7 +500,7 @@ def test_a_row_of_an_older_version_is_a_launch_with_defaults_and_keeps_what_is_n
 
 
 @pytest.mark.promise("O08", "E41")
-def test_a_row_that_an_older_version_claimed_is_reclaimed_and_released_without_losing_its_due_time(
+def test_an_effect_that_an_older_version_claimed_is_reclaimed_and_released_without_losing_its_due_time(
     harness: Harness,
 ) -> None:
     materialize(harness.acme, 1, now=harness.now())

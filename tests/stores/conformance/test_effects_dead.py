@@ -105,7 +105,7 @@ def _short_stretches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.promise("O01")
-def test_failed_rows_come_in_pages_by_when_they_were_parked_and_by_key(harness: Harness) -> None:
+def test_failed_effects_come_in_pages_by_when_they_were_dead_lettered_and_by_key(harness: Harness) -> None:
     ids = failed(harness, 7)
     same = harness.row(ids[3])["updated_at"]
     for effect_id in ids[2:6]:
@@ -139,7 +139,7 @@ def test_failed_rows_come_in_pages_by_when_they_were_parked_and_by_key(harness: 
         (DeadFilter(bot_id="nobody"), ""),
     ],
 )
-def test_letters_are_filtered_and_counted(harness: Harness, asked: DeadFilter, matched: str) -> None:
+def test_dead_letters_are_filtered_and_counted(harness: Harness, asked: DeadFilter, matched: str) -> None:
     store = harness.acme
     materialize(store, 2, now=harness.now())
     fail(store, 2)
@@ -168,7 +168,7 @@ def test_letters_are_filtered_and_counted(harness: Harness, asked: DeadFilter, m
 
 
 @pytest.mark.promise("O01")
-def test_a_damaged_row_stops_no_page_and_is_settled_like_any_other(harness: Harness) -> None:
+def test_a_damaged_effect_stops_no_page_and_is_settled_like_any_other(harness: Harness) -> None:
     ids = failed(harness, 4)
     row = harness.row(ids[0])
     odd = [{**row, "_id": key, "updated_at": row["updated_at"] + MS} for key in (7, datetime(2020, 1, 1, tzinfo=UTC))]
@@ -187,7 +187,7 @@ def test_a_damaged_row_stops_no_page_and_is_settled_like_any_other(harness: Harn
 
 
 @pytest.mark.promise("O01")
-def test_a_replay_gives_a_fresh_budget_keeps_the_lineage_and_is_audited(harness: Harness) -> None:
+def test_a_replay_gives_a_fresh_attempt_budget_keeps_the_lineage_and_is_audited(harness: Harness) -> None:
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     fail(harness.acme, 1)
     harness.change("trigger_effects", effect_id, runs_alone=True, waiting_since=harness.now())
@@ -214,7 +214,7 @@ def test_a_replay_gives_a_fresh_budget_keeps_the_lineage_and_is_audited(harness:
 
 
 @pytest.mark.promise("O01")
-def test_an_operation_replays_a_row_once_whatever_becomes_of_it_and_another_one_may_again(harness: Harness) -> None:
+def test_one_operation_replays_an_effect_at_most_once_and_another_may_replay_it_again(harness: Harness) -> None:
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     fail(harness.acme, 1)
     assert [replay(harness.acme, [effect_id]) for _ in range(2)] == [{effect_id}] * 2, "as after an unclear commit"
@@ -228,7 +228,7 @@ def test_an_operation_replays_a_row_once_whatever_becomes_of_it_and_another_one_
 
 
 @pytest.mark.promise("O01")
-def test_a_discard_settles_effects_and_events_and_nothing_that_lives(harness: Harness) -> None:
+def test_a_discard_settles_only_dead_effects_and_dead_events(harness: Harness) -> None:
     store = harness.acme
     effect_id, live = materialize(store, 2, now=harness.now())
     fail(store, 1)
@@ -264,7 +264,7 @@ def test_a_dead_event_is_never_made_pending_and_is_settled_when_it_was_matched_a
 
 
 @pytest.mark.promise("O01")
-def test_of_two_who_settle_a_row_at_once_one_has_it(harness: Harness) -> None:
+def test_only_one_of_two_concurrent_operations_settles_a_dead_letter(harness: Harness) -> None:
     ids = failed(harness, 3)
     store = harness.acme
     with store.transactions.begin() as first:
@@ -278,7 +278,7 @@ def test_of_two_who_settle_a_row_at_once_one_has_it(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O01")
-def test_what_is_not_committed_is_not_done(harness: Harness) -> None:
+def test_an_uncommitted_operation_changes_nothing(harness: Harness) -> None:
     (effect_id,) = failed(harness, 1)
     with harness.acme.transactions.begin() as transaction:
         harness.acme.effects.discard(transaction, [effect_id], SAID)
@@ -287,7 +287,7 @@ def test_what_is_not_committed_is_not_done(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O01")
-def test_unresolved_deliveries_come_in_pages_by_when_they_were_parked(harness: Harness) -> None:
+def test_unresolved_deliveries_come_in_pages_by_when_they_were_dead_lettered(harness: Harness) -> None:
     store = harness.acme
     _, events = parked(store, 5)
     parked(store, 1, "other")
@@ -315,7 +315,7 @@ def test_unresolved_deliveries_come_in_pages_by_when_they_were_parked(harness: H
 
 
 @pytest.mark.promise("O01")
-def test_a_damaged_letter_stops_no_page(harness: Harness) -> None:
+def test_a_damaged_dead_letter_stops_no_page(harness: Harness) -> None:
     _, events = parked(harness.acme, 3)
     harness.change(LETTERS, f"acme|cache|{events[0]}", attempts="ten", sequence="one", event={"task_id": 7})
     assert [row["event_id"] for row in harness.acme.consumers.dead(ALL)] == events
@@ -356,7 +356,7 @@ def test_tenants_with_dead_letters_are_found_by_name(harness: Harness) -> None:
 
 
 @pytest.mark.promise("O01")
-def test_rows_parked_after_they_were_listed_are_left_alone(harness: Harness) -> None:
+def test_effects_dead_lettered_after_they_were_listed_are_left_alone(harness: Harness) -> None:
     ids = failed(harness, 3)
     listed = harness.row(ids[1])["updated_at"]
     for settle in (harness.acme.effects.replay, harness.acme.effects.discard):
@@ -365,7 +365,7 @@ def test_rows_parked_after_they_were_listed_are_left_alone(harness: Harness) -> 
 
 
 @pytest.mark.promise("O01")
-def test_few_letters_are_found_among_many_of_one_moment(harness: Harness) -> None:
+def test_few_dead_letters_are_found_among_many_of_one_moment(harness: Harness) -> None:
     ids = failed(harness, 9)
     for effect_id in ids[2:8]:
         harness.change("trigger_effects", effect_id, updated_at=harness.row(ids[2])["updated_at"])

@@ -30,7 +30,7 @@ LEASE = timedelta(seconds=60)
 
 
 @pytest.mark.promise("E12", "E21")
-def test_a_row_is_born_pending_due_at_once_and_with_its_kind(harness: Harness) -> None:
+def test_an_effect_is_created_pending_due_at_once_and_with_its_kind(harness: Harness) -> None:
     now = harness.now()
     effect = new_effect(3, attributes=attributes(labels=("Bug",), state="open"), trace={"t": "1"})
     assert harness.acme.effects.materialize([effect], now) == {"acme|e3|sub"}
@@ -59,7 +59,7 @@ def test_a_row_is_born_pending_due_at_once_and_with_its_kind(harness: Harness) -
 
 
 @pytest.mark.promise("E08")
-def test_a_dead_event_is_born_failed_with_its_error_and_never_due(harness: Harness) -> None:
+def test_a_dead_event_is_created_failed_with_its_error_and_never_due(harness: Harness) -> None:
     effect = dead_event("acme|broken")
     assert harness.acme.effects.materialize([effect], harness.now()) == {"acme|#event|acme|broken"}
     row = harness.acme.effects.get(effect.effect_id)
@@ -82,7 +82,7 @@ def test_two_drains_that_insert_the_same_keys_collapse_and_the_batch_goes_on(har
 
 
 @pytest.mark.promise("E12")
-def test_a_row_that_is_claimed_done_or_failed_is_left_exactly_as_it_is(harness: Harness) -> None:
+def test_an_effect_that_is_claimed_done_or_failed_is_left_exactly_as_it_is(harness: Harness) -> None:
     materialize(harness.acme, 3, now=harness.now())
     held = claim(harness.acme, 2, LEASE)
     settle_claim(harness.acme.effects, held, {ids_of(held)[0]: done()})
@@ -95,7 +95,7 @@ def test_a_row_that_is_claimed_done_or_failed_is_left_exactly_as_it_is(harness: 
 
 
 @pytest.mark.promise("E47")
-def test_more_rows_than_one_command_takes_are_all_written(harness: Harness) -> None:
+def test_more_effects_than_one_command_takes_are_all_written(harness: Harness) -> None:
     effects = [new_effect(number) for number in range(2_500)]
     assert len(harness.acme.effects.materialize(effects, harness.now())) == 2_500
     assert harness.acme.effects.materialize(effects, harness.now()) == frozenset()
@@ -108,18 +108,18 @@ def test_more_rows_than_one_command_takes_are_all_written(harness: Harness) -> N
     [attributes(labels=("x" * 9_000,)), attributes(state="\ud800")],
     ids=["over its bound", "not encodable"],
 )
-def test_a_row_that_could_not_be_written_is_told_before_any_write(harness: Harness, seen: Attributes) -> None:
+def test_an_effect_that_could_not_be_written_is_reported_before_any_write(harness: Harness, seen: Attributes) -> None:
     harness.acme.effects.check(new_effect(attributes=attributes(labels=("x" * 7_000,))))
     with pytest.raises(UnstorableRowError):
         harness.acme.effects.check(new_effect(attributes=seen))
     assert harness.raw("trigger_effects") == []
 
 
-def test_nothing_to_materialize_is_nothing(harness: Harness) -> None:
+def test_materializing_no_effects_writes_nothing(harness: Harness) -> None:
     assert harness.acme.effects.materialize([], harness.now()) == frozenset()
 
 
-def test_looking_at_rows(harness: Harness) -> None:
+def test_stored_effects_can_be_inspected(harness: Harness) -> None:
     materialize(harness.acme, 3, now=harness.now())
     materialize(harness.acme, 2, now=harness.now(), sub_id="zub")
     held = claim(harness.acme, 1, LEASE)
@@ -140,7 +140,7 @@ def test_looking_at_rows(harness: Harness) -> None:
         look.get("acme|none|sub")
 
 
-def test_when_the_next_row_is_due(harness: Harness) -> None:
+def test_the_next_due_time_is_reported(harness: Harness) -> None:
     assert harness.acme.effects.next_due() is None
     now = harness.now()
     materialize(harness.acme, 1, now=now + timedelta(hours=1))

@@ -48,7 +48,7 @@ def made_of(number: int, sub_id: str = "sub") -> CreatedEffect:
 
 
 @pytest.mark.promise("O03")
-def test_rows_are_read_by_their_events_and_say_what_they_were_made_as(harness: Harness) -> None:
+def test_effects_are_read_by_their_events_with_the_values_from_their_creation(harness: Harness) -> None:
     store = harness.acme
     materialize(store, 12, now=harness.now())
     materialize(store, 1, now=harness.now(), sub_id="more")
@@ -75,7 +75,7 @@ def test_rows_are_read_by_their_events_and_say_what_they_were_made_as(harness: H
         ({"attributes": {"source": "app"}}, {"attributes": None}),
     ],
 )
-def test_what_cannot_be_read_of_a_row_is_nothing(
+def test_unreadable_fields_of_an_effect_are_empty(
     harness: Harness, damage: dict[str, object], read: dict[str, object]
 ) -> None:
     materialize(harness.acme, 1, now=harness.now())
@@ -86,7 +86,7 @@ def test_what_cannot_be_read_of_a_row_is_nothing(
 
 
 @pytest.mark.promise("O03")
-def test_a_walk_goes_over_every_row_in_the_order_of_keys(harness: Harness) -> None:
+def test_a_walk_goes_over_every_effect_in_the_order_of_keys(harness: Harness) -> None:
     store = harness.acme
     materialize(store, 5, now=harness.now())
     store.effects.materialize([dead_event("acme|e1")], harness.now())
@@ -102,7 +102,7 @@ def test_a_walk_goes_over_every_row_in_the_order_of_keys(harness: Harness) -> No
 
 
 @pytest.mark.promise("O03")
-def test_restored_rows_are_as_new_ones_and_say_who_made_them_again(harness: Harness) -> None:
+def test_restored_effects_are_as_new_ones_and_say_who_made_them_again(harness: Harness) -> None:
     store = harness.acme
     effects = [new_effect(1, again=True), new_effect(2, paused=True, again=True), dead_event()]
     assert restore(store, effects, harness) == {effect.effect_id for effect in effects}
@@ -120,7 +120,7 @@ def test_restored_rows_are_as_new_ones_and_say_who_made_them_again(harness: Harn
 
 
 @pytest.mark.promise("O03")
-def test_a_row_that_is_there_is_left_as_it_is_and_is_not_ours(harness: Harness) -> None:
+def test_an_existing_effect_is_left_unchanged_and_not_reported_as_restored(harness: Harness) -> None:
     store = harness.acme
     materialize(store, 1, now=harness.now())
     before = harness.row(E1)
@@ -141,14 +141,14 @@ def test_a_repeat_of_an_operation_returns_what_it_made_and_writes_nothing(harnes
 
 
 @pytest.mark.promise("O03")
-def test_a_restored_row_is_undone_with_its_transaction(harness: Harness) -> None:
+def test_a_restored_effect_is_rolled_back_with_its_transaction(harness: Harness) -> None:
     with harness.acme.transactions.begin() as transaction:
         assert harness.acme.effects.restore(transaction, [new_effect(1)], harness.now(), SAID) == {E1}
     assert harness.raw("trigger_effects") == harness.raw("run_audit") == []
 
 
 @pytest.mark.promise("O03")
-def test_of_two_transactions_one_makes_a_row_and_the_other_is_undone(harness: Harness) -> None:
+def test_of_two_transactions_one_makes_an_effect_and_the_other_is_rolled_back(harness: Harness) -> None:
     store = harness.acme
     with store.transactions.begin() as slow:
         store.effects.restore(slow, [new_effect(2)], harness.now(), SAID)
@@ -160,7 +160,7 @@ def test_of_two_transactions_one_makes_a_row_and_the_other_is_undone(harness: Ha
 
 
 @pytest.mark.promise("O03")
-def test_bare_entries_come_without_what_no_rule_asks_for(harness: Harness) -> None:
+def test_bare_log_entries_omit_the_data_that_matching_does_not_need(harness: Harness) -> None:
     store = harness.acme
     allocation = store.log.allocate(3)
     store.log.insert([event(1, "e1", now=allocation.now, data={"large": "x"}, labels=("a",))])
@@ -178,7 +178,7 @@ def test_bare_entries_come_without_what_no_rule_asks_for(harness: Harness) -> No
 
 
 @pytest.mark.promise("O03")
-def test_entries_are_found_by_their_ids_wherever_they_stand(harness: Harness) -> None:
+def test_entries_are_found_by_their_ids_wherever_they_are_stored(harness: Harness) -> None:
     store = harness.acme
     count = JOURNAL_ITEMS + 2
     append(store, *(f"e{number}" for number in range(1, count + 1)))
@@ -196,7 +196,7 @@ def test_entries_are_found_by_their_ids_wherever_they_stand(harness: Harness) ->
 
 
 @pytest.mark.promise("O03")
-def test_every_version_of_a_rule_that_was_kept_can_be_read(harness: Harness) -> None:
+def test_every_version_of_a_subscription_that_was_kept_can_be_read(harness: Harness) -> None:
     rules = harness.acme.subscriptions
     versions = [subscription("s", types=("a",)), subscription("s", types=("b",), horizon=Horizon(3, ((1, 2),)))]
     for rule in versions:

@@ -39,7 +39,7 @@ DELAY = timedelta(minutes=7)
 
 @pytest.mark.promise("E26", "E35")
 @pytest.mark.parametrize("edge", SETTLING, ids=lambda edge: edge.name)
-def test_each_edge_writes_what_the_table_says(harness: Harness, edge: Edge) -> None:
+def test_each_transition_writes_what_the_table_says(harness: Harness, edge: Edge) -> None:
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     claim(harness.acme, 1, LEASE)
     harness.advance(OVER)
@@ -139,7 +139,9 @@ def test_a_stale_workers_late_settle_changes_nothing_and_is_counted(harness: Har
 
 @pytest.mark.promise("E26")
 @pytest.mark.parametrize("edge", [edge for edge in SETTLING if edge.target != "pending"], ids=lambda edge: edge.name)
-def test_a_settle_whose_reply_was_lost_is_told_from_one_that_was_fenced_out(harness: Harness, edge: Edge) -> None:
+def test_a_settle_whose_reply_was_lost_is_distinguished_from_one_that_was_fenced_out(
+    harness: Harness, edge: Edge
+) -> None:
     mine, theirs = materialize(harness.acme, 2, now=harness.now())
     held = claim(harness.acme, 10, LEASE)
     settlements = {mine: by_edge(edge), theirs: by_edge(edge)}
@@ -159,7 +161,7 @@ def test_a_claim_needs_an_id(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E26")
-def test_a_row_that_was_released_or_retried_is_not_settled_by_the_same_claim_again(harness: Harness) -> None:
+def test_an_effect_that_was_released_or_retried_is_not_settled_by_the_same_claim_again(harness: Harness) -> None:
     released, retried = materialize(harness.acme, 2, now=harness.now())
     held = claim(harness.acme, 10, LEASE)
     harness.acme.effects.release(held, [released])
@@ -173,7 +175,7 @@ def test_a_row_that_was_released_or_retried_is_not_settled_by_the_same_claim_aga
 
 
 @pytest.mark.promise("E37")
-def test_a_run_record_tells_what_a_launch_came_to(harness: Harness) -> None:
+def test_a_run_record_has_the_outcome_of_its_launch(harness: Harness) -> None:
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     held = claim(harness.acme, 1, LEASE)
     now = harness.now()
@@ -234,7 +236,7 @@ def test_a_run_record_is_written_by_a_newer_or_the_same_claim_alone(harness: Har
 
 
 @pytest.mark.promise("E37")
-def test_a_finished_run_is_known_whatever_became_of_its_row(harness: Harness) -> None:
+def test_a_finished_run_is_known_whatever_became_of_its_effect(harness: Harness) -> None:
     fine, failed, fresh = materialize(harness.acme, 3, now=harness.now())
     held = claim(harness.acme, 10, LEASE)
     now = harness.now()
@@ -272,7 +274,7 @@ def test_a_settle_inside_a_transaction_is_seen_exactly_if_it_commits(harness: Ha
 
 @pytest.mark.promise("E26", "E37")
 @pytest.mark.parametrize("newer_run", [False, True])
-def test_a_transaction_of_a_claim_that_lost_its_row_is_refused(harness: Harness, newer_run: bool) -> None:  # noqa: FBT001 - a case
+def test_a_transaction_of_a_claim_that_lost_its_effect_is_refused(harness: Harness, newer_run: bool) -> None:  # noqa: FBT001 - a case
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     stale = claim(harness.acme, 1, LEASE)
     harness.advance(OVER)
@@ -293,7 +295,7 @@ def test_a_transaction_of_a_claim_that_lost_its_row_is_refused(harness: Harness,
 
 @pytest.mark.promise("E39")
 @pytest.mark.scenario(16)
-def test_done_rows_leave_after_a_week_and_live_and_failed_ones_never(harness: Harness) -> None:
+def test_done_effects_expire_after_a_week_and_live_and_failed_ones_never(harness: Harness) -> None:
     """Scenario 16: a purge runs while a row is in progress; the row stays."""
     finished, failed, working = materialize(harness.acme, 3, now=harness.now())
     held = claim(harness.acme, 10, LEASE)

@@ -33,7 +33,7 @@ def test_racing_allocations_never_share_a_number(harness: Harness) -> None:
     assert sorted(seq for seqs in taken for seq in seqs) == list(range(1, 121))
 
 
-def test_an_allocation_tells_the_servers_time_and_whether_a_drain_was_owed_already(harness: Harness) -> None:
+def test_an_allocation_reports_the_servers_time_and_whether_a_drain_was_already_needed(harness: Harness) -> None:
     before = harness.now()
     first, second = harness.acme.log.allocate(1), harness.acme.log.allocate(1)
     assert (first.was_undrained, second.was_undrained) == (False, True)
@@ -93,7 +93,7 @@ def test_a_number_or_an_event_id_that_exists_is_a_conflict_after_all_others_are_
 
 
 @pytest.mark.promise("E46")
-def test_repeating_an_insert_changes_nothing_and_find_answers_for_it(harness: Harness) -> None:
+def test_repeating_an_insert_changes_nothing_and_find_returns_the_event(harness: Harness) -> None:
     """Scenario 47: a writer that lost its answer sends the same documents again."""
     events = append(harness.acme, "a", "b")
     with pytest.raises(EventConflictError) as conflict:
@@ -144,7 +144,7 @@ def test_a_tombstone_never_covers_an_event_nor_an_event_a_tombstone(harness: Har
     [{"type": None}, {"source": 7}, {"recorded_at": "yesterday"}, {"data": "text"}, {"snapshot": {"labels": [1]}}],
     ids=lambda fields: next(iter(fields)),
 )
-def test_a_document_that_does_not_decode_is_told_by_its_number_and_its_neighbours_are_read(
+def test_a_document_that_does_not_decode_is_reported_by_its_number_and_its_neighbours_are_read(
     harness: Harness, broken: dict[str, object]
 ) -> None:
     """Scenario 14: an undecodable row among good ones."""
@@ -171,7 +171,7 @@ def test_an_event_of_another_version_is_read_with_defaults_for_what_it_lacks(har
 
 
 @pytest.mark.promise("E07")
-def test_the_horizon_is_the_highest_inserted_number_and_the_holes_below_it(harness: Harness) -> None:
+def test_the_horizon_is_the_highest_inserted_number_and_the_gaps_below_it(harness: Harness) -> None:
     now = harness.acme.log.allocate(9).now
     assert harness.acme.log.horizon(0) == Horizon(0)
     harness.acme.log.insert([event(seq, now=now) for seq in (1, 2, 5, 6, 8)])
@@ -183,7 +183,7 @@ def test_the_horizon_is_the_highest_inserted_number_and_the_holes_below_it(harne
 
 
 @pytest.mark.promise("E16")
-def test_the_flag_is_cleared_only_where_nothing_above_was_given_out(harness: Harness) -> None:
+def test_the_undrained_flag_is_cleared_only_if_no_higher_number_was_allocated(harness: Harness) -> None:
     assert harness.acme.log.clear_undrained(0) is True
     assert harness.acme.log.flag_undrained() is False
     append(harness.acme, "a", "b")
@@ -240,7 +240,7 @@ def test_events_of_a_transaction_are_seen_exactly_if_it_commits(harness: Harness
 
 
 @pytest.mark.promise("E02", "E46")
-def test_a_duplicate_inside_a_transaction_undoes_all_of_it(harness: Harness) -> None:
+def test_a_duplicate_inside_a_transaction_rolls_back_all_of_it(harness: Harness) -> None:
     log = harness.acme.log
     append(harness.acme, "a")
     now = log.allocate(2).now

@@ -50,7 +50,7 @@ def test_counts_add_up_by_name_and_label(harness: Harness) -> None:
     figures.add({})
 
 
-def test_a_condition_stands_for_a_while_after_it_was_last_met(harness: Harness) -> None:
+def test_an_alarm_stays_active_for_a_while_after_it_was_last_raised(harness: Harness) -> None:
     figures = harness.store.metrics
     figures.raised([Raised(alarm="dead_event", subject="acme", text="$one"), Raised(alarm="x", subject="a", text="")])
     harness.advance(ALARM_ACTIVE_FOR / 2)
@@ -66,7 +66,7 @@ def test_a_condition_stands_for_a_while_after_it_was_last_met(harness: Harness) 
     assert condition["last_at"] - condition["first_at"] >= ALARM_ACTIVE_FOR / 2
 
 
-def test_of_each_alarm_the_conditions_that_stand_the_longest_are_told(harness: Harness) -> None:
+def test_each_alarm_reports_its_longest_standing_conditions(harness: Harness) -> None:
     figures = harness.store.metrics
     for subject in ("c", "b", "a"):
         figures.raised([Raised(alarm=alarm, subject=subject, text="") for alarm in ("x", "y")])
@@ -76,7 +76,7 @@ def test_of_each_alarm_the_conditions_that_stand_the_longest_are_told(harness: H
     assert [(one.alarm, one.subject) for one in seen.conditions] == [("x", "c"), ("x", "b"), ("y", "c"), ("y", "b")]
 
 
-def test_rows_are_counted_by_state_and_dead_letters_by_kind_and_class(harness: Harness) -> None:
+def test_effects_are_counted_by_state_and_dead_letters_by_kind_and_class(harness: Harness) -> None:
     store = harness.acme
     materialize(store, 6, now=harness.now())
     held = claim(store, 4, LEASE)
@@ -117,7 +117,7 @@ def test_the_longest_due_tenants_have_names_and_ages(harness: Harness) -> None:
     assert LEASE <= late < LEASE + timedelta(seconds=30), "a lease that is over is due from its end on"
 
 
-def test_rows_of_a_lost_worker_are_not_hidden_by_many_tenants_with_fresh_ones(harness: Harness) -> None:
+def test_effects_of_a_lost_worker_are_not_hidden_by_many_tenants_with_fresh_ones(harness: Harness) -> None:
     materialize(harness.acme, 1, now=harness.now())
     claim(harness.acme, 1, LEASE)
     harness.advance(LEASE * 10)
@@ -129,7 +129,7 @@ def test_rows_of_a_lost_worker_are_not_hidden_by_many_tenants_with_fresh_ones(ha
     assert seen.oldest_due["acme"] >= LEASE * 9
 
 
-def test_what_no_cursor_passed_is_counted_with_the_age_of_its_first_event(harness: Harness) -> None:
+def test_undrained_events_are_counted_with_the_age_of_the_first(harness: Harness) -> None:
     runtime = harness.runtime()
     append(harness.acme, "e1", "e2")
     drain_whole(harness.acme, runtime)
@@ -146,7 +146,7 @@ def test_what_no_cursor_passed_is_counted_with_the_age_of_its_first_event(harnes
     assert (seen.undrained, seen.oldest_undrained, seen.undrained_tenants) == ({}, {}, 0)
 
 
-def test_a_tenant_that_stands_is_not_hidden_by_many_that_woke_a_moment_ago(harness: Harness) -> None:
+def test_a_stuck_tenant_is_not_hidden_by_many_recently_active_ones(harness: Harness) -> None:
     append(harness.acme, "e1")
     harness.advance(timedelta(minutes=10))
     read = harness.acme.progress.load()
@@ -190,7 +190,7 @@ def test_consumers_that_lag_stop_or_pause_are_seen(harness: Harness) -> None:
     assert (seen.consumers_stopped, seen.paused["consumer"]) == (1, 0)
 
 
-def test_a_consumer_that_stands_before_one_event_is_not_hidden_by_those_with_more_before_them(harness: Harness) -> None:
+def test_a_consumer_stuck_at_one_event_is_not_hidden_by_those_with_more_lag(harness: Harness) -> None:
     stuck, busy = harness.acme, harness.other
     tell_many(stuck, 1)
     begun(stuck, "stuck")
@@ -203,7 +203,7 @@ def test_a_consumer_that_stands_before_one_event_is_not_hidden_by_those_with_mor
     assert timedelta(minutes=20) <= seen.waiting["acme", "stuck"] < timedelta(minutes=21)
 
 
-def test_what_an_operator_holds_still_is_counted_as_that_and_not_as_late(harness: Harness) -> None:
+def test_paused_work_is_counted_as_paused_and_not_as_late(harness: Harness) -> None:
     materialize(harness.acme, 1, now=harness.now())
     append(harness.acme, "e1")
     tell_many(harness.acme, 1)
@@ -228,14 +228,14 @@ def test_what_an_operator_holds_still_is_counted_as_that_and_not_as_late(harness
     )
 
 
-def test_a_consumer_s_pause_has_an_age(harness: Harness) -> None:
+def test_a_consumers_pause_has_an_age(harness: Harness) -> None:
     begun(harness.acme, "held")
     hold(harness, "held")
     harness.advance(timedelta(hours=2))
     assert timedelta(hours=2) <= harness.store.metrics.read(TOP).oldest_pause < timedelta(hours=3)
 
 
-def test_however_many_tenants_there_are_the_names_stay_few_and_the_sums_whole(harness: Harness) -> None:
+def test_tenant_labels_are_bounded_and_totals_stay_complete(harness: Harness) -> None:
     for number in range(30):
         store = harness.store.tenant(f"t{number:02d}")
         materialize(store, 1 + number % 3, now=harness.now())
@@ -247,7 +247,7 @@ def test_however_many_tenants_there_are_the_names_stay_few_and_the_sums_whole(ha
     assert (len(seen.oldest_due), len(seen.oldest_undrained), seen.due_tenants) == (5, 5, 30)
 
 
-def test_a_damaged_document_blinds_nobody(harness: Harness) -> None:
+def test_a_damaged_document_hides_no_other_metric(harness: Harness) -> None:
     append(harness.acme, "e1")
     add_subscription(harness.acme, subscription())
     harness.put_raw("counters", {"_id": "settled|done", "value": "many"})
@@ -259,7 +259,7 @@ def test_a_damaged_document_blinds_nobody(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), float("-inf"), 1e300])
-def test_a_number_that_is_none_blinds_nobody(harness: Harness, number: float) -> None:
+def test_an_invalid_number_hides_no_other_metric(harness: Harness, number: float) -> None:
     append(harness.acme, "e1")
     append(harness.other, "e1")
     tell_many(harness.acme, 1)

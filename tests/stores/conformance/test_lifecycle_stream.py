@@ -66,7 +66,7 @@ def test_a_stored_event_has_the_fixed_keys_and_no_others(harness: Harness) -> No
 
 
 @pytest.mark.promise("L01", "L04")
-def test_a_number_whose_transaction_is_undone_is_given_again(harness: Harness) -> None:
+def test_a_number_whose_transaction_is_rolled_back_is_given_again(harness: Harness) -> None:
     tell_many(harness.acme, 1)
     with harness.acme.transactions.begin() as transaction:
         assert harness.acme.stream.append(deletion(2), transaction).sequence == 2
@@ -76,7 +76,7 @@ def test_a_number_whose_transaction_is_undone_is_given_again(harness: Harness) -
 
 @pytest.mark.promise("L04")
 @pytest.mark.parametrize("earlier", [0, 1], ids=["the tenant's first", "a later one"])
-def test_of_two_transactions_that_append_the_later_one_is_undone(harness: Harness, earlier: int) -> None:
+def test_of_two_transactions_that_append_the_later_one_is_rolled_back(harness: Harness, earlier: int) -> None:
     store = harness.acme
     tell_many(store, earlier)
     with store.transactions.begin() as first:
@@ -117,7 +117,7 @@ def test_a_page_holds_what_follows_ascending_up_to_its_limit_and_its_head(harnes
 
 
 @pytest.mark.promise("L04")
-def test_what_is_not_committed_is_not_seen(harness: Harness) -> None:
+def test_uncommitted_events_are_invisible(harness: Harness) -> None:
     tell_many(harness.acme, 1)
     with harness.acme.transactions.begin() as transaction:
         harness.acme.stream.append(deletion(2), transaction)
@@ -129,7 +129,7 @@ def test_what_is_not_committed_is_not_seen(harness: Harness) -> None:
 
 @pytest.mark.promise("L04", "L12")
 @pytest.mark.scenario(62)
-def test_a_reader_beside_writers_misses_no_number_up_to_the_head_that_it_is_told(harness: Harness) -> None:
+def test_a_reader_beside_writers_misses_no_number_up_to_the_head_that_it_reads(harness: Harness) -> None:
     """Rows that are read before the head gave 276 false alarms in 3,689 polls (seen at: measured)."""
     over = Event()
 
@@ -160,7 +160,7 @@ def test_a_reader_beside_writers_misses_no_number_up_to_the_head_that_it_is_told
     ("field", "value"),
     [("deleted_at", "soon"), ("task_id", 7), ("prior_status", "asleep"), ("event_id", "task-deleted:c9:x")],
 )
-def test_an_event_that_does_not_decode_is_told_apart_and_stops_no_neighbour(
+def test_an_event_that_does_not_decode_is_distinguished_and_stops_no_neighbour(
     harness: Harness, field: str, value: object
 ) -> None:
     told = tell_many(harness.acme, 3)
@@ -183,7 +183,7 @@ def test_an_event_without_a_usable_id_is_named_by_its_number(harness: Harness) -
 
 @pytest.mark.promise("L19")
 @pytest.mark.parametrize(("field", "value"), [("event_type", "task:moved"), ("payload_version", 2)])
-def test_what_a_newer_version_wrote_is_unknown_and_no_failure(harness: Harness, field: str, value: object) -> None:
+def test_an_event_of_a_newer_version_is_unknown_and_not_a_failure(harness: Harness, field: str, value: object) -> None:
     told = tell_many(harness.acme, 2)
     harness.change(OUTBOX, f"acme|{told[0].event_id}", **{field: value})
     newer, known = harness.acme.stream.read_after(0, 10).entries
@@ -193,14 +193,14 @@ def test_what_a_newer_version_wrote_is_unknown_and_no_failure(harness: Harness, 
 
 
 @pytest.mark.promise("O08")
-def test_a_field_of_an_event_that_this_version_does_not_know_is_no_matter(harness: Harness) -> None:
+def test_a_field_of_an_event_that_this_version_does_not_know_is_ignored(harness: Harness) -> None:
     told = tell_many(harness.acme, 1)
     harness.change(OUTBOX, f"acme|{told[0].event_id}", shade="blue")
     assert list(harness.acme.stream.read_after(0, 10).entries) == told
 
 
 @pytest.mark.promise("L13")
-def test_pruning_goes_from_the_lowest_number_to_what_is_young_or_not_acknowledged(harness: Harness) -> None:
+def test_pruning_runs_from_the_lowest_number_to_the_first_recent_or_unacknowledged_event(harness: Harness) -> None:
     stream = harness.acme.stream
     tell_many(harness.acme, 6)
     harness.advance(timedelta(days=20))
@@ -227,7 +227,7 @@ def test_pruning_stops_at_the_first_young_event_although_an_old_one_follows(harn
 
 
 @pytest.mark.promise("L13")
-def test_what_does_not_decode_is_pruned_with_its_neighbours(harness: Harness) -> None:
+def test_an_undecodable_event_is_pruned_with_its_neighbours(harness: Harness) -> None:
     told = tell_many(harness.acme, 3)
     harness.advance(timedelta(days=31))
     harness.change(OUTBOX, f"acme|{told[1].event_id}", occurred_at=None)

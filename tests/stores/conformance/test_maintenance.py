@@ -17,7 +17,7 @@ INTERVAL = timedelta(seconds=5)
 
 
 @pytest.mark.promise("C06", "E31")
-def test_the_servers_time_is_told_as_it_is_whatever_a_processes_clock_says(harness: Harness) -> None:
+def test_the_server_time_does_not_depend_on_the_local_clock(harness: Harness) -> None:
     before = harness.now()
     told = harness.store.maintenance.now()
     assert before <= told <= harness.now()
@@ -55,7 +55,7 @@ def test_a_tick_that_lies_further_ahead_than_its_interval_counts_as_over(harness
 
 
 @pytest.mark.promise("E16")
-def test_undrained_tenants_are_told_in_pages_of_ascending_ids(harness: Harness) -> None:
+def test_undrained_tenants_are_reported_in_pages_of_ascending_ids(harness: Harness) -> None:
     tenants = [f"t{number}" for number in range(5)]
     for tenant_id in reversed(tenants):
         append(harness.store.tenant(tenant_id), "e1")
@@ -67,7 +67,7 @@ def test_undrained_tenants_are_told_in_pages_of_ascending_ids(harness: Harness) 
 
 
 @pytest.mark.promise("E16")
-def test_due_tenants_are_those_with_a_due_row_longest_due_first(harness: Harness) -> None:
+def test_due_tenants_are_those_with_a_due_effect_longest_due_first(harness: Harness) -> None:
     lease = timedelta(seconds=60)
     for tenant_id in ("b", "a", "c", "d"):
         materialize(harness.store.tenant(tenant_id), 1, now=harness.now())
@@ -83,7 +83,7 @@ def test_due_tenants_are_those_with_a_due_row_longest_due_first(harness: Harness
 
 @pytest.mark.promise("E45")
 @pytest.mark.parametrize("time", [None, "soon", 7, {"at": 1}], ids=["null", "text", "number", "document"])
-def test_a_tenant_whose_only_row_could_never_be_due_is_swept(harness: Harness, time: object) -> None:
+def test_a_tenant_whose_only_effect_could_never_be_due_is_swept(harness: Harness, time: object) -> None:
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     harness.change("trigger_effects", effect_id, not_before=time)
     assert harness.store.maintenance.due_tenants() == ["acme"]

@@ -74,7 +74,7 @@ def test_a_pause_is_listed_and_audited_once_with_who_and_why(harness: Harness, s
 
 
 @pytest.mark.parametrize("scope", [TENANT, RULE, BOT_HERE, BOT], ids=str)
-def test_an_operation_that_is_made_again_says_what_it_did_and_does_it_once(harness: Harness, scope: Scope) -> None:
+def test_a_repeated_operation_returns_its_first_result_and_applies_once(harness: Harness, scope: Scope) -> None:
     harness.acme.subscriptions.add(subscription())
     pauses, first, second = harness.store.pauses, said(), said()
     assert [pauses.pause(scope, first) for _ in range(2)] == [True, True]
@@ -124,7 +124,7 @@ def test_a_tenant_of_which_nothing_is_known_may_be_paused(harness: Harness) -> N
     assert (store.progress.load().paused, store.subscriptions.pauses()) == (False, frozenset())
 
 
-def test_a_subscriptions_pause_marks_its_rule_and_no_other(harness: Harness) -> None:
+def test_a_subscriptions_pause_marks_its_subscription_and_no_other(harness: Harness) -> None:
     for sub_id in ("sub", "sub2"):
         harness.acme.subscriptions.add(subscription(sub_id))
     harness.other.subscriptions.add(subscription(tenant=OTHER))
@@ -134,7 +134,7 @@ def test_a_subscriptions_pause_marks_its_rule_and_no_other(harness: Harness) -> 
     assert is_paused(harness.acme) is False
 
 
-def test_a_rule_that_is_not_there_cannot_be_paused(harness: Harness) -> None:
+def test_a_subscription_that_is_not_there_cannot_be_paused(harness: Harness) -> None:
     with pytest.raises(SubscriptionNotFoundError):
         harness.store.pauses.pause(RULE, said())
     assert harness.store.pauses.all() == []
@@ -142,7 +142,7 @@ def test_a_rule_that_is_not_there_cannot_be_paused(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize(("scope", "elsewhere"), [(BOT_HERE, False), (BOT, True)], ids=["of one", "of all"])
-def test_a_bots_pause_marks_every_rule_that_launches_it_and_those_made_later(
+def test_a_bots_pause_marks_every_subscription_that_launches_it_and_those_made_later(
     harness: Harness, scope: Scope, *, elsewhere: bool
 ) -> None:
     harness.acme.subscriptions.add(subscription("old"))
@@ -158,7 +158,7 @@ def test_a_bots_pause_marks_every_rule_that_launches_it_and_those_made_later(
     assert not any(is_paused(harness.other, sub_id) for sub_id in ("old", "new"))
 
 
-def test_no_pause_lifts_another(harness: Harness) -> None:
+def test_lifting_one_pause_leaves_overlapping_pauses_in_force(harness: Harness) -> None:
     harness.acme.subscriptions.add(subscription())
     scopes = [RULE, BOT_HERE, BOT]
     for scope in scopes:
@@ -170,7 +170,7 @@ def test_no_pause_lifts_another(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("scope", [BOT_HERE, BOT], ids=str)
-def test_a_rule_that_is_refused_leaves_the_one_under_its_id_as_it_is(harness: Harness, scope: Scope) -> None:
+def test_a_subscription_that_is_refused_leaves_the_one_under_its_id_as_it_is(harness: Harness, scope: Scope) -> None:
     """The refused one's bot is paused, that of the rule that stands is not."""
     assert harness.acme.subscriptions.add(subscription(bot_id="another"))
     harness.store.pauses.pause(scope, said())
@@ -178,7 +178,7 @@ def test_a_rule_that_is_refused_leaves_the_one_under_its_id_as_it_is(harness: Ha
     assert is_paused(harness.acme) is False
 
 
-def test_a_pause_whose_document_is_damaged_holds_its_rules_still(mongo_harness: MongoHarness) -> None:
+def test_a_damaged_pause_keeps_its_subscriptions_paused(mongo_harness: MongoHarness) -> None:
     store, pauses = mongo_harness.acme, mongo_harness.store.pauses
     store.subscriptions.add(subscription())
     pauses.pause(BOT, said())
@@ -188,7 +188,7 @@ def test_a_pause_whose_document_is_damaged_holds_its_rules_still(mongo_harness: 
     assert store.subscriptions.pauses() == {BOT}
 
 
-def test_a_rule_that_a_pause_missed_is_marked_once(harness: Harness) -> None:
+def test_a_subscription_that_a_pause_missed_is_marked_once(harness: Harness) -> None:
     for scope in (RULE, BOT_HERE, BOT):
         harness.acme.subscriptions.add(subscription())
         harness.store.pauses.pause(scope, said())
@@ -203,7 +203,7 @@ def test_a_rule_that_a_pause_missed_is_marked_once(harness: Harness) -> None:
     assert harness.store.pauses.complete() == 0
 
 
-def test_the_end_of_a_rules_pause_leaves_a_trace_until_it_is_forgotten(harness: Harness) -> None:
+def test_the_end_of_a_subscriptions_pause_leaves_a_record_until_it_is_forgotten(harness: Harness) -> None:
     pauses, watch = harness.store.pauses, timedelta(minutes=2)
     harness.acme.subscriptions.add(subscription())
     for scope in (TENANT, RULE, BOT):
@@ -223,7 +223,7 @@ def test_the_end_of_a_rules_pause_leaves_a_trace_until_it_is_forgotten(harness: 
     assert [one.scope for one in pauses.all()] == [BOT]
 
 
-def test_paused_rows_go_on_in_bounded_batches_the_longest_due_first(harness: Harness) -> None:
+def test_paused_effects_resume_in_bounded_batches_the_longest_due_first(harness: Harness) -> None:
     effects = harness.acme.effects
     early = park(harness.acme, 3, harness=harness)
     harness.advance(timedelta(seconds=2))
@@ -239,7 +239,7 @@ def test_paused_rows_go_on_in_bounded_batches_the_longest_due_first(harness: Har
     assert harness.store.pauses.free([ACME, OTHER]) == [(ACME, "sub2"), (OTHER, "sub")]
 
 
-def test_due_rows_of_paused_rules_lie_down_together_and_keep_their_place(harness: Harness) -> None:
+def test_due_effects_of_paused_subscriptions_are_paused_together_and_keep_their_place(harness: Harness) -> None:
     effects = harness.acme.effects
     for first, sub_id in ((1, "sub"), (11, "sub2"), (21, "sub")):
         materialize(harness.acme, 2, now=harness.now(), first=first, sub_id=sub_id)
@@ -260,7 +260,7 @@ def test_due_rows_of_paused_rules_lie_down_together_and_keep_their_place(harness
     assert effects.pause_due({"sub", "sub2"}, 10) == 6
 
 
-def test_rows_of_bots_that_are_paused_still_stay_where_their_rule_is_gone(harness: Harness) -> None:
+def test_effects_of_a_paused_bot_stay_paused_after_their_subscription_is_removed(harness: Harness) -> None:
     rows = [new_effect(number, bot_id=bot_id, paused=True) for number, bot_id in ((1, "bot"), (2, "another"))]
     harness.acme.effects.materialize(rows, harness.now())
     assert harness.acme.effects.resume("sub", 10, [Scope(PauseKind.BOT, "", "bot")]) == 1
@@ -268,7 +268,7 @@ def test_rows_of_bots_that_are_paused_still_stay_where_their_rule_is_gone(harnes
     assert harness.row("acme|e1|sub")["state"] == "paused"
 
 
-def test_rows_that_go_on_keep_their_attempts_and_are_due_at_once(harness: Harness) -> None:
+def test_effects_that_resume_keep_their_attempts_and_are_due_at_once(harness: Harness) -> None:
     (effect_id,) = park(harness.acme, 1, harness=harness)
     before = harness.row(effect_id)
     assert harness.acme.effects.resume("sub", 10) == 1
@@ -277,7 +277,7 @@ def test_rows_that_go_on_keep_their_attempts_and_are_due_at_once(harness: Harnes
     assert (after["attempts"], after["not_before"]) == (before["attempts"], before["not_before"])
 
 
-def test_tenants_that_have_paused_rows_are_found_in_pages(harness: Harness) -> None:
+def test_tenants_that_have_paused_effects_are_found_in_pages(harness: Harness) -> None:
     pauses = harness.store.pauses
     assert pauses.holding("", 10) == []
     for tenant in ("t1", "t2", "t3"):
@@ -337,6 +337,6 @@ def test_a_retired_consumers_pause_ends_with_it(harness: Harness) -> None:
         (PauseKind.CONSUMER, "", "cache"),
     ],
 )
-def test_what_names_nothing_cannot_be_paused(kind: PauseKind, tenant: str, name: str) -> None:
+def test_an_invalid_scope_cannot_be_paused(kind: PauseKind, tenant: str, name: str) -> None:
     with pytest.raises(InvalidInputError):
         Scope(kind, tenant, name)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
 
 
-def test_a_rule_is_read_back_as_it_was_stored(harness: Harness) -> None:
+def test_a_subscription_is_read_back_as_it_was_stored(harness: Harness) -> None:
     rule = subscription(
         repo="o/r",
         sources=("app",),
@@ -39,7 +39,7 @@ def test_a_rule_is_read_back_as_it_was_stored(harness: Harness) -> None:
     assert harness.acme.subscriptions.get(["sub", "none"]) == {"sub": rule}
 
 
-def test_a_rule_with_an_id_that_exists_is_left_as_it_is(harness: Harness) -> None:
+def test_a_subscription_with_an_id_that_exists_is_left_as_it_is(harness: Harness) -> None:
     assert harness.acme.subscriptions.add(subscription(bot_id="first")) is True
     assert harness.acme.subscriptions.add(subscription(bot_id="second")) is False
     (kept,) = harness.acme.subscriptions.all()
@@ -59,20 +59,20 @@ def test_enabling_sets_a_new_horizon_and_enabling_again_leaves_it(harness: Harne
     assert rules.enabled()[0].horizon == Horizon(9, ((8, 8),))
 
 
-def test_a_rule_that_does_not_exist_is_neither_enabled_nor_disabled(harness: Harness) -> None:
+def test_a_subscription_that_does_not_exist_is_neither_enabled_nor_disabled(harness: Harness) -> None:
     for enabled in (True, False):
         with pytest.raises(SubscriptionNotFoundError):
             harness.acme.subscriptions.set_enabled("none", enabled=enabled, horizon=Horizon(1))
     assert harness.acme.subscriptions.all() == []
 
 
-def test_a_rule_is_removed_once(harness: Harness) -> None:
+def test_a_subscription_is_removed_once(harness: Harness) -> None:
     harness.acme.subscriptions.add(subscription())
     assert [harness.acme.subscriptions.remove("sub"), harness.acme.subscriptions.remove("sub")] == [True, False]
     assert harness.acme.subscriptions.get(["sub"]) == {}
 
 
-def test_rules_come_by_id(harness: Harness) -> None:
+def test_subscriptions_come_by_id(harness: Harness) -> None:
     for sub_id in ("c", "a", "b"):
         harness.acme.subscriptions.add(subscription(sub_id))
     assert [rule.sub_id for rule in harness.acme.subscriptions.all()] == ["a", "b", "c"]
@@ -90,7 +90,7 @@ def test_rules_come_by_id(harness: Harness) -> None:
     ],
     ids=lambda fields: next(iter(fields)),
 )
-def test_a_rule_that_does_not_decode_matches_nothing_and_is_told_of(
+def test_a_subscription_that_does_not_decode_matches_nothing_and_is_reported(
     harness: Harness, broken: dict[str, object]
 ) -> None:
     for sub_id in ("good", "sub"):
@@ -107,7 +107,7 @@ def test_a_rule_that_does_not_decode_matches_nothing_and_is_told_of(
 
 
 @pytest.mark.promise("O08")
-def test_a_rule_of_another_version_has_defaults_and_keeps_what_this_one_does_not_know(harness: Harness) -> None:
+def test_a_subscription_of_another_version_has_defaults_and_keeps_what_this_one_does_not_know(harness: Harness) -> None:
     document = {"_id": "acme|sub", "tenant_id": "acme", "sub_id": "sub", "bot_id": "bot", "of_a_later_version": 1}
     harness.put_raw("trigger_subscriptions", document)
     (rule,) = harness.acme.subscriptions.enabled()
@@ -118,7 +118,7 @@ def test_a_rule_of_another_version_has_defaults_and_keeps_what_this_one_does_not
 
 
 @pytest.mark.promise("O02")
-def test_rules_are_kept_as_they_were_and_found_by_the_name_of_their_set(harness: Harness) -> None:
+def test_subscriptions_are_kept_as_they_were_and_found_by_the_name_of_their_set(harness: Harness) -> None:
     rules = harness.acme.subscriptions
     for sub_id in ("b", "a"):
         rules.add(subscription(sub_id=sub_id, vars={"n": 1, "deep": {"x": [1]}}, horizon=Horizon(7, ((3, 4),))))
@@ -133,7 +133,7 @@ def test_rules_are_kept_as_they_were_and_found_by_the_name_of_their_set(harness:
 
 
 @pytest.mark.promise("O02")
-def test_a_set_is_kept_once_whoever_keeps_it_and_a_changed_rule_makes_another(harness: Harness) -> None:
+def test_a_set_of_subscriptions_is_stored_once_and_a_changed_subscription_makes_another(harness: Harness) -> None:
     harness.acme.subscriptions.add(subscription())
     first = harness.acme.subscriptions.remember(harness.acme.subscriptions.enabled())
     again = harness.other_process().tenant("acme").subscriptions
@@ -147,7 +147,7 @@ def test_a_set_is_kept_once_whoever_keeps_it_and_a_changed_rule_makes_another(ha
 
 
 @pytest.mark.promise("O02")
-def test_what_a_death_left_of_a_set_is_completed(harness: Harness) -> None:
+def test_a_set_of_subscriptions_left_incomplete_by_a_crash_is_completed(harness: Harness) -> None:
     """The versions are written first: a set that is there is whole."""
     rules = harness.acme.subscriptions
     for sub_id in ("a", "b"):
@@ -160,7 +160,7 @@ def test_what_a_death_left_of_a_set_is_completed(harness: Harness) -> None:
     assert len(harness.raw("rule_versions")) == 2
 
 
-def test_a_version_says_all_that_a_rule_says_but_when_it_was_made(harness: Harness) -> None:
+def test_a_version_has_every_field_of_its_subscription_except_the_creation_time(harness: Harness) -> None:
     rule = subscription()
     assert replace(rule, created_at=harness.now()).version == rule.version
     changed: list[dict[str, Any]] = [

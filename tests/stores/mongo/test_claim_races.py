@@ -38,7 +38,7 @@ def claim_that_a_rival_forestalls(
 
 
 @pytest.mark.promise("E25")
-def test_of_two_claims_that_read_one_due_row_the_first_to_write_has_it(
+def test_of_two_claims_that_read_one_due_effect_the_first_to_write_has_it(
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ids = materialize(mongo_harness.acme, 3, now=mongo_harness.now())
@@ -50,7 +50,7 @@ def test_of_two_claims_that_read_one_due_row_the_first_to_write_has_it(
 
 
 @pytest.mark.promise("E25", "E28")
-def test_a_late_reclaim_leaves_a_row_that_a_rival_has_reclaimed_and_claimed(
+def test_a_late_reclaim_leaves_an_effect_that_a_rival_has_reclaimed_and_claimed(
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its state is the same before and after: only the lease, asked again at the write, tells that it is taken."""

@@ -48,7 +48,9 @@ def stored_event(harness: MongoHarness, seq: object) -> dict[str, Any]:
 
 @pytest.mark.promise("E08")
 @pytest.mark.parametrize("seq", [2.0, Decimal128("2"), 1.5, float("inf"), Decimal128("Infinity"), Decimal128("1.5")])
-def test_a_number_of_whatever_type_blocks_no_drain_and_no_new_rule(mongo_harness: MongoHarness, seq: object) -> None:
+def test_a_number_of_whatever_type_blocks_no_drain_and_no_new_subscription(
+    mongo_harness: MongoHarness, seq: object
+) -> None:
     store, runtime = mongo_harness.acme, mongo_harness.runtime()
     append(store, runtime, "first")
     if seq in (2.0, Decimal128("2")):
@@ -64,7 +66,7 @@ def test_a_number_of_whatever_type_blocks_no_drain_and_no_new_rule(mongo_harness
 
 @pytest.mark.promise("E45")
 @pytest.mark.parametrize("identity", [{"a": 1}, 5, float("nan")])
-def test_a_row_under_an_id_that_is_no_text_parks_and_its_batch_goes_on(
+def test_an_effect_under_an_id_that_is_no_text_is_dead_lettered_and_its_batch_goes_on(
     mongo_harness: MongoHarness, identity: object
 ) -> None:
     store = mongo_harness.acme
@@ -78,7 +80,7 @@ def test_a_row_under_an_id_that_is_no_text_parks_and_its_batch_goes_on(
 
 @pytest.mark.promise("E16")
 @pytest.mark.parametrize("damage", [{}, {"next_at": "soon"}, {"next_at": None}, {"next_at": DatetimeMS(2**60)}])
-def test_a_damaged_tick_is_due_and_mended(mongo_harness: MongoHarness, damage: Mapping[str, object]) -> None:
+def test_a_damaged_tick_is_due_and_repaired(mongo_harness: MongoHarness, damage: Mapping[str, object]) -> None:
     """All tenants wait for it."""
     mongo_harness.put_raw("ticks", {"_id": "drain", **damage})
     tick = mongo_harness.store.maintenance
@@ -207,7 +209,7 @@ def test_documents_of_no_tenant_end_no_tick_of_the_others(mongo_harness: MongoHa
 
 
 @pytest.mark.promise("O01")
-def test_a_row_with_an_error_of_bytes_that_are_no_text_is_shown(mongo_harness: MongoHarness) -> None:
+def test_an_effect_with_an_error_of_bytes_that_are_no_text_is_shown(mongo_harness: MongoHarness) -> None:
     row = {"_id": "acme|e1|s", "tenant_id": "acme", "state": "failed", "updated_at": mongo_harness.now()}
     put_no_text(mongo_harness, "trigger_effects", {**row, "last_error": NO_TEXT})
     shown = whole_letter(mongo_harness.store, "acme|e1|s")
@@ -216,7 +218,7 @@ def test_a_row_with_an_error_of_bytes_that_are_no_text_is_shown(mongo_harness: M
 
 
 @pytest.mark.promise("E16")
-def test_a_tick_of_bytes_that_are_no_text_is_due_and_mended(mongo_harness: MongoHarness) -> None:
+def test_a_tick_of_bytes_that_are_no_text_is_due_and_repaired(mongo_harness: MongoHarness) -> None:
     put_no_text(mongo_harness, "ticks", {"_id": "drain", "next_at": NO_TEXT})
     tick = mongo_harness.store.maintenance
     assert [tick.tick_due("drain", timedelta(seconds=3)) for _ in range(2)] == [True, False]
@@ -259,7 +261,9 @@ def test_a_damaged_cursor_is_named_in_one_line(mongo_harness: MongoHarness) -> N
 
 
 @pytest.mark.promise("E46")
-def test_an_append_whose_id_stands_over_another_event_ends_and_takes_one_number(mongo_harness: MongoHarness) -> None:
+def test_an_append_whose_id_belongs_to_another_events_document_ends_and_takes_one_number(
+    mongo_harness: MongoHarness,
+) -> None:
     store, runtime = mongo_harness.acme, mongo_harness.runtime()
     mongo_harness.put_raw("board_events", {**stored_event(mongo_harness, 1), "_id": f"{ACME}|mine"})
     with pytest.raises(TransientError, match="reports event 'mine' as a duplicate but cannot find it"):
@@ -271,7 +275,7 @@ def test_an_append_whose_id_stands_over_another_event_ends_and_takes_one_number(
 @pytest.mark.parametrize(
     "data", [{"$ref": "a", "$id": 1}, {"x": [{"$ref": "a", "$id": {"$ref": "b", "$id": 2}, "y": 3}]}]
 )
-def test_what_the_driver_takes_for_a_link_reaches_the_bot_as_it_was_appended(
+def test_data_that_looks_like_a_dbref_reaches_the_bot_as_it_was_appended(
     mongo_harness: MongoHarness, data: Mapping[str, object]
 ) -> None:
     store = mongo_harness.acme

@@ -31,7 +31,7 @@ def put_broken_text(harness: MongoHarness, collection: str, document: dict[str, 
 
 @pytest.mark.promise("L04", "L10")
 @pytest.mark.parametrize("number", [2.0, Decimal128("2")], ids=["double", "decimal"])
-def test_an_event_under_a_number_of_another_type_is_no_hole(mongo_harness: MongoHarness, number: object) -> None:
+def test_an_event_under_a_number_of_another_type_is_no_gap(mongo_harness: MongoHarness, number: object) -> None:
     told = tell_many(mongo_harness.acme, 3)
     mongo_harness.change(OUTBOX, f"{ACME}|{told[1].event_id}", sequence=number)
     entries = mongo_harness.acme.stream.read_after(0, 10).entries
@@ -81,7 +81,7 @@ def test_a_consumer_of_broken_bytes_stops_nobody_else_and_can_be_retired(mongo_h
 
 
 @pytest.mark.promise("L10")
-def test_a_letter_of_broken_bytes_hides_no_other(mongo_harness: MongoHarness) -> None:
+def test_a_dead_letter_of_broken_bytes_hides_no_other(mongo_harness: MongoHarness) -> None:
     store = mongo_harness.acme
     taken = begun(store)
     for event in tell_many(store, 3):

@@ -87,7 +87,7 @@ def both_ways(asked: DeadFilter, since: datetime) -> tuple[DeadFilter, DeadFilte
 
 @pytest.mark.promise("O01")
 @pytest.mark.parametrize("port", ["effects", "consumers"])
-def test_a_page_reads_the_letters_that_it_returns_and_no_other(many: MongoHarness, port: str) -> None:
+def test_a_page_reads_the_dead_letters_that_it_returns_and_no_other(many: MongoHarness, port: str) -> None:
     dead = getattr(many.acme, port).dead
     time = "updated_at" if port == "effects" else "parked_at"
     middle = many.now() - timedelta(hours=1) + timedelta(seconds=15)
@@ -107,7 +107,7 @@ def test_a_page_reads_the_letters_that_it_returns_and_no_other(many: MongoHarnes
 
 
 @pytest.mark.promise("O01")
-def test_counting_reads_no_letter(many: MongoHarness) -> None:
+def test_counting_reads_no_dead_letter(many: MongoHarness) -> None:
     for asked in FILTERS.values():
         calls: list[Callable[[], object]] = []
         if asked.asks_for(EFFECT) or asked.asks_for(EVENT):
@@ -119,7 +119,7 @@ def test_counting_reads_no_letter(many: MongoHarness) -> None:
 
 
 @pytest.mark.promise("O01")
-def test_no_command_looks_through_all_letters_for_few(many: MongoHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_command_looks_through_all_dead_letters_for_few(many: MongoHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """It would end at its time-out where there are a million, and so would each repeat."""
     monkeypatch.setattr(dead_pages, "STRETCH", 50)
     asked = DeadFilter(bot_id="b1", sub_id="s3", error_class="None")
@@ -130,7 +130,7 @@ def test_no_command_looks_through_all_letters_for_few(many: MongoHarness, monkey
 
 
 @pytest.mark.promise("O01")
-def test_the_tenants_with_letters_cost_a_key_each(many: MongoHarness) -> None:
+def test_the_tenants_with_dead_letters_cost_a_key_each(many: MongoHarness) -> None:
     maintenance = many.store.maintenance
     assert len(maintenance.dead_tenants("", 100)) == TENANTS + 1
     found: list[dict[str, Any]] = []
@@ -144,7 +144,7 @@ def test_the_tenants_with_letters_cost_a_key_each(many: MongoHarness) -> None:
 
 @pytest.mark.promise("O01")
 @pytest.mark.parametrize("call", ["replay", "discard"])
-def test_settling_reads_the_rows_that_it_settles(many: MongoHarness, call: str) -> None:
+def test_settling_reads_the_effects_that_it_settles(many: MongoHarness, call: str) -> None:
     keys = [row["_id"] for row in many.acme.effects.dead(DeadFilter(kinds=frozenset({EFFECT})), limit=100)]
     found: list[dict[str, Any]] = []
     with profiled(many.database, found), many.acme.transactions.begin() as transaction:

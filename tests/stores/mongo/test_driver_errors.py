@@ -181,7 +181,7 @@ def placed(data: dict[str, Any]) -> Callable[[Setting], None]:
         (placed(write_concern_error(91)), WriteConcernError, TransientError),
     ],
 )
-def test_what_the_driver_raises_is_definitive_only_where_the_server_judged_the_document(
+def test_a_driver_error_is_definitive_only_if_the_server_rejected_the_document(
     setting: Setting,
     provoke: Callable[[Setting], None],
     raises: type[Exception] | tuple[type[Exception], ...],

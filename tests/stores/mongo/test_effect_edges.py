@@ -31,7 +31,7 @@ def test_no_claim_is_made_without_a_fresh_claim_id(edge: Edge) -> None:
 
 @pytest.mark.promise("E31")
 @pytest.mark.parametrize("edge", EDGES, ids=lambda edge: edge.name)
-def test_every_time_that_an_edge_writes_is_the_servers(edge: Edge) -> None:
+def test_every_time_that_a_transition_writes_is_the_servers(edge: Edge) -> None:
     """A time of this process's own would let a worker whose clock is an hour off steal leases, or lose its own.
 
     A suspension also writes the stored end of its wait, which is no lease.

@@ -62,7 +62,7 @@ def failing(harness: MongoHarness, command: str, times: int, data: dict[str, Any
 
 @pytest.mark.promise("E43")
 @pytest.mark.scenario(34)
-def test_rows_of_a_claim_whose_answer_was_an_error_are_found_by_its_claim_id(mongo_harness: MongoHarness) -> None:
+def test_effects_of_a_claim_whose_response_was_an_error_are_found_by_its_claim_id(mongo_harness: MongoHarness) -> None:
     """The update_many claimed, then a step-down took its answer."""
     ids = materialize(mongo_harness.acme, 5, now=mongo_harness.now())
     with failing(mongo_harness, "update", 1, STEPPED_DOWN):
@@ -71,7 +71,7 @@ def test_rows_of_a_claim_whose_answer_was_an_error_are_found_by_its_claim_id(mon
 
 
 @pytest.mark.promise("E43")
-def test_the_rows_of_an_unclear_claim_are_looked_for_once_a_majority_holds_what_the_primary_does(
+def test_the_effects_of_an_unclear_claim_are_looked_for_once_a_majority_holds_what_the_primary_does(
     mongo_harness: MongoHarness,
 ) -> None:
     """A majority read does not wait: with both secondaries 8 s behind it found none of five rows that were claimed."""
@@ -85,7 +85,7 @@ def test_the_rows_of_an_unclear_claim_are_looked_for_once_a_majority_holds_what_
 
 
 @pytest.mark.promise("E43")
-def test_a_claim_that_never_reached_the_server_leaves_its_rows_to_the_next_one(mongo_harness: MongoHarness) -> None:
+def test_a_claim_that_never_reached_the_server_leaves_its_effects_to_the_next_one(mongo_harness: MongoHarness) -> None:
     ids = materialize(mongo_harness.acme, 5, now=mongo_harness.now())
     with failing(mongo_harness, "update", 1, LOST_BEFORE):
         assert ids_of(claim(mongo_harness.acme, 10, LEASE)) == []
@@ -96,7 +96,7 @@ def test_a_claim_that_never_reached_the_server_leaves_its_rows_to_the_next_one(m
 @pytest.mark.promise("E43")
 @pytest.mark.scenario(51)
 @pytest.mark.parametrize(("lands_after", "lands"), [(2.0, 3), (3.5, 0)])
-def test_no_row_of_a_claim_that_lands_late_waits_for_its_lease(
+def test_no_effect_of_a_claim_that_lands_late_waits_for_its_lease(
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch, lands_after: float, lands: int
 ) -> None:
     """The client gives up; the write begins at the server after that. Too late for its own cutoff, it is void."""
@@ -131,7 +131,7 @@ def keep_rules(store: TenantStore) -> None:
 
 
 @pytest.mark.promise("E12", "E10")
-def test_a_write_concern_error_on_rows_is_never_taken_for_success(mongo_harness: MongoHarness) -> None:
+def test_a_write_concern_error_on_effects_is_never_taken_for_success(mongo_harness: MongoHarness) -> None:
     """No write error, only a write-concern error: the rows are there now, and a failover may remove them."""
     store, runtime = mongo_harness.acme, mongo_harness.runtime()
     add_subscription(store, subscription("s"))
@@ -171,7 +171,7 @@ def test_a_drain_in_a_network_error_or_a_step_down_completes_then_or_at_the_next
 @pytest.mark.scenario(47)
 @pytest.mark.parametrize("command", ["insert", "findAndModify"])
 @pytest.mark.parametrize("data", [WRITE_CONCERN_ERROR, LOST_BEFORE, {"errorCode": 189}])
-def test_a_writer_that_lost_its_answer_has_one_event(
+def test_a_writer_that_lost_its_response_has_one_event(
     mongo_harness: MongoHarness, command: str, data: dict[str, Any]
 ) -> None:
     store, runtime = mongo_harness.acme, mongo_harness.runtime()
@@ -207,7 +207,7 @@ def test_writers_with_unclear_answers_have_each_event_once(mongo_harness: MongoH
 
 @pytest.mark.promise("E26")
 @pytest.mark.parametrize("data", [WRITE_CONCERN_ERROR, LOST_BEFORE, {"errorCode": 189}])
-def test_a_settle_in_trouble_is_sent_again_and_counts_what_is_ours(
+def test_a_failed_settle_is_repeated_and_counts_only_its_own_writes(
     mongo_harness: MongoHarness, data: dict[str, Any]
 ) -> None:
     store, runs = mongo_harness.acme, Counter[str]()
@@ -232,7 +232,7 @@ def test_a_settle_in_trouble_is_sent_again_and_counts_what_is_ours(
 
 @pytest.mark.promise("E37")
 @pytest.mark.parametrize("lost", [1, 2])
-def test_a_transactional_launch_whose_commit_answer_is_lost_happens_once(
+def test_a_transactional_launch_whose_commit_response_is_lost_happens_once(
     mongo_harness: MongoHarness, lost: int
 ) -> None:
     """The commit alone is sent again, never the body."""
@@ -257,7 +257,7 @@ def test_a_transactional_launch_whose_commit_answer_is_lost_happens_once(
 
 
 @pytest.mark.promise("E46")
-def test_a_long_list_that_is_appended_again_is_told_apart_in_commands_of_bounded_size(
+def test_a_long_list_that_is_appended_again_is_deduplicated_in_commands_of_bounded_size(
     mongo_harness: MongoHarness,
 ) -> None:
     """60,000 duplicates in one command outlast the operation time-out, each time."""
@@ -320,7 +320,9 @@ def test_a_body_that_aborts_its_transaction_itself_is_refused_and_leaves_no_even
 
 @pytest.mark.promise("E37")
 @pytest.mark.scenario(63)
-def test_forty_transactional_effects_on_one_document_are_all_done_and_none_pays(mongo_harness: MongoHarness) -> None:
+def test_forty_transactional_effects_on_one_document_are_all_done_and_none_uses_an_attempt(
+    mongo_harness: MongoHarness,
+) -> None:
     store = mongo_harness.acme
     counters = mongo_harness.database["counters"]
     counters.insert_one({"_id": "card", "count": 0})
@@ -421,7 +423,7 @@ def test_events_of_transactions_that_conflict_are_numbered_as_they_commit_and_an
 
 
 @pytest.mark.promise("E02")
-def test_an_appended_id_that_exists_is_left_out_and_one_that_races_past_the_look_runs_the_body_again(
+def test_an_appended_id_that_exists_is_left_out_and_one_that_races_past_the_check_runs_the_body_again(
     mongo_harness: MongoHarness,
 ) -> None:
     store, runtime = mongo_harness.acme, mongo_harness.runtime()
@@ -521,7 +523,7 @@ def test_an_event_that_is_too_large_or_no_json_is_refused_and_nothing_is_written
 
 @pytest.mark.promise("E12", "E13")
 @pytest.mark.scenario(21)
-def test_four_drains_race_and_each_match_has_its_row(mongo_harness: MongoHarness) -> None:
+def test_four_drains_race_and_each_match_has_its_effect(mongo_harness: MongoHarness) -> None:
     """The loser's E11000 is success, and the batch goes on (mgo 274)."""
     store, runtime = mongo_harness.acme, mongo_harness.runtime(event_batch=20)
     for number in range(3):

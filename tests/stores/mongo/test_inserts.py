@@ -30,7 +30,7 @@ def insert(error: Exception, session: Any = None) -> list[int]:
 
 
 @pytest.mark.promise("E12")
-def test_a_duplicate_is_told_where_all_others_are_there() -> None:
+def test_a_duplicate_is_reported_and_the_other_documents_are_inserted() -> None:
     assert insert(BulkWriteError({"writeErrors": [DUPLICATE], "nInserted": 2, "writeConcernErrors": []})) == [1]
 
 
@@ -45,13 +45,13 @@ def test_a_duplicate_is_told_where_all_others_are_there() -> None:
         {"nInserted": 3, "writeConcernErrors": [{"code": 189}]},
     ],
 )
-def test_an_answer_that_does_not_add_up_or_reached_no_majority_is_no_success(answer: dict[str, Any]) -> None:
+def test_an_inconsistent_or_non_majority_response_is_not_a_success(answer: dict[str, Any]) -> None:
     with pytest.raises(TransientError):
         insert(BulkWriteError(answer))
 
 
 @pytest.mark.promise("E12")
-def test_no_answer_is_no_success() -> None:
+def test_a_missing_response_is_not_a_success() -> None:
     with pytest.raises(TransientError):
         insert(AutoReconnect("gone"))
 

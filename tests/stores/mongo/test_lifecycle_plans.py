@@ -75,7 +75,7 @@ def examined(harness: MongoHarness, call: Callable[[], object]) -> list[tuple[in
 
 
 @pytest.mark.promise("L13", "L15")
-def test_each_call_examines_what_is_its_own_and_not_its_tenants_others(mongo_harness: MongoHarness) -> None:
+def test_each_call_examines_only_the_documents_that_it_needs(mongo_harness: MongoHarness) -> None:
     store = crowded(mongo_harness)
     consumers, stream, audit = store.consumers, store.stream, store.audit
     taken = lease(store)
@@ -214,7 +214,7 @@ def _call(store: TenantStore, name: str) -> object:
 @pytest.mark.promise("L06", "L10")
 @pytest.mark.parametrize("command", ["update", "findAndModify", "insert", "commitTransaction"])
 @pytest.mark.parametrize("name", ["acknowledge", "supersede", "park", "reconciled", "rest"])
-def test_a_connection_that_breaks_in_a_write_leaves_it_done_once_or_undone(
+def test_a_connection_that_breaks_in_a_write_leaves_it_done_once_or_rolled_back(
     mongo_harness: MongoHarness, name: str, command: str
 ) -> None:
     store = mongo_harness.acme
@@ -233,7 +233,7 @@ def test_a_connection_that_breaks_in_a_write_leaves_it_done_once_or_undone(
 @pytest.mark.long
 @pytest.mark.promise("L10", "L12")
 @pytest.mark.parametrize("name", ["supersede", "park", "reconciled"])
-def test_a_commit_whose_answer_stays_lost_is_found_by_the_next_call(mongo_harness: MongoHarness, name: str) -> None:
+def test_a_commit_whose_response_stays_lost_is_found_by_the_next_call(mongo_harness: MongoHarness, name: str) -> None:
     """The write concern fails for longer than the store asks; the commit itself has happened."""
     store = mongo_harness.acme
     tell_many(store, 2)
@@ -280,7 +280,7 @@ def test_short_transactions_that_meet_another_one_are_run_again(mongo_harness: M
 
 
 @pytest.mark.promise("L13")
-def test_a_delete_that_ends_in_the_middle_leaves_a_stream_without_holes(mongo_harness: MongoHarness) -> None:
+def test_a_delete_that_ends_in_the_middle_leaves_a_stream_without_gaps(mongo_harness: MongoHarness) -> None:
     """A server that is killed has removed from the lowest number on: the plan walks the index upwards."""
     store = mongo_harness.acme
     tell_many(store, 20)

@@ -97,7 +97,7 @@ def test_a_page_of_a_state_reads_what_it_shows(many: MongoHarness, state: State)
 
 
 @pytest.mark.promise("O02")
-def test_the_list_of_all_rows_reads_a_few_events_and_their_rows(many: MongoHarness) -> None:
+def test_the_list_of_all_effects_reads_a_few_events_and_their_effects(many: MongoHarness) -> None:
     read = examined(many, lambda: list_effects(many.acme, limit=30))
     assert sum(one["docsExamined"] for one in read) <= 3 * 2 * 30
     read = examined(many, lambda: list_effects(many.acme, sub_id="s3", limit=30))
@@ -105,7 +105,7 @@ def test_the_list_of_all_rows_reads_a_few_events_and_their_rows(many: MongoHarne
 
 
 @pytest.mark.promise("O02")
-def test_counting_reads_no_row(many: MongoHarness) -> None:
+def test_counting_reads_no_effect(many: MongoHarness) -> None:
     read = examined(many, many.acme.effects.counts)
     assert [one["docsExamined"] for one in read] == [0] * len(State)
     assert sum(one["keysExamined"] for one in read) <= (EACH + 1) * len(State)
@@ -117,7 +117,7 @@ def test_counting_reads_no_row(many: MongoHarness) -> None:
 
 
 @pytest.mark.promise("O02")
-def test_a_history_and_a_card_s_events_read_what_they_return(many: MongoHarness) -> None:
+def test_a_history_and_a_cards_events_read_what_they_return(many: MongoHarness) -> None:
     ids = [f"e{number:06d}" for number in range(0, 2_000, 10)]
     read = examined(many, lambda: many.acme.effects.history_of(ids))
     assert sum(one["docsExamined"] for one in read if one["ns"].endswith("trigger_effects")) == 200

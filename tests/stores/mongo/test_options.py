@@ -33,7 +33,7 @@ def weaker() -> Iterator[Database[dict[str, Any]]]:
 
 
 @pytest.mark.promise("E12", "E43")
-def test_what_correctness_hangs_on_is_not_taken_from_the_url(weaker: Database[dict[str, Any]]) -> None:
+def test_options_needed_for_correctness_are_not_taken_from_the_url(weaker: Database[dict[str, Any]]) -> None:
     assert weaker["board_events"].write_concern.document == {"w": "majority", "j": True}
     assert weaker["board_events"].read_concern.document == {"level": "majority"}
     assert weaker["board_events"].read_preference == Primary()
@@ -73,7 +73,7 @@ class Unanswered:
 
 
 @pytest.mark.promise("E37")
-def test_a_commit_whose_answer_is_lost_is_asked_for_again_and_at_last_said_to_be_unclear(monkeypatch) -> None:
+def test_a_commit_whose_response_is_lost_is_asked_for_again_and_at_last_said_to_be_unclear(monkeypatch) -> None:
     """It may have happened: to run its body again would repeat what it wrote."""
     clock = MovableClock()
     clock.freeze()

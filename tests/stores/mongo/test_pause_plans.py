@@ -64,7 +64,7 @@ def cost(read: Sequence[dict[str, Any]]) -> tuple[int, int]:
     return sum(one["keysExamined"] for one in read), sum(one["docsExamined"] for one in read)
 
 
-def test_who_has_paused_rows_is_found_by_one_key_of_each(crowded: MongoHarness) -> None:
+def test_tenants_with_paused_effects_are_found_with_one_index_key_each(crowded: MongoHarness) -> None:
     pauses = crowded.store.pauses
     assert len(pauses.holding("", 100)) == TENANTS
     found: list[dict[str, Any]] = []
@@ -78,7 +78,7 @@ def test_who_has_paused_rows_is_found_by_one_key_of_each(crowded: MongoHarness) 
     assert documents == 0
 
 
-def test_rules_that_may_go_on_are_found_without_their_rows_and_without_those_of_others(crowded: MongoHarness) -> None:
+def test_resumable_subscriptions_are_found_without_reading_any_effects(crowded: MongoHarness) -> None:
     """A bot is paused everywhere still, and another is not any more: of that one alone the rows are looked at."""
     pauses, tenants = crowded.store.pauses, crowded.store.pauses.holding("", 100)
     rules = [
@@ -101,7 +101,7 @@ def test_rules_that_may_go_on_are_found_without_their_rows_and_without_those_of_
     assert keys <= 2 * TENANTS + EACH + 20
 
 
-def test_rows_go_on_by_the_keys_of_their_rule(crowded: MongoHarness) -> None:
+def test_resuming_reads_only_the_index_keys_of_its_subscription(crowded: MongoHarness) -> None:
     effects = crowded.store.tenant("t07").effects
     read = examined(crowded, lambda: effects.resume("s3", 50))
     keys, documents = cost(read)
@@ -110,7 +110,7 @@ def test_rows_go_on_by_the_keys_of_their_rule(crowded: MongoHarness) -> None:
     assert documents <= 2 * 50
 
 
-def test_a_claim_reads_none_of_the_rows_that_wait(crowded: MongoHarness) -> None:
+def test_a_claim_reads_none_of_the_effects_that_wait(crowded: MongoHarness) -> None:
     store = crowded.store.tenant("t07")
     materialize(store, 3, now=crowded.now(), first=9_000)
     keys, documents = cost(examined(crowded, lambda: claim(store, 10, timedelta(minutes=1))))
@@ -118,7 +118,7 @@ def test_a_claim_reads_none_of_the_rows_that_wait(crowded: MongoHarness) -> None
     assert documents <= 20
 
 
-def test_pausing_and_resuming_a_bot_reads_its_own_rules(mongo_harness: MongoHarness) -> None:
+def test_pausing_and_resuming_a_bot_reads_its_own_subscriptions(mongo_harness: MongoHarness) -> None:
     rules = [{"_id": f"acme|s{n}", "tenant_id": ACME, "sub_id": f"s{n}", "bot_id": f"b{n % 50}"} for n in range(500)]
     mongo_harness.database["trigger_subscriptions"].insert_many(rules)
     scope = Scope(PauseKind.BOT, ACME, "b7")
@@ -128,7 +128,7 @@ def test_pausing_and_resuming_a_bot_reads_its_own_rules(mongo_harness: MongoHarn
         assert documents <= 2 * 10 + 10
 
 
-def test_what_is_paused_is_told_without_reading_who_is_not(mongo_harness: MongoHarness) -> None:
+def test_listing_pauses_reads_nothing_that_is_not_paused(mongo_harness: MongoHarness) -> None:
     crowd = [{"_id": f"{ACME}|c{n}", "tenant_id": ACME, "consumer_id": f"c{n}", "paused_at": None} for n in range(200)]
     mongo_harness.database["lifecycle_consumer_cursors"].insert_many(crowd)
     mongo_harness.acme.consumers.register("cache", Start.BEGINNING, "test")
@@ -150,7 +150,7 @@ def spent(harness: MongoHarness, call: Callable[[], object]) -> int:
     return harness.sent() - before
 
 
-def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_stand(counting_harness: MongoHarness) -> None:
+def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_last(counting_harness: MongoHarness) -> None:
     harness = counting_harness
     add_subscription(harness.acme, subscription("s"))
     runtime = harness.runtime()
@@ -168,7 +168,7 @@ def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_stand(counti
 
 
 @pytest.mark.parametrize("events", [1, 300])
-def test_what_waits_of_a_paused_tenant_costs_a_fixed_number_of_commands(
+def test_the_backlog_of_a_paused_tenant_costs_a_fixed_number_of_commands(
     counting_harness: MongoHarness, events: int
 ) -> None:
     harness = counting_harness
@@ -195,7 +195,7 @@ def paused_rules(store: TenantStore) -> dict[str, bool]:
 
 
 @pytest.mark.parametrize("looks_first", [True, False])
-def test_a_rule_that_is_made_while_its_bots_pause_is_written_is_paused_whichever_looks_first(
+def test_a_subscription_that_is_made_while_its_bots_pause_is_written_is_paused_whichever_looks_first(
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch, *, looks_first: bool
 ) -> None:
     """The rule is stored after the pause's snapshot, and looks for pauses before, or after, that commits."""
@@ -231,7 +231,7 @@ def test_a_rule_that_is_made_while_its_bots_pause_is_written_is_paused_whichever
 
 
 @pytest.mark.parametrize("scope", [BOT, Scope(PauseKind.SUBSCRIPTION, ACME, "s")], ids=str)
-def test_a_rule_that_is_made_while_a_pause_stands_is_never_there_without_its_mark(
+def test_a_subscription_created_during_a_pause_is_always_marked_as_paused(
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch, scope: Scope
 ) -> None:
     """Whoever makes it dies as soon as it is stored."""
@@ -249,7 +249,7 @@ def test_a_rule_that_is_made_while_a_pause_stands_is_never_there_without_its_mar
     assert paused_rules(store) == {"s": True}
 
 
-def test_of_two_who_resume_the_same_rows_neither_takes_the_others_for_the_last(
+def test_concurrent_resumes_do_not_stop_early_because_of_each_others_writes(
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = [new_effect(number, paused=True) for number in range(1, 6)]
@@ -298,7 +298,9 @@ def test_a_mark_that_comes_late_does_not_outlive_the_pause(mongo_harness: MongoH
     assert paused_rules(store) == {"s": False}
 
 
-def test_pauses_and_resumptions_of_many_at_once_leave_rules_as_the_list_says(mongo_harness: MongoHarness) -> None:
+def test_pauses_and_resumptions_of_many_at_once_leave_subscriptions_as_the_list_says(
+    mongo_harness: MongoHarness,
+) -> None:
     store = mongo_harness.acme
     scopes = [BOT, Scope(PauseKind.BOT, ACME, "bot"), Scope(PauseKind.SUBSCRIPTION, ACME, "s0")]
     store.subscriptions.add(subscription("s0"))

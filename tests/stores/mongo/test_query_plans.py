@@ -76,7 +76,7 @@ def stages(plan: dict[str, Any]) -> list[str]:
 @pytest.mark.promise("E25")
 @pytest.mark.scenario(56)
 @pytest.mark.parametrize("live", [6_000, pytest.param(60_000, marks=pytest.mark.soak)])
-def test_claiming_settling_renewing_and_releasing_examine_only_their_own_rows(
+def test_claiming_settling_renewing_and_releasing_examine_only_their_own_effects(
     mongo_harness: MongoHarness, live: int
 ) -> None:
     """A batch of 200 among very many; unhinted, the planner reads every live row of the tenant."""
@@ -104,7 +104,7 @@ def test_claiming_settling_renewing_and_releasing_examine_only_their_own_rows(
 
 
 @pytest.mark.promise("T12", "T13")
-def test_steps_and_signals_examine_only_their_own_rows(mongo_harness):
+def test_steps_and_signals_examine_only_their_own_effects(mongo_harness):
     effects = mongo_harness.acme.effects
     effects.enqueue([NewTask(tenant_id=ACME, task_id="flow", bot_id="task", message="{}")])
     held = claim(mongo_harness.acme, 1, LEASE)
@@ -136,7 +136,7 @@ def test_due_candidates_come_in_order_from_the_live_index_without_a_sort(mongo_h
     assert explained["executionStats"]["totalDocsExamined"] <= 201
 
 
-def test_rows_that_are_never_due_are_found_without_reading_the_others(mongo_harness: MongoHarness) -> None:
+def test_effects_that_are_never_due_are_found_without_reading_the_others(mongo_harness: MongoHarness) -> None:
     crowd(mongo_harness, 3_000)
     mongo_harness.change("trigger_effects", f"{ACME}|e000007|crowd", not_before="soon")
     query = {"tenant_id": ACME, "state": {"$in": LIVE}, **MALFORMED}
@@ -146,7 +146,7 @@ def test_rows_that_are_never_due_are_found_without_reading_the_others(mongo_harn
 
 
 @pytest.mark.promise("E16")
-def test_finding_due_tenants_walks_over_tenants_and_not_over_rows(mongo_harness: MongoHarness) -> None:
+def test_finding_due_tenants_walks_over_tenants_and_not_over_effects(mongo_harness: MongoHarness) -> None:
     crowd(mongo_harness, 3_000)
     for number in range(50):
         materialize(mongo_harness.store.tenant(f"t{number}"), 3, now=mongo_harness.now())
@@ -195,7 +195,7 @@ def drain_whole_after_the_grace(harness: MongoHarness) -> None:
 
 
 @pytest.mark.promise("E45")
-def test_a_row_that_is_due_after_the_last_year_is_swept_and_parks(mongo_harness: MongoHarness) -> None:
+def test_an_effect_that_is_due_after_the_last_year_is_swept_and_is_dead_lettered(mongo_harness: MongoHarness) -> None:
     """Nothing else of its tenant is due, so only the sweep can bring a claim to it."""
     (effect_id,) = materialize(mongo_harness.acme, 1, now=mongo_harness.now())
     mongo_harness.change("trigger_effects", effect_id, not_before=DatetimeMS(900_000_000_000_000))

@@ -23,7 +23,7 @@ def refuses_bad_bots(mongo_harness: MongoHarness) -> Iterator[None]:
 
 @pytest.mark.promise("E12", "E15")
 @pytest.mark.usefixtures("refuses_bad_bots")
-def test_a_row_that_the_server_refuses_is_told_by_its_key_and_its_neighbours_are_there(
+def test_an_effect_that_the_server_refuses_is_reported_by_its_key_and_its_neighbours_are_there(
     mongo_harness: MongoHarness,
 ) -> None:
     """Were it taken for a row that exists, the cursor would move over its event, and the effect were lost."""

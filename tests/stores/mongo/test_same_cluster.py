@@ -143,7 +143,7 @@ ACCEPTED = (0, ALL + 1)  # The chord stores two members.
 REFUSED = (ALL, 0)
 
 
-def test_sharded_clusters_are_told_apart_through_routers_and_load_balancers(tmp_path, monkeypatch):
+def test_sharded_clusters_are_distinguished_through_routers_and_load_balancers(tmp_path, monkeypatch):
     with ExitStack() as stack:
         config = start_config_shard(stack, tmp_path / "ours")
         first, second = start_router(stack, config), start_router(stack, config)
@@ -156,7 +156,7 @@ def test_sharded_clusters_are_told_apart_through_routers_and_load_balancers(tmp_
                 assert [outcome(shop, url) for url in (*foreign, config.url)] == [REFUSED] * 3
 
 
-def test_replica_sets_with_the_same_name_and_members_are_told_apart(tmp_path, monkeypatch):
+def test_replica_sets_with_the_same_name_and_members_are_distinguished(tmp_path, monkeypatch):
     with (
         EmbeddedMongo(tmp_path / "ours") as ours,
         EmbeddedMongo(tmp_path / "theirs") as theirs,

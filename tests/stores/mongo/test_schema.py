@@ -147,7 +147,7 @@ def test_a_step_is_recorded_only_once_it_is_done(databases: Databases, monkeypat
 
 
 @pytest.mark.promise("E16", "E39")
-def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databases) -> None:
+def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> None:
     """A claim, a sweep and a drain tick cost what is due, however long the history and the list of tenants are."""
     database = databases("busy")
     apply_steps(database)
@@ -203,7 +203,7 @@ def test_the_server_refuses_a_tenants_document_that_names_no_tenant(databases: D
 
 
 @pytest.mark.promise("L20")
-def test_whatever_no_step_made_is_found(databases: Databases) -> None:
+def test_schema_objects_that_no_step_created_are_detected(databases: Databases) -> None:
     database = databases("stray")
     apply_steps(database)
     assert unregistered(database) == set()
@@ -213,7 +213,7 @@ def test_whatever_no_step_made_is_found(databases: Databases) -> None:
 
 
 @pytest.mark.promise("L20")
-def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: MongoHarness) -> None:
+def test_using_every_feature_creates_no_schema_object_outside_the_steps(mongo_harness: MongoHarness) -> None:
     store, runtime = mongo_harness.acme, mongo_harness.runtime({"bot": lambda _run: {"ran": True}})
     add_subscription(store, subscription())
     append(store, runtime, "e1", "e2")

@@ -216,7 +216,7 @@ def test_an_index_that_is_being_built_again_is_pending(named_database):
 
 
 @pytest.mark.long
-def test_a_user_who_may_not_see_transactions_is_told_what_waits(admin, said):  # noqa: F811
+def test_a_user_who_may_not_see_transactions_gets_a_message_about_the_wait(admin, said):  # noqa: F811
     with closing(Outbox.from_settings()) as outbox:
         outbox.ensure_schema()
         database = outbox.store.database

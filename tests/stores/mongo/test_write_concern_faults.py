@@ -297,7 +297,7 @@ def struck(bench: Bench, number: int, fault: dict[str, Any] | Side) -> Play | No
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
 @pytest.mark.promise("E10", "E12", "E14", "E26", "E36", "E37", "E43", "E46")
-def test_each_fault_at_each_command_of_a_whole_play_raises_transient_or_heals_and_loses_and_doubles_nothing(
+def test_a_fault_at_any_command_is_transient_or_recovered_and_loses_and_duplicates_nothing(
     bench: Bench, record_property: Callable[[str, object], None]
 ) -> None:
     sent = undisturbed(bench)

@@ -34,7 +34,7 @@ def no_insert_happens(mongo_harness: MongoHarness) -> Iterator[None]:
 
 @pytest.mark.promise("E37")
 @pytest.mark.parametrize("tried_before", [False, True], ids=["the first try", "a retry"])
-def test_a_run_is_recorded_before_its_row_is_done(mongo_harness: MongoHarness, tried_before: bool) -> None:  # noqa: FBT001 - a case
+def test_a_run_is_recorded_before_its_effect_is_done(mongo_harness: MongoHarness, tried_before: bool) -> None:  # noqa: FBT001 - a case
     """A death between the two leaves a run that the next claim recognises, never a done row without its record."""
     (effect_id,) = materialize(mongo_harness.acme, 1, now=mongo_harness.now())
     held = claim(mongo_harness.acme, 1, LEASE)
@@ -57,7 +57,7 @@ def test_a_run_is_recorded_before_its_row_is_done(mongo_harness: MongoHarness, t
 
 @pytest.mark.promise("E37", "E12")
 @pytest.mark.parametrize("command", ["insert", "update"])
-def test_a_run_that_reached_no_majority_settles_no_row(mongo_harness: MongoHarness, command: str) -> None:
+def test_a_run_that_reached_no_majority_settles_no_effect(mongo_harness: MongoHarness, command: str) -> None:
     """A newer claim's record refuses the one, the other was written: only the write-concern error tells."""
     ids = materialize(mongo_harness.acme, 2, now=mongo_harness.now())
     held = claim(mongo_harness.acme, 2, LEASE)

@@ -9,7 +9,7 @@ for module in (test_consumers, test_dead_letters, test_due_consumers, test_lifec
     globals().update({name: test for name, test in vars(module).items() if name.startswith("test_")})
 
 # Here a second writer waits instead of aborting, and the database chooses the event id. See test_writer.py.
-del globals()["test_of_two_transactions_that_append_the_later_one_is_undone"]
+del globals()["test_of_two_transactions_that_append_the_later_one_is_rolled_back"]
 del globals()["test_an_event_id_that_exists_is_refused_and_its_number_is_given_again"]
 
 

@@ -62,7 +62,7 @@ def ignore_an_error(_outbox, transaction):
         (ignore_an_error, "DefinitiveError"),
     ],
 )
-def test_a_failing_event_is_retried_parked_and_replayed_exactly_once(pg, fault, error_class):
+def test_a_failing_event_is_retried_dead_lettered_and_replayed_exactly_once(pg, fault, error_class):
     pg.sql("ALTER TABLE seen ADD UNIQUE (sequence) INITIALLY DEFERRED")
     pg.delete(*"abc")
 
