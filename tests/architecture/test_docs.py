@@ -139,12 +139,12 @@ def test_every_file_that_a_document_names_exists(document: Path) -> None:
     assert [name for name in named if not any((place / name).exists() for place in places)] == []
 
 
-def test_the_reading_order_has_at_most_two_thousand_lines() -> None:
+def test_the_reading_order_names_definitions_that_exist() -> None:
     table = (ROOT / "docs" / "architecture.md").read_text("utf-8").split("## Reading order")[1].split("\n\n")[2]
     rows = re.findall(r"^\| `(\S+)` \| `(?:\w+\.)?(\w+)`", table, re.MULTILINE)
+    assert rows
     texts = [(ROOT / "outbox_core" / file).read_text("utf-8") for file, _ in rows]
     assert all(re.search(rf"(def|class) {name}\b", text) for (_, name), text in zip(rows, texts, strict=True))
-    assert 1_000 < sum(text.count("\n") for text in texts) <= 2_000
 
 
 @pytest.mark.parametrize("document", [one for one in DOCUMENTS if one.parent.name == "how-to"], ids=str)

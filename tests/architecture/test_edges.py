@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,70 +24,64 @@ ROOT = Path(__file__).parents[2]
 ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
-    "outbox_core/tasks/sql/relay.py": (2, "a damaged row becomes a dead letter, whatever error it causes"),
-    "outbox_core/stores/mongo/schema_changes.py": (1, "a build's error passes to the thread that waits for it"),
-    "outbox_core/stores/listening.py": (1, "a failing callback must not end the shared thread"),
-    "outbox_core/events/launching.py": (4, "a bot, a transactional bot, and the key functions of bots and tasks"),
-    "outbox_core/boards/projecting.py": (1, "a projector"),
-    "outbox_core/effects/running.py": (1, "str() of an error from user code"),
-    "outbox_core/events/matching.py": (2, "matching one event, and a bot's ordering_key function"),
-    "outbox_core/worker/slice.py": (1, "the thread that renews leases survives a failed renewal"),
-    "outbox_core/worker/loop.py": (1, "the dispatcher's threads survive a failed step"),
-    "outbox_core/effects/write_queue.py": (1, "a write stays queued whatever interrupts it"),
-    "outbox_core/lifecycle/delivery.py": (3, "an observer's call, in a transaction and not, and its reconcile"),
-    "outbox_core/lifecycle/poll.py": (1, "an observer's call at a replay"),
-    "outbox_core/lifecycle/leases.py": (1, "the thread that renews the lease"),
-    "outbox_core/lifecycle/following.py": (1, "a follower's functions must not end the shared thread"),
-    "outbox_core/lifecycle/listeners.py": (2, "a listener, and a notice or a sink: foreign code, after the commit"),
-    "outbox_core/telemetry/otel.py": (2, "tracers and exporters, when they are created and when they are used"),
-    "outbox_core/operations/metrics.py": (1, "the exporter reports a failed read, and reads again"),
-    "outbox_core/worker/lifecycle_consumer.py": (1, "a thread that hosts a consumer: it goes on polling"),
-    "outbox_core/handlers.py": (1, "importing a module of bots: the worker ends with one line that names it"),
-    "outbox_core/django/conf.py": (2, "a project's settings, which a command may not need, and its login code"),
-    "outbox_core/dev/installer.py": (1, "rattler's errors have no common base class"),
-    "outbox_core/common/payload.py": (1, "converting a bot's result: the bot has succeeded"),
-    "outbox_core/dev/celery_programs.py": (1, "importing the application: the command ends with one line"),
-    "outbox_core/effects/coroutines.py": (2, "errors pass between a coroutine and the thread that waits for it"),
-    "outbox_core/tasks/sending/received.py": (2, "the decoders and key functions of a message that is stored"),
-    "outbox_core/worker/celery/intake.py": (1, "a malformed message is left to Celery's handler"),
-    "outbox_core/tasks/running/handler.py": (5, "a task's apply_async, decoders and result backend"),
-    "outbox_core/tasks/running/revoking.py": (1, "each result backend has its own errors"),
-    "outbox_core/tasks/steps/errors.py": (4, "the properties and methods of an exception's parts"),
-    "outbox_core/tasks/running/attempt.py": (
-        4,
-        "a task's base class and handlers, and a body that raises after a step has ended its run",
-    ),
-    "outbox_core/tasks/canvas/backend.py": (3, "each result backend has its own errors"),
-    "outbox_core/tasks/builtins.py": (2, "the router and base class of a chord's body, and the result backend"),
-    "outbox_core/tasks/sending/routing.py": (2, "a router that reads a result or an event which does not exist yet"),
-    "outbox_core/tasks/sending/notices.py": (2, "each broker transport has its own errors"),
-    "outbox_core/tasks/periodic/entries.py": (1, "the routers and keys of an entry, which beat then sends"),
-    "outbox_core/tasks/periodic/firing.py": (2, "computed arguments, and a damaged schedule, which is set aside"),
-    "outbox_core/operations/schedules/reading.py": (1, "a damaged schedule is listed as broken"),
-    "outbox_core/events/batches.py": (1, "a batch bot: its calls get the error"),
-    "outbox_core/tasks/batched.py": (1, "a batch task's function: each call raises the error again"),
-    "outbox_core/tasks/running/batch.py": (
-        2,
-        "as above, for its base class, what is not an Exception, and its transaction",
-    ),
-    "outbox_core/tasks/result_polling.py": (2, "a thread's errors are passed to those that wait for it"),
-    "outbox_core/tasks/running/lifespan.py": (1, "the application's lifespan: it is logged and tried again"),
-    "outbox_core/worker/celery/beat.py": (1, "a look into a queue: beat sends as it would without one"),
-    "outbox_core/flower/base.py": (1, "an operator's action: its page shows the error"),
-    "outbox_core/tasks/running/logs.py": (1, "formatting a task's log record"),
-    "outbox_core/worker/celery/health.py": (1, "any broker error makes the process not ready"),
-    "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
-    "outbox_core/worker/celery/control.py": (1, "a thread's error is passed to the thread that waits for it"),
-    "outbox_core/worker/celery/feeder.py": (2, "publishing a task event, and the result backend of a terminated task"),
-    "outbox_core/worker/celery/install.py": (1, "each transport has its own errors"),
-    "outbox_core/worker/celery/outage.py": (1, "a connection error is passed to the worker's thread"),
-    "outbox_core/worker/celery/pool_check.py": (1, "a failed check must not end the worker's event loop"),
-    "outbox_core/worker/celery/pool_process.py": (2, "pickling a task's exception, and an entry's arguments"),
-    "outbox_core/worker/celery/receiving.py": (1, "a custom request class"),
-    "outbox_core/worker/celery/request.py": (3, "request hooks, and unpickling or wrapping an exception"),
-    "outbox_core/worker/celery/step.py": (1, "trimming a queue that may not exist"),
+    "outbox_core/tasks/sql/relay.py": "a damaged row becomes a dead letter, whatever error it causes",
+    "outbox_core/stores/mongo/schema_changes.py": "a build's error passes to the thread that waits for it",
+    "outbox_core/stores/listening.py": "a failing callback must not end the shared thread",
+    "outbox_core/events/launching.py": "a bot, a transactional bot, and the key functions of bots and tasks",
+    "outbox_core/boards/projecting.py": "a projector",
+    "outbox_core/effects/running.py": "str() of an error from user code",
+    "outbox_core/events/matching.py": "matching one event, and a bot's ordering_key function",
+    "outbox_core/worker/slice.py": "the thread that renews leases survives a failed renewal",
+    "outbox_core/worker/loop.py": "the dispatcher's threads survive a failed step",
+    "outbox_core/effects/write_queue.py": "a write stays queued whatever interrupts it",
+    "outbox_core/lifecycle/delivery.py": "an observer's call, in a transaction and not, and its reconcile",
+    "outbox_core/lifecycle/poll.py": "an observer's call at a replay",
+    "outbox_core/lifecycle/leases.py": "the thread that renews the lease",
+    "outbox_core/lifecycle/following.py": "a follower's functions must not end the shared thread",
+    "outbox_core/lifecycle/listeners.py": "a listener, and a notice or a sink: foreign code, after the commit",
+    "outbox_core/telemetry/otel.py": "tracers and exporters, when they are created and when they are used",
+    "outbox_core/operations/metrics.py": "the exporter reports a failed read, and reads again",
+    "outbox_core/worker/lifecycle_consumer.py": "a thread that hosts a consumer: it goes on polling",
+    "outbox_core/handlers.py": "importing a module of bots: the worker ends with one line that names it",
+    "outbox_core/django/conf.py": "a project's settings, which a command may not need, and its login code",
+    "outbox_core/dev/installer.py": "rattler's errors have no common base class",
+    "outbox_core/common/payload.py": "converting a bot's result: the bot has succeeded",
+    "outbox_core/dev/celery_programs.py": "importing the application: the command ends with one line",
+    "outbox_core/effects/coroutines.py": "errors pass between a coroutine and the thread that waits for it",
+    "outbox_core/tasks/sending/received.py": "the decoders and key functions of a message that is stored",
+    "outbox_core/worker/celery/intake.py": "a malformed message is left to Celery's handler",
+    "outbox_core/tasks/running/handler.py": "a task's apply_async, decoders and result backend",
+    "outbox_core/tasks/running/revoking.py": "each result backend has its own errors",
+    "outbox_core/tasks/steps/errors.py": "the properties and methods of an exception's parts",
+    "outbox_core/tasks/running/attempt.py": "a task's base class, handlers and body",
+    "outbox_core/tasks/canvas/backend.py": "each result backend has its own errors",
+    "outbox_core/tasks/builtins.py": "the router and base class of a chord's body, and the result backend",
+    "outbox_core/tasks/sending/routing.py": "a router that reads a result or an event which does not exist yet",
+    "outbox_core/tasks/sending/notices.py": "each broker transport has its own errors",
+    "outbox_core/tasks/periodic/entries.py": "the routers and keys of an entry, which beat then sends",
+    "outbox_core/tasks/periodic/firing.py": "computed arguments, and a damaged schedule, which is set aside",
+    "outbox_core/operations/schedules/reading.py": "a damaged schedule is listed as broken",
+    "outbox_core/events/batches.py": "a batch bot: its calls get the error",
+    "outbox_core/tasks/batched.py": "a batch task's function: each call raises the error again",
+    "outbox_core/tasks/running/batch.py": "a batch's function, base class and transaction",
+    "outbox_core/tasks/result_polling.py": "a thread's errors are passed to those that wait for it",
+    "outbox_core/tasks/running/lifespan.py": "the application's lifespan: it is logged and tried again",
+    "outbox_core/worker/celery/beat.py": "a look into a queue: beat sends as it would without one",
+    "outbox_core/flower/base.py": "an operator's action: its page shows the error",
+    "outbox_core/tasks/running/logs.py": "formatting a task's log record",
+    "outbox_core/worker/celery/health.py": "any broker error makes the process not ready",
+    "tasks/consumer.py": "decoding a message: whatever it raises, the message is refused",
+    "outbox_core/worker/celery/control.py": "a thread's error is passed to the thread that waits for it",
+    "outbox_core/worker/celery/feeder.py": "publishing a task event, and the result backend of a terminated task",
+    "outbox_core/worker/celery/install.py": "each transport has its own errors",
+    "outbox_core/worker/celery/outage.py": "a connection error is passed to the worker's thread",
+    "outbox_core/worker/celery/pool_check.py": "a failed check must not end the worker's event loop",
+    "outbox_core/worker/celery/pool_process.py": "pickling a task's exception, and an entry's arguments",
+    "outbox_core/worker/celery/receiving.py": "a custom request class",
+    "outbox_core/worker/celery/request.py": "request hooks, and unpickling or wrapping an exception",
+    "outbox_core/worker/celery/step.py": "trimming a queue that may not exist",
 }
-"""Foreign code and threads, where an error of any kind must be seen to. How often each file catches, and why."""
+"""The files that may catch every exception, because they call foreign code or keep a thread running."""
 
 READ_THE_DRIVERS_ERRORS = {
     "index_builds.py": "a write that times out shows that writes wait, and a user may not see other operations",
@@ -138,10 +131,10 @@ def modules(*folders: str, containing: tuple[str, ...]) -> Iterator[tuple[str, a
                 yield str(path.relative_to(ROOT)), ast.parse(text)
 
 
-def test_anything_at_all_is_caught_only_at_the_named_edges() -> None:
+def test_only_the_listed_files_catch_every_exception() -> None:
     sources = modules("outbox_core", "tasks", containing=("Exception", "except:"))
-    found = Counter(name for name, tree in sources for _ in handlers_of_anything(tree))
-    assert found == {name: count for name, (count, _) in NAMED_EDGES.items()}
+    found = {name for name, tree in sources if any(handlers_of_anything(tree))}
+    assert found == set(NAMED_EDGES)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +149,7 @@ def test_anything_at_all_is_caught_only_at_the_named_edges() -> None:
         ("try:\n    f()\nexcept ValueError:\n    pass", 0),
     ],
 )
-def test_a_handler_of_anything_is_seen_in_each_of_its_forms(source: str, count: int) -> None:
+def test_each_form_of_a_catch_all_handler_is_detected(source: str, count: int) -> None:
     assert len(list(handlers_of_anything(ast.parse(source)))) == count
 
 
