@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from outbox_core.common.limits import MAX_COMMAND_ROWS, MAX_SHARED_TENANTS
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.limits import (
+    NOT_WAITING,
     TENANT_LIMIT,
     Survey,
     WaitingQueue,
 )
 from outbox_core.effects.model import Reservation, expired_twice
-from outbox_core.effects.order import EPOCH
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import Quota
 from outbox_core.effects.turns import QueueLimit
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
+ALL_TENANTS = ""
+"""Given to `is_closed` instead of a tenant's id, it asks whether the queue is closed to every tenant."""
+
 _MAX_STARTS = 32
 _MAX_TENANT_SLOTS = 1_000
 
@@ -44,7 +47,7 @@ Waiting: TypeAlias = "Mapping[str, Sequence[Row]]"
 
 
 def is_closed(runtime: Runtime, queue: str, tenant_id: str) -> bool:
-    """Return whether a hold, rate, batch or missing task keeps a tenant, or for "" all, waiting in this process."""
+    """Return whether a hold, rate, batch or missing task keeps a tenant, or ALL_TENANTS, waiting in this process."""
     quota = runtime.quota(limited_bot(queue))
     controls = runtime.controls
     if controls.is_unknown(queue):
@@ -90,6 +93,11 @@ class Admission:
         """Read the holds and overrides again. A worker's poll does that for its claims."""
         self._runtime.controls.update(self.store.limiters.controls(), self.store.maintenance.estimated_now())
 
+    def read_paused_tenants(self) -> list[str]:
+        """Read the ids of the tenants that are paused."""
+        scopes = [pause.scope for pause in self.store.pauses.all()]
+        return [scope.tenant_id for scope in scopes if scope.kind is PauseKind.TENANT]
+
     @property
     def group_size(self) -> int:
         """How many tenants' effects one claim reads."""
@@ -103,7 +111,7 @@ class Admission:
             filling_s = self._batch.choose(due, limiter.now).wait_s
             if filling_s > limiter.wait_s:
                 return filling_s
-        reserved_s = [(place.until - limiter.now).total_seconds() for place in limiter.ahead]
+        reserved_s = [(other.until - limiter.now).total_seconds() for other in limiter.ahead]
         return limiter.wait_s or min(reserved_s, default=0.0)
 
     def claim(
@@ -127,23 +135,43 @@ class Admission:
             return None
         wanted = min(wanted, _MAX_STARTS)
         survey, limits = self._read(self._quota or self._slots, tenant_ids)
-        self.limits = [one for one in limits if not if_refused or one.was_full or one.limiter.first_other(self._queue)]
+        self.limits = [limit for limit in limits if limit.may_have_refused] if if_refused else limits
         self._note_waits()
-        refused = _places_to_keep(self.limits)
-        ready = [one for one in self.limits if one.available(1) and not (self._batch and one.is_claiming)]
-        for limit in ready[wanted:]:
-            limit.more = True
-        del ready[wanted:]
+        refused = _reservations(self.limits)
+        ready = self._choose_ready(wanted)
         if not (ready or refused):
             return None
         if self.across_tenants:
-            waiting = self._of_next_tenants(survey, max(1, limits[0].available(wanted)), paused, known)
+            count = max(1, limits[0].available(wanted))
+            waiting = self._of_next_tenants(survey, count, paused, known)
         else:
-            waiting = self._startable(self._waiting(survey, [one.tenant_id for one in (*ready, *refused)], wanted))
+            candidates = [limit.tenant_id for limit in (*ready, *refused)]
+            waiting = self._startable(self._waiting(survey, candidates, wanted))
         self._offer(waiting, suspects=suspects)
-        places = {limit: until for limit, until in refused.items() if limit.offers}
-        self._set_places(places | {limit: EPOCH for limit in ready if not limit.offers and limit.pass_turn()})
-        return self._claim_permitted(_share([limit for limit in ready if limit.offers], wanted), waiting, wanted)
+        self._update_turns(ready, refused)
+        with_offers = [limit for limit in ready if limit.offers]
+        chosen = _share(with_offers, wanted)
+        return self._claim_permitted(chosen, waiting, wanted)
+
+    def _choose_ready(self, wanted: int) -> list[QueueLimit]:
+        """Return up to `wanted` limits that allow a start, and mark any further ones for another claim."""
+        ready = [limit for limit in self.limits if limit.available(1)]
+        if self._batch:
+            ready = [limit for limit in ready if not limit.is_claiming]
+        for limit in ready[wanted:]:
+            limit.more = True
+        return ready[:wanted]
+
+    def _update_turns(self, ready: Sequence[QueueLimit], refused: Mapping[QueueLimit, datetime]) -> None:
+        """Wait for a turn where effects were refused, and pass it on where there is nothing to claim."""
+        waits_until = {limit: until for limit, until in refused.items() if limit.offers}
+        for limit in ready:
+            if limit.offers:
+                continue
+            has_reservation = limit.pass_turn()
+            if has_reservation:
+                waits_until[limit] = NOT_WAITING
+        self._store_waits(waits_until)
 
     def _is_limited(self, tenant_id: str) -> bool:
         return self._quota is not None and self._runtime.controls.stored.applied(self._quota, tenant_id).limits
@@ -158,11 +186,11 @@ class Admission:
         for limit in self.limits:
             self._runtime.controls.note_wait(limit.key, limit.limiter.now, replace(limit.limiter, ahead=()).rate_wait_s)
 
-    def _set_places(self, places: Mapping[QueueLimit, datetime]) -> None:
-        stored = {one.key: WaitingQueue(self._queue, one.limiter.last_tenant, until) for one, until in places.items()}
+    def _store_waits(self, waits: Mapping[QueueLimit, datetime]) -> None:
+        stored = {one.key: WaitingQueue(self._queue, one.limiter.last_tenant, until) for one, until in waits.items()}
         if stored:
             with suppress(TransientError):  # Only the order of turns depends on it.
-                self.store.limiters.set_places(stored)
+                self.store.limiters.set_waiting(stored)
 
     # Choosing effects
 
@@ -177,9 +205,7 @@ class Admission:
             known.clear()
         known.update(row["tenant_id"] for row in survey.due)
         if paused is None:
-            paused = [
-                pause.scope.tenant_id for pause in self.store.pauses.all() if pause.scope.kind is PauseKind.TENANT
-            ]
+            paused = self.read_paused_tenants()
         candidates = known.difference(paused, self._runtime.controls.filling_tenants(self._queue))
         remaining = sorted(candidates, key=lambda one: (one <= limiter.last_tenant, one))
         size = min(count + 1, self.group_size)
@@ -205,17 +231,28 @@ class Admission:
     def _startable(self, waiting: Waiting) -> Waiting:
         """Leave out the batches that wait for more calls, and what exceeds a tenant's free slots."""
         if self._batch:
-            waiting = {one: rows for one, due in waiting.items() if (rows := self._full_batch(self._batch, one, due))}
+            waiting = self._full_batches(self._batch, waiting)
         if not (waiting and self._has_two_limits):
             return waiting
         _, self.tenant_slots = self._read(self._slots, list(waiting))
         allowed = {limit.key for limit in self.limits if limit.available(1)}
-        self._set_places(_places_to_keep(one for one in self.tenant_slots if self.key(one.tenant_id) in allowed))
-        return {
-            one.tenant_id: waiting[one.tenant_id][: None if self._batch else one.available(_MAX_STARTS)]
-            for one in self.tenant_slots
-            if one.available(1)
-        }
+        self._store_waits(_reservations(one for one in self.tenant_slots if self.key(one.tenant_id) in allowed))
+        startable = {}
+        for slots in self.tenant_slots:
+            free = slots.available(_MAX_STARTS)
+            if free:
+                rows = waiting[slots.tenant_id]
+                startable[slots.tenant_id] = rows if self._batch else rows[:free]  # A batch takes one slot.
+        return startable
+
+    def _full_batches(self, batch: Batch, waiting: Waiting) -> Waiting:
+        """Return the batches that can start, and note how long the others wait."""
+        batches = {}
+        for tenant_id, due in waiting.items():
+            rows = self._full_batch(batch, tenant_id, due)
+            if rows:
+                batches[tenant_id] = rows
+        return batches
 
     def _full_batch(self, batch: Batch, tenant_id: str, due: Sequence[Row]) -> Sequence[Row]:
         limit = next(one for one in self.limits if one.key == self.key(tenant_id))
@@ -268,9 +305,11 @@ class Admission:
             )
             unused -= Counter(self.key(effect.tenant_id) for effect in claim.effects)
         for limit in limits:
-            limit.more |= self.refund(limit.tenant_id, unused[limit.key], now)
-            limit.more &= claim is not None
-        return claim and replace(claim, more=any(limit.more for limit in self.limits))
+            is_refunded = self.refund(limit.tenant_id, unused[limit.key], now)
+            limit.more = claim is not None and (limit.more or is_refunded)
+        if claim is None:
+            return None
+        return replace(claim, more=any(limit.more for limit in self.limits))
 
     def _grant(self, limits: Sequence[QueueLimit], claim_id: str, wanted: int) -> list[Row]:
         requests = {limit.key: limit.request(claim_id, wanted, is_batch=bool(self._batch)) for limit in limits}
@@ -303,8 +342,16 @@ class Admission:
         return (self._quota or self._slots).limiter_key(tenant_id)
 
 
-def _places_to_keep(limits: Iterable[QueueLimit]) -> dict[QueueLimit, datetime]:
-    return {one: until for one in limits if not one.available(1) and (until := one.place_to_keep())}
+def _reservations(limits: Iterable[QueueLimit]) -> dict[QueueLimit, datetime]:
+    """Return the limits that allow no start and should reserve a permit for this queue, and until when."""
+    reservations = {}
+    for limit in limits:
+        if limit.available(1):
+            continue
+        until = limit.reserve_until()
+        if until is not None:
+            reservations[limit] = until
+    return reservations
 
 
 def _share(limits: Sequence[QueueLimit], wanted: int) -> Sequence[QueueLimit]:

@@ -34,8 +34,11 @@ if TYPE_CHECKING:
 
 LIMITER_TTL = timedelta(days=400)
 RESERVED_FOR = CLAIM_ARRIVAL + CLAIM_WRITE_TIME
-PLACE_KEPT = timedelta(seconds=2.5)
-"""A queue waits at its place for this long after it could have started. Its workers' polls renew that."""
+TURN_KEPT = timedelta(seconds=2.5)
+"""A queue keeps its turn for this long after it could have started. Its workers' polls renew that."""
+
+NOT_WAITING = EPOCH
+"""The `until` of a queue that stays in the order of turns, but has no permit reserved."""
 
 ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone", "attempts")
 
@@ -60,7 +63,7 @@ class Permit(NamedTuple):
 
 
 class WaitingQueue(NamedTuple):
-    """A stored queue's place in the order of turns. It waits for a permit `until` then, and last served `tenant`."""
+    """A stored queue in the order of turns. It waits for a permit `until` then, and last served `tenant`."""
 
     queue: str
     tenant: str
@@ -71,7 +74,7 @@ class WaitingQueue(NamedTuple):
 class PermitRequest:
     """A claim's request to remove the `ended` permits, and add the first `count` of `offers` that are free.
 
-    If any is granted, its queue moves to the last place, where it waits until `waits_until`.
+    If any is granted, its queue moves to the end of the order, where it waits until `waits_until`.
     """
 
     quota: Quota
@@ -80,7 +83,7 @@ class PermitRequest:
     count: int
     offers: Sequence[Permit]
     ended: Sequence[Permit] = ()
-    waits_until: datetime = EPOCH
+    waits_until: datetime = NOT_WAITING
     most_permits: int = 0
     """If it is set, it narrows the concurrency, so that a request fails if another has been granted meanwhile."""
 
@@ -100,7 +103,8 @@ class Limiter:
     """A limit's state at server time `now`.
 
     `owed` is the number of starts at `granted_at` that the rate had not yet covered. It is a count, so a changed rate
-    applies at once. `places` begins with the queue that was served longest ago. `ahead` is set by `seen_from`.
+    applies at once. `queues`, which is stored as `places`, begins with the queue that was served longest ago.
+    `ahead` is set by `seen_from`.
     """
 
     now: datetime
@@ -109,7 +113,7 @@ class Limiter:
     rate: float = 0.0
     burst: float = 1
     permits: tuple[Permit, ...] = ()
-    places: tuple[WaitingQueue, ...] = ()
+    queues: tuple[WaitingQueue, ...] = ()
     ahead: tuple[WaitingQueue, ...] = ()
     held_until: datetime = EPOCH
     last_tenant: str = ""
@@ -130,7 +134,7 @@ class Limiter:
             now=now,
             granted_at=at,
             permits=tuple(Permit(*one) for one in _entries(stored.get("permits"), "effect_id", "claim_id")),
-            places=tuple(WaitingQueue(*one) for one in _entries(stored.get("places"), "queue", "tenant")),
+            queues=tuple(WaitingQueue(*one) for one in _entries(stored.get("places"), "queue", "tenant")),
             held_until=held_until if isinstance(held_until, datetime) else EPOCH,
             **numbers,
             **texts,
@@ -149,24 +153,24 @@ class Limiter:
 
     def seen_from(self, queue: str) -> Limiter:
         """Return it with the waiting queues that precede a stored queue, and with the last tenant of that queue."""
-        before = takewhile(lambda place: place.queue != queue, self.places)
-        ahead = tuple(place for place in before if self.is_waiting(place))
-        own = self.place_of(queue)
+        before = takewhile(lambda entry: entry.queue != queue, self.queues)
+        ahead = tuple(entry for entry in before if self.is_waiting(entry))
+        own = self.find_queue(queue)
         return replace(self, ahead=ahead, last_tenant=own.tenant if own else self.last_tenant)
 
-    def place_of(self, queue: str) -> WaitingQueue | None:
-        """Return a stored queue's place, if it has one."""
-        return next((place for place in self.places if place.queue == queue), None)
+    def find_queue(self, queue: str) -> WaitingQueue | None:
+        """Return a stored queue's entry in the order of turns, if it has one."""
+        return next((entry for entry in self.queues if entry.queue == queue), None)
 
     def first_other(self, queue: str) -> WaitingQueue | None:
-        """Return the first place at which another stored queue waits."""
-        return next((place for place in self.places if place.queue != queue and self.is_waiting(place)), None)
+        """Return the first of the other stored queues that waits."""
+        return next((entry for entry in self.queues if entry.queue != queue and self.is_waiting(entry)), None)
 
-    def is_waiting(self, place: WaitingQueue) -> bool:
-        """Return whether a place is in force. One that outlasts any possible wait precedes an operator's change."""
-        turns_s = (len(self.places) + 1) / self.rate if self.rate > 0 else 0
-        longest_s = max(turns_s, (self.held_until - self.now).total_seconds()) + 2 * PLACE_KEPT.total_seconds()
-        return 0 < (place.until - self.now).total_seconds() <= longest_s
+    def is_waiting(self, entry: WaitingQueue) -> bool:
+        """Return whether a queue still waits. A wait that is longer than is possible precedes an operator's change."""
+        turns_s = (len(self.queues) + 1) / self.rate if self.rate > 0 else 0
+        longest_s = max(turns_s, (self.held_until - self.now).total_seconds()) + 2 * TURN_KEPT.total_seconds()
+        return 0 < (entry.until - self.now).total_seconds() <= longest_s
 
     def available(self, quota: Quota, wanted: int) -> int:
         """Return how many effects one claim may take."""
@@ -262,8 +266,8 @@ class LimiterStore(Protocol):
     def grant(self, requests: Mapping[str, PermitRequest]) -> Mapping[str, Limiter]:
         """Grant as much of each limiter's request as `Limiter.available` allows, atomically. Returns the new states."""
 
-    def set_places(self, places: Mapping[str, WaitingQueue]) -> None:
-        """Set how long a queue waits at its place in each limiter. One that has never been served gets the first."""
+    def set_waiting(self, queues: Mapping[str, WaitingQueue]) -> None:
+        """Set how long a queue waits for its turn in each limiter. One that has never been served comes first."""
 
     def refund(self, key: str, count: int, since: datetime) -> None:
         """Atomically set `owed` to `Limiter.refunded`. It must not be repeated after an error."""

@@ -7,16 +7,16 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.limits import (
-    PLACE_KEPT,
+    NOT_WAITING,
     RESERVED_FOR,
     TENANT_LIMIT,
+    TURN_KEPT,
     Limiter,
     Permit,
     PermitRequest,
     Survey,
     WaitingQueue,
 )
-from outbox_core.effects.order import EPOCH
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -65,35 +65,40 @@ class QueueLimit:
         self.is_reserved = not limiter.ahead and limiter.queue != self.queue
         self.next_turn = self._turn_of(limiter.ahead[0], limiter) if limiter.ahead else None
 
+    @property
+    def may_have_refused(self) -> bool:
+        """Whether an earlier claim may have been refused: the concurrency was used up, or another queue waits."""
+        return self.was_full or self.limiter.first_other(self.queue) is not None
+
     def available(self, wanted: int) -> int:
         """Return how many of these starts the limiter allows."""
         return self.limiter.available(self.quota, wanted)
 
-    def _turn_of(self, place: WaitingQueue, limiter: Limiter) -> NextTurn | None:
+    def _turn_of(self, other: WaitingQueue, limiter: Limiter) -> NextTurn | None:
         """If the concurrency is used up, the end of a run passes the turn on instead."""
         concurrency = self.quota.concurrency
         if concurrency and len(limiter.permits) >= concurrency:
             return None
-        return NextTurn(place.queue, limiter.seen_from(place.queue).wait_s, is_timed=not concurrency)
+        return NextTurn(other.queue, limiter.seen_from(other.queue).wait_s, is_timed=not concurrency)
 
-    def place_to_keep(self) -> datetime | None:
+    def reserve_until(self) -> datetime | None:
         """After a refusal, return until when to have a permit reserved, if other queues use the limit too."""
         limiter = self.limiter
-        is_unused = not (limiter.queue or limiter.places)
+        is_unused = not (limiter.queue or limiter.queues)
         is_alone = (is_unused or limiter.queue == self.queue) and not limiter.first_other(self.queue)
-        until = limiter.now + timedelta(seconds=limiter.wait_s) + PLACE_KEPT
-        own = limiter.place_of(self.queue)
-        is_recent = own is not None and limiter.is_waiting(own) and own.until > until - PLACE_KEPT / 2
+        until = limiter.now + timedelta(seconds=limiter.wait_s) + TURN_KEPT
+        own = limiter.find_queue(self.queue)
+        is_recent = own is not None and limiter.is_waiting(own) and own.until > until - TURN_KEPT / 2
         return until if not is_alone and not is_recent else None
 
     def pass_turn(self) -> bool:
-        """Pass on a turn for which the queue has nothing to claim. Returns whether it has a place to give up."""
+        """Pass on a turn for which the queue has nothing to claim. Returns whether it has a reservation to give up."""
         limiter = self.limiter
         other = limiter.first_other(self.queue)
         if other is None:
             return False
-        self.next_turn = self._turn_of(other, replace(limiter, places=(other,)))
-        own = limiter.place_of(self.queue)
+        self.next_turn = self._turn_of(other, replace(limiter, queues=(other,)))
+        own = limiter.find_queue(self.queue)
         return own is not None and own.until > limiter.now
 
     def request(self, claim_id: str, wanted: int, *, is_batch: bool) -> PermitRequest:
@@ -108,6 +113,6 @@ class QueueLimit:
             count=self.count,
             offers=[Permit(row["_id"], claim_id, now + RESERVED_FOR) for row in self.offers],
             ended=self._ended,
-            waits_until=now + interval + PLACE_KEPT if waits else EPOCH,
+            waits_until=now + interval + TURN_KEPT if waits else NOT_WAITING,
             most_permits=len(self.limiter.permits) + self.count if is_batch and not self._is_slots else 0,
         )

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 LIMITERS = "limiters"
 OPERATED = "#operated:"
 
-_MAX_PLACES = 200
+_MAX_QUEUES = 200
 _MINUTE_MS = 60_000
 
 
@@ -89,22 +89,22 @@ def starts_since(stored: Mapping[str, Any], since: datetime) -> int:
     return stored_count(stored, "starts") + (stored_count(stored, "earlier_starts") if is_current else 0)
 
 
-def placing(place: WaitingQueue) -> Stages:
-    """Return the update of `LimiterStore.set_places`."""
-    queue = {"$literal": place.queue}
-    own = {"queue": "$$this.queue", "tenant": "$$this.tenant", "until": place.until}
+def waiting_update(waiting: WaitingQueue) -> Stages:
+    """Return the update of `LimiterStore.set_waiting`."""
+    queue = {"$literal": waiting.queue}
+    own = {"queue": "$$this.queue", "tenant": "$$this.tenant", "until": waiting.until}
     changed = {"$map": {"input": "$places", "in": {"$cond": [{"$eq": ["$$this.queue", queue]}, own, "$$this"]}}}
-    added = {"$concatArrays": [{"$literal": [place._asdict()]}, "$places"]}
-    places = {"$cond": [{"$in": [queue, "$places.queue"]}, changed, added]}
+    added = {"$concatArrays": [{"$literal": [waiting._asdict()]}, "$places"]}
+    queues = {"$cond": [{"$in": [queue, "$places.queue"]}, changed, added]}
     return [
         {"$set": {"places": _entries("$places", WaitingQueue._fields, condition=True)}},
-        {"$set": {"places": places}},
+        {"$set": {"places": queues}},
     ]
 
 
-def _moved_last(place: WaitingQueue) -> dict[str, Any]:
-    others = _entries("$places", WaitingQueue._fields, {"$ne": ["$$this.queue", {"$literal": place.queue}]})
-    return {"$slice": [{"$concatArrays": [others, {"$literal": [place._asdict()]}]}, -_MAX_PLACES]}
+def _moved_last(waiting: WaitingQueue) -> dict[str, Any]:
+    others = _entries("$places", WaitingQueue._fields, {"$ne": ["$$this.queue", {"$literal": waiting.queue}]})
+    return {"$slice": [{"$concatArrays": [others, {"$literal": [waiting._asdict()]}]}, -_MAX_QUEUES]}
 
 
 def holding(length: timedelta, by: str) -> Stages:

@@ -129,9 +129,10 @@ class MongoLimiters:
         found = upserted(self._limiters, {key: codec.granting(request) for key, request in requests.items()})
         return {stored["_id"]: Limiter.of(stored, stored["granted_at"]) for stored in found}
 
-    def set_places(self, places: Mapping[str, WaitingQueue]) -> None:
+    def set_waiting(self, queues: Mapping[str, WaitingQueue]) -> None:
         with translated():
-            self._limiters.bulk_write([UpdateOne({"_id": key}, codec.placing(one)) for key, one in places.items()])
+            updates = [UpdateOne({"_id": key}, codec.waiting_update(one)) for key, one in queues.items()]
+            self._limiters.bulk_write(updates)
 
     def hold(self, key: str, length: timedelta, by: str) -> None:
         """Implement `EffectStore.hold_limiter`."""
