@@ -2,6 +2,8 @@
 
 from unittest.mock import Mock
 
+from outbox_core.common.limits import MAX_CLAIM_BATCH
+from outbox_core.effects.model import DueEffect
 from outbox_core.worker.dispatch.due import DueWork
 from outbox_core.worker.dispatch.overflow import Overflow
 
@@ -10,9 +12,32 @@ def test_announced_effects_are_taken_once_each_in_the_order_announced():
     due = DueWork()
     ids = [f"task-{number}" for number in range(20, 0, -1)]
     for effect_id in [*ids, ids[0]]:
-        due.add_effects("celery", "acme", {effect_id: False})
+        due.add_effect(DueEffect("acme", "celery", effect_id=effect_id))
     turn = due.take("celery", 1)
-    assert list(turn.effect_ids) == ids
+    assert [effect.effect_id for effect in turn.announced] == ids
+
+
+def test_more_announced_effects_than_one_claim_takes_are_a_backlog():
+    due = DueWork()
+    due.add_effect(DueEffect("other", "celery", effect_id="task"))
+    for number in range(MAX_CLAIM_BATCH + 1):
+        due.add_effect(DueEffect("acme", "celery", effect_id=f"task-{number}"))
+    turn = due.take("celery", 2)
+    assert turn.has_backlog
+    assert not turn.announced
+    assert not turn.has_only_freed_permits
+
+
+def test_a_freed_permit_is_reported_only_for_a_tenant_without_known_effects():
+    due = DueWork()
+    due.add_freed_permit("celery", "acme")
+    turn = due.take("celery", 1)
+    assert turn.has_freed_permit
+    assert turn.has_only_freed_permits
+
+    due.add_freed_permit("celery", "acme")
+    due.add_effect(DueEffect("acme", "celery", effect_id="task"))
+    assert not due.take("celery", 1).has_freed_permit
 
 
 def test_a_full_worker_tells_the_others_six_times_and_again_after_it_has_caught_up():

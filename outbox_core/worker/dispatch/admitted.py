@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import Claim, DueEffect
-from outbox_core.effects.pauses import PauseKind
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.members import Members, queue_topic
 from outbox_core.worker.dispatch.messages import Expected
@@ -55,32 +53,38 @@ class AdmittedClaims:
         if not tenant_ids:
             return None
         others = len(self._members.others(queue_topic(broker_queue(turn.queue))))
-        own = len(turn.effect_ids) if others and turn.effect_ids and not turn.has_freed_permit else sys.maxsize
+        takes_only_announced = others > 0 and bool(turn.announced) and not turn.has_freed_permit
+        if takes_only_announced:
+            wanted = min(wanted, len(turn.announced))
         known = self._limited_tenants[turn.queue]
         if admission.across_tenants:
             known.update(tenant_ids)
         started_at = self._runtime.clock.monotonic()
         claim = admission.claim(
             tenant_ids,
-            min(wanted, own),
+            wanted,
             suspects=not self._held.has_suspect(),
             paused=self._paused(admission, left_out),
-            if_refused=turn.effect_ids == {},
+            if_refused=turn.has_only_freed_permits,
             known=known,
         )
         claimed = len(claim.effects) if claim else 0
         if claim is not None:
-            self._planner.capacity.note_permitted(
-                turn.queue, self._runtime.clock.monotonic() - started_at, more=claim.more
-            )
-        again = [limit.tenant_id for limit in admission.limits if limit.more and claimed < own]
+            used_s = self._runtime.clock.monotonic() - started_at
+            self._planner.capacity.note_permitted(turn.queue, used_s, more=claim.more)
+        has_own_share = takes_only_announced and claimed >= len(turn.announced)
+        again = [] if has_own_share else [limit.tenant_id for limit in admission.limits if limit.more]
         self._planner.due.add_again(turn.queue, again, claim)
+        self._plan_later_claims(admission, again, competitors=0 if claimed else others)
+        return claim
+
+    def _plan_later_claims(self, admission: Admission, again: Collection[str], *, competitors: int) -> None:
+        """Set a timer for each limit that must wait, unless its tenant is due `again`, and pass on the turns."""
         for limit in (*admission.limits, *admission.tenant_slots):
             if limit.wait_s and limit.tenant_id not in again:
-                self._try_later(limit, 0 if claimed else others)
+                self._try_later(limit, competitors)
             if limit.next_turn is not None:
                 self._pass_turn(limit, limit.next_turn)
-        return claim
 
     def _paused(self, admission: Admission, left_out: Collection[str]) -> Collection[str] | None:
         """Return the tenants that a limit across tenants must not choose, or None if it is to read the paused ones."""
@@ -88,19 +92,18 @@ class AdmittedClaims:
             return left_out
         if not left_out:
             return None
-        scopes = [pause.scope for pause in admission.store.pauses.all()]
-        return [*left_out, *(scope.tenant_id for scope in scopes if scope.kind is PauseKind.TENANT)]
+        return [*left_out, *admission.read_paused_tenants()]
 
     def _try_later(self, limit: QueueLimit, competitors: int) -> None:
         gaps = min(competitors, 1) if limit.is_reserved else competitors
         delay_s = limit.wait_s + gaps * timings.REFUSED_GAP_S
-        self._planner.receive(Expected(DueEffect(limit.tenant_id, limit.queue, delay_s), "permit"))
+        self._planner.receive(Expected(DueEffect(limit.tenant_id, limit.queue, delay_s), cause="permit"))
 
     def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
         """Claim for another queue of the limit or, if this worker does not consume it, tell those that do."""
         if broker_queue(turn.queue) in self._pool.duties().queues:
-            self._planner.receive(
-                Expected(DueEffect(limit.tenant_id, turn.queue, turn.wait_s), "turn" if turn.wait_s else None)
-            )
+            effect = DueEffect(limit.tenant_id, turn.queue, turn.wait_s)
+            message = Expected(effect, cause="turn") if turn.wait_s else Expected(effect)
+            self._planner.receive(message)
         elif not turn.is_timed:
             self._planner.overflow.notices[turn.queue] = [limit.tenant_id] if limit.quota.per_tenant else ()

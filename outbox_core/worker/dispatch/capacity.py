@@ -31,11 +31,7 @@ _WEIGHT = 0.2
 
 
 class Capacity:
-    """`job_s` is the average duration of recent jobs. There is a `backlog` if the last claim left due effects.
-
-    While other workers are free, the worker claims nothing that would wait behind its ordinary tasks. `reserved` is
-    the room that is offered to drains and the settler. Nothing is wanted while over `refill_at` jobs are unfinished.
-    """
+    """While other workers are free, the worker claims nothing that would wait behind its ordinary tasks."""
 
     def __init__(self, clock: Clock, limits: Limits, held: HeldJobs, pool: Pool) -> None:
         self._clock = clock
@@ -47,13 +43,20 @@ class Capacity:
         self._full = False
         self.claim_size = ClaimSize(clock, limits.claim_batch)
         self.job_s = POLL_S
+        """The average duration of recent jobs."""
         self.backlog = False
+        """Whether the last claim left due effects."""
         self._others_are_free = False
         self._permitted_at = -math.inf
         self._lead_s: dict[str, float] = {}
-        self._finished_in_a_row = 0
+        """For each stored queue with permits, how long before a process is free its claim may begin."""
+        self._held_when_caught_up = 0
+        """The unfinished jobs when nothing was last due. Their ends do not show that later jobs are quick."""
+        self._finished_since_caught_up = 0
         self.reserved = 0
+        """The room that is offered to drains and the settler."""
         self.refill_at = 0
+        """Nothing is wanted while more jobs than this are unfinished."""
 
     def note_finished(self, seconds: float) -> None:
         """Note that a job has left its process after this long."""
@@ -62,12 +65,13 @@ class Capacity:
         else:
             self.job_s = seconds
         self._finished.note()
-        self._finished_in_a_row += 1
+        self._finished_since_caught_up += 1
 
     def note_caught_up(self, *, is_shared: bool) -> None:
         """Note that nothing is due. If other workers could start the next jobs, those must first prove to be quick."""
         if is_shared:
-            self._finished_in_a_row = -self._held.unfinished
+            self._held_when_caught_up = self._held.unfinished
+            self._finished_since_caught_up = 0
 
     def note_permitted(self, queue: str, seconds: float, *, more: bool) -> None:
         """Note how long a claim with permits took, and whether its limits allow `more`."""
@@ -79,7 +83,7 @@ class Capacity:
         """Note that some of a claim's effects needed no process, and so took no time."""
         self.job_s *= (claimed - skipped) / claimed
         self._finished.note(skipped)
-        self._finished_in_a_row += skipped
+        self._finished_since_caught_up += skipped
 
     def note_others(self, free_queues: Container[str], *, needed: bool) -> None:
         """Note the queues that have another free worker, and whether due effects need this one nevertheless.
@@ -91,8 +95,11 @@ class Capacity:
             return
         held = self._held
         jobs = [job for job in held.waiting() if broker_queue(job.effect.queue) in free_queues]
-        released = [job for job in jobs if held.give_up_if_waiting(job)]
-        if released:
+        has_released = False
+        for job in jobs:
+            if held.give_up_if_waiting(job):
+                has_released = True
+        if has_released:
             self._pool.note_released()
 
     def _processes(self) -> int:
@@ -131,7 +138,8 @@ class Capacity:
         if self.backlog and self._clock.monotonic() - self._permitted_at > POLL_S:
             within_s = max(within_s, _BACKLOG_SHARE * limits.slice_time.total_seconds())
         expected = int(processes * within_s / max(self.job_s, 1e-6))
-        finished = min(self._finished.recent(), max(0, self._finished_in_a_row))
+        later_jobs_finished = max(0, self._finished_since_caught_up - self._held_when_caught_up)
+        finished = min(self._finished.recent(), later_jobs_finished)
         return min(expected, 2 * finished, self.claim_size.limit(processes))
 
     def is_full(self, *, has_work: bool) -> bool:

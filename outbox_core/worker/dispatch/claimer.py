@@ -11,7 +11,7 @@ from collections import deque
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.model import Claim, Reservation
+from outbox_core.effects.model import Claim, DueEffect, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
 from outbox_core.errors import OutboxError
 from outbox_core.worker.dispatch.admitted import AdmittedClaims
@@ -68,7 +68,8 @@ class Claimer:
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
         self._slowed = SlowedSearches(runtime.clock, self.planner)
         self._inbox: deque[Notice | Claimed] = deque()
-        self._offer: deque[int] = deque()
+        self._offer: deque[None] = deque()
+        """One item for each effect that other threads may claim. Unlike a counter, a deque needs no lock."""
         self._admitted = AdmittedClaims(runtime, self.planner, held, pool, members, poller)
         self._crowded_until = 0.0
         self.loop = Loop("claiming work", self.step)
@@ -87,7 +88,8 @@ class Claimer:
         taken = 0
         with suppress(IndexError):
             while taken < wanted:
-                taken += self._offer.pop()
+                self._offer.pop()
+                taken += 1
         return taken
 
     def read_messages(self) -> None:
@@ -119,15 +121,27 @@ class Claimer:
         decision = planner.next_claim()
         if isinstance(decision, NextClaim):
             self._claim(decision)
-            decision = 0.0
-        elif not planner.due:
-            room = planner.capacity.wanted()
-            planner.capacity.reserved += room
-            self._offer.extend([1] * room)
-        while planner.overflow.notices:
+            wait_s = 0.0
+        else:
+            self._offer_unused_room()
+            wait_s = decision.wait_s
+        self._announce_overflow()
+        return wait_s
+
+    def _offer_unused_room(self) -> None:
+        if self.planner.due:
+            return
+        capacity = self.planner.capacity
+        room = capacity.wanted()
+        capacity.reserved += room
+        self._offer.extend([None] * room)
+
+    def _announce_overflow(self) -> None:
+        notices = self.planner.overflow.notices
+        while notices:
+            queue, tenant_ids = notices.popitem()
             with suppress(OutboxError):  # The other workers' polls find the effects.
-                self._finder.announcing.announce_overflow(*planner.overflow.notices.popitem())
-        return decision
+                self._finder.announcing.announce_overflow(queue, tenant_ids)
 
     def _claim(self, decision: NextClaim) -> None:
         turn, wanted, admission, starts_first = decision
@@ -147,8 +161,8 @@ class Claimer:
         has_slowed = any(work.tenant_id in active for work in slowed)
         if admission is not None:
             claim = self._admitted.claim(admission, turn, active, wanted, slowed)
-        elif turn.effect_ids and len(turn.effect_ids) <= wanted and not has_slowed:  # An id does not name its task.
-            claim = self._claim_by_id(turn.queue, active, turn.effect_ids)
+        elif turn.announced and len(turn.announced) <= wanted and not has_slowed:  # An id does not name its task.
+            claim = self._claim_by_id(turn.queue, active, turn.announced)
         else:
             claim = self._claim_in_order(turn.queue, active, wanted, slowed)
         if starts_first:
@@ -156,10 +170,10 @@ class Claimer:
         if claim is not None:
             self._accept(claim, pauses, starts_first=starts_first)
 
-    def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], effect_ids: Mapping[str, bool]) -> Claim:
+    def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], announced: Sequence[DueEffect]) -> Claim:
         runtime = self._runtime
         planner = self.planner
-        rows = [{"_id": effect_id, "may_be_locked": is_unique} for effect_id, is_unique in effect_ids.items()]
+        rows = [{"_id": effect.effect_id, "may_be_locked": effect.is_unique} for effect in announced]
         claim = self._store.group(tenant_ids).effects.claim_due(
             len(rows),
             worker=runtime.worker,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.admission import is_closed
+from outbox_core.effects.admission import ALL_TENANTS, is_closed
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.stores.mongo.polling import LimitReads
 from outbox_core.worker import timings
@@ -36,7 +36,7 @@ class ClosedQueues:
         self.queues = {queue for queue in self.queues if broker_queue(queue) in consumed}
         searched = []
         if at >= self._search_at:
-            searched = [queue for queue in sorted(self.queues) if not is_closed(self._runtime, queue, "")]
+            searched = [queue for queue in sorted(self.queues) if not is_closed(self._runtime, queue, ALL_TENANTS)]
         batches = list(filter(self._is_batched, sorted(self.queues)))
         return LimitReads(
             closed=tuple(self.queues), searched=searched, batches=batches, controls=at >= self._controls_at
@@ -47,7 +47,7 @@ class ClosedQueues:
         runtime = self._runtime
         if reads.searched:
             backlogs = filter(self._is_batched, {one.queue for one in polled.searched})
-            self.queues -= set(reads.searched).difference(backlogs)  # `open_ones` adds those that are still closed.
+            self.queues -= set(reads.searched).difference(backlogs)  # `note_waiting` adds those that are still closed.
             used_s = runtime.clock.monotonic() - sent_at
             self._search_at = sent_at + min(timings.SEARCH_COST * used_s, runtime.limits.sweep_tick.total_seconds())
         if polled.controls is None:
@@ -69,14 +69,14 @@ class ClosedQueues:
     def _is_batched(self, queue: str) -> bool:
         return self._runtime.flow(limited_bot(queue)).batch is not None
 
-    def open_ones(self, waiting: Sequence[Waiting]) -> list[Waiting]:
-        """Return the effects that may start soon, and note the queues of the others."""
+    def note_waiting(self, waiting: Sequence[Waiting]) -> list[Waiting]:
+        """Note the queues that are closed to any of these effects, and return the effects that may start soon."""
         found = []
         for one in waiting:
-            if is_closed(self._runtime, one.queue, one.tenant_id):
-                self.queues.add(one.queue)
-                if one.delay_s > 0 and self._is_batched(one.queue):  # It may fill its batch.
-                    found.append(one)
-            else:
+            if not is_closed(self._runtime, one.queue, one.tenant_id):
+                found.append(one)
+                continue
+            self.queues.add(one.queue)
+            if one.delay_s > 0 and self._is_batched(one.queue):  # It may fill its batch.
                 found.append(one)
         return found

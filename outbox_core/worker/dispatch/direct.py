@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.store import Undrained
     from outbox_core.worker.dispatch.claimer import Claimer
     from outbox_core.worker.dispatch.poller import Poller
-    from outbox_core.worker.pool import Pool
+    from outbox_core.worker.pool import Duties, Pool
 
 
 @dataclass
@@ -113,15 +113,14 @@ class DirectClaims:
         if self._runtime.limits.tenant_slots:
             return []
         duties = self._pool.duties()
-        ranked: list[tuple[int, int, int, NewEffect]] = []
+        startable = []
         for effect in effects:
-            queue = effect.placement.queue if effect.placement else ""
+            queue = _queue_of(effect)
             due = effect.kind == LAUNCH and effect.birth is MATERIALIZE and not (effect.not_before or effect.again)
             is_slowed = self._is_slowed(WorkKind(effect.tenant_id, queue, effect.bot_id))
             if due and queue in duties.queues and not (limited_bot(queue) or is_slowed):
-                rank = effect.placement.rank if effect.placement else 0
-                ranked.append((duties.queues.index(queue) if duties.in_order else 0, rank, len(ranked), effect))
-        return [entry[-1] for entry in sorted(ranked)]
+                startable.append(effect)
+        return sorted(startable, key=lambda effect: _claim_order(effect, duties))
 
     @contextmanager
     def _claiming(self, wanted: int, started_at: float, now: datetime) -> Iterator[_Direct]:
@@ -148,6 +147,16 @@ class DirectClaims:
             self._held.give_up(unclear)
             if direct.room:
                 self._claimer.post(Claimed(direct.room, claim, direct.contexts))
+
+
+def _queue_of(effect: NewEffect) -> str:
+    return effect.placement.queue if effect.placement else ""
+
+
+def _claim_order(effect: NewEffect, duties: Duties) -> tuple[int, int]:
+    queue_position = duties.queues.index(_queue_of(effect)) if duties.in_order else 0
+    rank = effect.placement.rank if effect.placement else 0
+    return queue_position, rank
 
 
 def _context(read: Undrained) -> ExecutionContext:

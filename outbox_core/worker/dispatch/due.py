@@ -4,40 +4,62 @@ from __future__ import annotations
 
 import heapq
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.limits import MAX_CLAIM_BATCH, MAX_SHARED_TENANTS
 from outbox_core.effects.flow import broker_queue
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Mapping, Sequence
+    from collections.abc import Hashable, Iterable, Sequence
 
     from outbox_core.common.system import Clock
-    from outbox_core.effects.model import Claim
+    from outbox_core.effects.model import Claim, DueEffect
     from outbox_core.worker.pool import Duties
-
-    Tenants = dict[str, dict[str, bool] | None]
-    """Each tenant's announced ids in order, and whether they are unique tasks, or None if it may have other effects."""
 
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """The tenants of a stored queue that are served next, and the ids of their due effects if all are known."""
+    """The tenants of a stored queue that are served next, and what is known about their due effects."""
 
     queue: str
     tenant_ids: list[str]
-    effect_ids: Mapping[str, bool] | None
+    announced: Sequence[DueEffect]
+    """The effects that can be claimed by id. There are none if a tenant has a backlog."""
+    has_backlog: bool
+    """Whether a tenant may have due effects whose ids are unknown."""
     has_freed_permit: bool
+    """Whether a tenant is in the turn only because a permit was freed."""
+
+    @property
+    def has_only_freed_permits(self) -> bool:
+        """Whether every tenant is in the turn only because a permit was freed."""
+        return not self.has_backlog and not self.announced
+
+
+@dataclass(slots=True)
+class _TenantWork:
+    """Why a tenant waits for a turn."""
+
+    has_backlog: bool = False
+    """Whether it may have due effects whose ids are unknown."""
+    has_only_freed_permit: bool = False
+    """Whether a permit was freed, and no effect is known to be due."""
+    announced: dict[str, DueEffect] = field(default_factory=dict)
+    """Its new effects by id, in the order of their announcements."""
 
 
 class _Rounds:
     """One queue's tenants. Each is served once before any is served again."""
 
     def __init__(self) -> None:
-        self.this_round: Tenants = {}
-        self.next_round: Tenants = {}
+        self.this_round: dict[str, _TenantWork] = {}
+        self.next_round: dict[str, _TenantWork] = {}
+
+    def round_of(self, tenant_id: str) -> dict[str, _TenantWork]:
+        """Return the round in which a tenant waits, or which it would join."""
+        return self.this_round if tenant_id in self.this_round else self.next_round
 
 
 class DueWork:
@@ -58,9 +80,9 @@ class DueWork:
             rounds = self._rounds(queue)
             if this_round or tenant_id in rounds.this_round:
                 rounds.next_round.pop(tenant_id, None)
-                rounds.this_round[tenant_id] = None
+                rounds.this_round[tenant_id] = _TenantWork(has_backlog=True)
             else:
-                rounds.next_round[tenant_id] = None
+                rounds.next_round[tenant_id] = _TenantWork(has_backlog=True)
 
     def add_again(self, queue: str, tenant_ids: Sequence[str], claim: Claim | None) -> None:
         """Add tenants that may have more. Those that the claim has not served come first."""
@@ -68,18 +90,31 @@ class DueWork:
         self.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id not in served], this_round=True)
         self.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id in served])
 
-    def add_effects(self, queue: str, tenant_id: str, effect_ids: Mapping[str, bool]) -> None:
-        """Add new effects. Their ids are of no use if the tenant has a backlog, which they must not overtake."""
-        rounds = self._rounds(queue)
-        tenants = rounds.this_round if tenant_id in rounds.this_round else rounds.next_round
-        known = tenants.setdefault(tenant_id, {})
-        if known is None or len(known) >= MAX_CLAIM_BATCH:
-            tenants[tenant_id] = None
-        else:
-            known.update(effect_ids)
+    def add_effect(self, effect: DueEffect) -> None:
+        """Add a new effect. Its id is of no use if the tenant has a backlog, which it must not overtake."""
+        work = self._add_tenant(effect.queue, effect.tenant_id)
+        work.has_only_freed_permit = False
+        if not work.has_backlog:
+            work.announced[effect.effect_id] = effect
+
+    def add_freed_permit(self, queue: str, tenant_id: str) -> None:
+        """Add a tenant whose effects may have been refused the permit that is now free."""
+        work = self._add_tenant(queue, tenant_id)
+        work.has_only_freed_permit = not work.has_backlog and not work.announced
+
+    def _add_tenant(self, queue: str, tenant_id: str) -> _TenantWork:
+        """Make a tenant wait for a turn. If its announced effects already fill a claim, they become a backlog."""
+        tenants = self._rounds(queue).round_of(tenant_id)
+        if tenant_id not in tenants:
+            tenants[tenant_id] = _TenantWork()
+        elif len(tenants[tenant_id].announced) >= MAX_CLAIM_BATCH:
+            tenants[tenant_id] = _TenantWork(has_backlog=True)
+        return tenants[tenant_id]
 
     def _rounds(self, queue: str) -> _Rounds:
-        return self._queues.get(queue) or self._queues.setdefault(queue, _Rounds())
+        if queue not in self._queues:
+            self._queues[queue] = _Rounds()
+        return self._queues[queue]
 
     def newest(self, queue: str) -> list[str]:
         """Return the tenants that were last added to a stored queue."""
@@ -109,11 +144,25 @@ class DueWork:
     def take_tenants(self, queue: str, tenant_ids: list[str]) -> Turn:
         """Remove and return a turn of tenants that wait for one."""
         rounds = self._queues.pop(queue)
-        known = [(rounds.this_round if one in rounds.this_round else rounds.next_round).pop(one) for one in tenant_ids]
+        has_backlog = False
+        has_freed_permit = False
+        announced: dict[str, DueEffect] = {}
+        for tenant_id in tenant_ids:
+            work = rounds.round_of(tenant_id).pop(tenant_id)
+            has_backlog |= work.has_backlog
+            has_freed_permit |= work.has_only_freed_permit
+            announced.update(work.announced)
         if rounds.this_round or rounds.next_round:
             self._queues[queue] = rounds  # It is now the last.
-        effect_ids = {effect_id: is_unique for ids in known if ids for effect_id, is_unique in ids.items()}
-        return Turn(queue, tenant_ids, None if None in known else effect_ids, has_freed_permit={} in known)
+        if has_backlog:
+            announced.clear()
+        return Turn(queue, tenant_ids, list(announced.values()), has_backlog, has_freed_permit)
+
+
+class _Timer(NamedTuple):
+    ends_at: float
+    queue: str
+    tenant_id: str
 
 
 class Timers:
@@ -121,28 +170,29 @@ class Timers:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._heap: list[tuple[float, str, str]] = []
+        self._heap: list[_Timer] = []
         self._known: dict[Hashable, float] = {}
 
-    def add(self, queue: str, tenant_id: str, delay_s: float, due: Hashable = None) -> None:
-        """Set a timer, unless the tenant has one in this queue for the same `due`."""
+    def add(self, queue: str, tenant_id: str, delay_s: float, cause: Hashable = None) -> None:
+        """Set a timer, unless the tenant has one in this queue for the same `cause`."""
         now = self._clock.monotonic()
-        if due is not None:
-            if (queue, tenant_id, due) in self._known:
+        if cause is not None:
+            if (queue, tenant_id, cause) in self._known:
                 return
-            self._known[queue, tenant_id, due] = now + delay_s
-        heapq.heappush(self._heap, (now + delay_s, queue, tenant_id))
+            self._known[queue, tenant_id, cause] = now + delay_s
+        heapq.heappush(self._heap, _Timer(now + delay_s, queue, tenant_id))
 
     def take(self) -> list[tuple[str, str]]:
         """Remove and return the stored queues and tenants of the timers that have ended."""
         now = self._clock.monotonic()
         ended = []
-        while self._heap and self._heap[0][0] <= now:
-            ended.append(heapq.heappop(self._heap)[1:])
+        while self._heap and self._heap[0].ends_at <= now:
+            timer = heapq.heappop(self._heap)
+            ended.append((timer.queue, timer.tenant_id))
         if ended:
             self._known = {key: at for key, at in self._known.items() if at > now}
         return ended
 
     def wait_s(self) -> float:
         """Return the time until the next timer ends."""
-        return self._heap[0][0] - self._clock.monotonic() if self._heap else math.inf
+        return self._heap[0].ends_at - self._clock.monotonic() if self._heap else math.inf

@@ -144,7 +144,7 @@ class QueueListener:
             if one.delay_s > 0:
                 if not watched or self._is_own(one):
                     self._claimer.post(Expected(DueEffect(one.tenant_id, one.queue, one.delay_s), one.not_before))
-            elif thorough or not watched or one.delay_s <= -self._poller.patience_s:
+            elif thorough or not watched or _overdue_s(one) >= self._poller.patience_s:
                 due[one.queue].append(one.tenant_id)
         for queue, tenant_ids in due.items():
             self._claimer.post(Found(queue, tenant_ids))
@@ -152,7 +152,7 @@ class QueueListener:
     def note_polled(self, polled: Polled) -> None:
         """Decide whether work can be left to other workers. It cannot if they do not take it."""
         free_queues = set(filter(self._has_free_listener, self._queues()))
-        overdue = any(one.delay_s < -POLL_S and not limited_bot(one.queue) for one in polled.waiting)
+        overdue = any(_overdue_s(one) > POLL_S and not limited_bot(one.queue) for one in polled.waiting)
         unserved = any(broker_queue(one.queue) not in free_queues for one in polled.waiting)
         backlog = polled.cut_at is not None and bool(polled.waiting)
         needed = overdue or unserved or backlog or not free_queues
@@ -164,4 +164,9 @@ class QueueListener:
         return share is not None and share.covers(crc32(f"{waiting.tenant_id}{waiting.not_before}".encode()))
 
     def _has_free_listener(self, queue: str) -> bool:
-        return not all(member.full for member in self._members.others(queue_topic(queue)))
+        return not all(peer.full for peer in self._members.others(queue_topic(queue)))
+
+
+def _overdue_s(waiting: Waiting) -> float:
+    """Return for how long an effect has been due."""
+    return max(0.0, -waiting.delay_s)

@@ -58,9 +58,9 @@ class Members:
         """Add a function that returns topics for which this worker can listen at the moment."""
         self._sources.append(topics)
 
-    def update(self, members: Iterable[Peer]) -> None:
+    def update(self, peers: Iterable[Peer]) -> None:
         """Take the result of a poll."""
-        others = [member for member in members if member.worker_id != self._worker_id]
+        others = [peer for peer in peers if peer.worker_id != self._worker_id]
         topics = frozenset(topic for source in self._sources for topic in source())
         with self._lock:
             self._change(Peer(self._worker_id, topics, self._own.full), others)
@@ -84,17 +84,17 @@ class Members:
         """Return the workers that can listen for a topic, in the order that all workers use."""
         by_topic = self._by_topic
         if topic not in by_topic:
-            able = [member for member in (self._own, *self._others) if topic in member.topics]
-            by_topic[topic] = sorted(able, key=lambda member: member.worker_id)
+            able = [peer for peer in (self._own, *self._others) if topic in peer.topics]
+            by_topic[topic] = sorted(able, key=lambda peer: peer.worker_id)
         return by_topic[topic]
 
     def others(self, topic: str) -> Sequence[Peer]:
         """Return the other workers that can listen for a topic."""
-        return [member for member in self.listeners(topic) if member.worker_id != self._worker_id]
+        return [peer for peer in self.listeners(topic) if peer.worker_id != self._worker_id]
 
     def is_first(self, topic: str) -> bool:
         """Return whether no other worker precedes this one."""
-        return all(member.worker_id > self._worker_id for member in self.others(topic))
+        return all(peer.worker_id > self._worker_id for peer in self.others(topic))
 
     def share(self, topic: str, *, needs_process: bool = True, copies: int = 1) -> Share | None:
         """Return the part of a topic for which this worker listens, if any. Each part has `copies` listeners."""
@@ -102,7 +102,7 @@ class Members:
         first = able[: MAX_EVENT_LISTENERS if topic == EVENTS else MAX_LISTENERS]
         count = len(first)
         # Workers without a part of their own are the first to take those of full workers.
-        free = cycle([member for member in (*able[count:], *first) if not member.full])
+        free = cycle([peer for peer in (*able[count:], *first) if not peer.full])
         parts = []
         for part in range(count):
             owners = [first[(part + copy) % count] for copy in range(copies)]

@@ -13,10 +13,11 @@ if TYPE_CHECKING:
 
 
 class Expected(NamedTuple):
-    """An effect comes due soon. A second message with the same `cause` is ignored until then."""
+    """An effect comes due soon."""
 
     effect: DueEffect
-    cause: Hashable
+    cause: Hashable = None
+    """If it is given, further messages with the same queue, tenant and cause are ignored until the effect is due."""
 
 
 class Found(NamedTuple):

@@ -52,6 +52,12 @@ class NextClaim(NamedTuple):
     starts_first: bool = False
 
 
+class NoClaim(NamedTuple):
+    """Nothing is due, or there is no room. Ask again after `wait_s`."""
+
+    wait_s: float
+
+
 class Planner:
     """Knows what is due and what room there is."""
 
@@ -90,7 +96,7 @@ class Planner:
             case OthersPolled(free_queues, needed):
                 self.capacity.note_others(free_queues, needed=needed)
             case PermitFreed(queue, tenant_id):
-                self.due.add_effects(queue, tenant_id, {})
+                self.due.add_freed_permit(queue, tenant_id)
             case RunEnded():
                 self._note_ended(message)
             case _:
@@ -99,13 +105,13 @@ class Planner:
     def _announce(self, effect: DueEffect) -> None:
         queue = effect.queue
         if effect.delay_s > 0:
-            self.receive(Expected(effect, None))
+            self.receive(Expected(effect))
         elif effect.effect_id and self._runtime.flow(limited_bot(queue)).batch:
-            self.receive(Expected(effect._replace(delay_s=timings.NEW_CALLS_GAP_S), "new calls"))
+            self.receive(Expected(effect._replace(delay_s=timings.NEW_CALLS_GAP_S), cause="new calls"))
         elif effect.effect_id not in self._claimed and not is_closed(self._runtime, queue, effect.tenant_id):
             self._note_newcomers(queue, [effect.tenant_id])
             if effect.effect_id:
-                self.due.add_effects(queue, effect.tenant_id, {effect.effect_id: effect.is_unique})
+                self.due.add_effect(effect)
             else:
                 self.due.add(queue, [effect.tenant_id])
             self.overflow.note(queue)
@@ -132,19 +138,19 @@ class Planner:
         listeners = self._members.listeners(queue_topic(broker_queue(queue)))
         self.spacing.note(claimed, min(len(listeners), MAX_LISTENERS))
 
-    def next_claim(self) -> NextClaim | float:
-        """Return the claim to make now, or the seconds after which to ask again."""
+    def next_claim(self) -> NextClaim | NoClaim:
+        """Return the claim to make now, or when to ask again."""
         for queue, tenant_id in self._timers.take():
             self._runtime.controls.note_new_calls(queue, tenant_id)
             self._announce(DueEffect(tenant_id, queue))
         self._members.set_full(full=self.capacity.is_full(has_work=bool(self.due)))
         if turn := self._turn_beside_backlog():
-            return NextClaim(turn, _FIRST_PER_CLAIM, None, starts_first=True)
+            return NextClaim(turn, _FIRST_PER_CLAIM, admission=None, starts_first=True)
         first = self.due.first_queue(self._pool.duties()) if self.due else None
         if first is None:
             self.overflow.note_caught_up()
             self.capacity.note_caught_up(is_shared=not self._members.is_alone and not self.spacing.is_frequent())
-            return min(timings.IDLE_CHECK_S, self._timers.wait_s())
+            return NoClaim(min(timings.IDLE_CHECK_S, self._timers.wait_s()))
         admission = Admission.of(self._store, self._runtime, first)
         count = self.capacity.wanted()
         group_size = MAX_SHARED_TENANTS
@@ -152,7 +158,7 @@ class Planner:
             count = self.capacity.permits_wanted(first)
             group_size = sys.maxsize if admission.across_tenants else admission.group_size
         if count <= 0:
-            return min(timings.BUSY_CHECK_S, self.overflow.wait_s(self.capacity.job_s))
+            return NoClaim(min(timings.BUSY_CHECK_S, self.overflow.wait_s(self.capacity.job_s)))
         return NextClaim(self.due.take(first, group_size), count, admission)
 
     def _turn_beside_backlog(self) -> Turn | None:

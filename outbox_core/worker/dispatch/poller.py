@@ -122,7 +122,7 @@ class Poller:
             self._poll_s += _WEIGHT * (min(POLL_S, self._runtime.clock.monotonic() - sent_at) - self._poll_s)
         self._pauses = polled.pauses
         # A pause waits for copies to expire only if it finds a live worker's report.
-        if any(member.worker_id == self._runtime.worker for member in polled.members):
+        if any(peer.worker_id == self._runtime.worker for peer in polled.members):
             self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
         self._members.update(polled.members)
         claimable = replace(
@@ -145,4 +145,4 @@ class Poller:
     def _claimable(self, waiting: Sequence[Waiting]) -> Sequence[Waiting]:
         """Leave out the effects of paused tenants and closed limits, which stay due but cannot be claimed."""
         paused = {scope.tenant_id for scope in self._pauses if scope.kind is PauseKind.TENANT}
-        return self._closed.open_ones([one for one in waiting if one.tenant_id not in paused])
+        return self._closed.note_waiting([one for one in waiting if one.tenant_id not in paused])

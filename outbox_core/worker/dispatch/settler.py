@@ -46,7 +46,9 @@ class Settler:
         self._interval_s = runtime.limits.settle_interval.total_seconds()
         self._written_at = -math.inf
         self._gap_s: float | None = None
-        self._parts_at = math.inf
+        """The time between the previous write and the next, or None if no write has been requested."""
+        self._continue_at = math.inf
+        """When to continue with the groups that the previous write has left."""
         self._crashes: dict[Job, _Crash] = {}
         held.writer.time_limit = self._time_limit
         self.loop = Loop("storing outcomes", self.step)
@@ -92,16 +94,16 @@ class Settler:
         """Write if it is time, and return the seconds until the next step."""
         now = self._runtime.clock.monotonic()
         due_at = math.inf if self._gap_s is None else self._written_at + self._gap_s
-        due_at = min(due_at, self._parts_at)
+        due_at = min(due_at, self._continue_at)
         if due_at > now:
             return min(due_at - now, _IDLE_S)
         self._gap_s = None
         self._written_at = now
-        self._parts_at = now  # After an unexpected error, the next step continues.
+        self._continue_at = now  # After an unexpected error, the next step continues.
         try:
             self._held.report_unused()
             wait_s = self._held.outcomes.write_groups()
-            self._parts_at = self._runtime.clock.monotonic() + wait_s
+            self._continue_at = self._runtime.clock.monotonic() + wait_s
         finally:
             self._note_stored_crashes()
             if self._held.outcomes.has_singles:

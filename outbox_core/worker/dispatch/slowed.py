@@ -38,7 +38,7 @@ class SlowedSearches:
             self._planner.due.add(queue, others, this_round=True)
             return searched
         for tenant_id in searched:
-            self._planner.receive(Expected(DueEffect(tenant_id, queue, wait_s), "slowed"))
+            self._planner.receive(Expected(DueEffect(tenant_id, queue, wait_s), cause="slowed"))
         return others
 
     @contextmanager

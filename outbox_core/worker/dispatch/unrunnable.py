@@ -7,8 +7,7 @@ move back once every worker of their queue has the task, because priorities appl
 
 from __future__ import annotations
 
-from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.flow import broker_queue, limited_bot, limited_queue, unlimited_queue
 from outbox_core.effects.hints import hint_queue
@@ -31,6 +30,11 @@ _CALLS_PER_WRITE = 1_000
 _SAMPLE = 50
 
 
+class _WorkersWithTask(NamedTuple):
+    some_have_it: bool
+    all_have_it: bool
+
+
 class UnrunnableTasks:
     """`skipped` are the calls that remain to be set aside. Only the thread that claims uses it."""
 
@@ -50,18 +54,20 @@ class UnrunnableTasks:
             if effect.call is None:
                 continue
             handler = self._runtime.tasks.get(effect.name)
-            pause = next(
-                (one for one in pauses.get(effect.tenant_id, ()) if is_paused(effect, handler, frozenset([one]))), None
-            )
-            if pause is None and (handler or drop_reason(effect, claim.claimed_at)):
-                continue
-            if pause is None:
-                self._close(limited_queue(unlimited_queue(effect.queue), effect.name), claim.claimed_at)
-            needs_permit = limited_bot(effect.queue) or self._runtime.limits.tenant_slots
-            if pause is None and not limited_bot(effect.queue):
-                self._skip(effect, None)
-            elif pause is not None and (claim.more or needs_permit):
-                self._skip(effect, pause)
+            scopes = pauses.get(effect.tenant_id, ())
+            pause = next((one for one in scopes if is_paused(effect, handler, frozenset([one]))), None)
+            if pause is not None:
+                needs_permit = limited_bot(effect.queue) or self._runtime.limits.tenant_slots
+                if claim.more or needs_permit:
+                    self._skip(effect, pause)
+            elif not handler and not drop_reason(effect, claim.claimed_at):
+                self._note_unknown(effect, claim.claimed_at)
+
+    def _note_unknown(self, effect: Effect, now: datetime) -> None:
+        own_queue = limited_queue(unlimited_queue(effect.queue), effect.name)
+        self._close(own_queue, now)
+        if not limited_bot(effect.queue):
+            self._skip(effect, pause=None)
 
     def _skip(self, effect: Effect, pause: Scope | None) -> None:
         if not self.skipped:  # The claimed calls are then pending again, and are set aside with the others.
@@ -73,11 +79,15 @@ class UnrunnableTasks:
         self._runtime.controls.note_unknown(queue, now)
         self._unknown_queues.add(queue)
 
-    def _workers_have_task(self, queue: str) -> list[bool]:
-        with suppress(AccessDeniedError):
-            workers = [one for one in self._store.workers.all() if one.alive and one.consumes(broker_queue(queue))]
-            return [limited_bot(queue) in one.tasks for one in workers]
-        return [False]
+    def _workers_with_task(self, queue: str) -> _WorkersWithTask:
+        """Read whether the live workers of a task's stored queue have it. Without access, none is assumed to."""
+        try:
+            workers = self._store.workers.all()
+        except AccessDeniedError:
+            return _WorkersWithTask(some_have_it=False, all_have_it=False)
+        consumers = [one for one in workers if one.alive and one.consumes(broker_queue(queue))]
+        has_task = [limited_bot(queue) in one.tasks for one in consumers]
+        return _WorkersWithTask(some_have_it=any(has_task), all_have_it=all(has_task))
 
     def split(self, tenant_ids: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
         """Return the tenants to claim for now and next. Skipped calls must not hide those of another tenant."""
@@ -97,7 +107,9 @@ class UnrunnableTasks:
         if runtime.quota(name) or runtime.tasks.get(name) is None:
             return
         self._return_at = runtime.clock.monotonic() + POLL_S
-        if all(self._workers_have_task(queue)) and self._finder.return_known(queue, _CALLS_PER_WRITE):
+        if not self._workers_with_task(queue).all_have_it:
+            return
+        if self._finder.return_known(queue, _CALLS_PER_WRITE):
             self._return_at = 0.0
             hint_queue(runtime.hints, claim.effects[0].tenant_id, unlimited_queue(queue))
 
@@ -107,7 +119,7 @@ class UnrunnableTasks:
             return wanted
         if self._runtime.controls.is_unknown(queue):
             return 0
-        if any(self._workers_have_task(queue)):
+        if self._workers_with_task(queue).some_have_it:
             self._close(queue, self._finder.now())
             return 0
         return max(wanted, _SAMPLE)
@@ -120,10 +132,15 @@ class UnrunnableTasks:
             return
         calls = next(iter(self.skipped))
         del self.skipped[calls]
-        in_force = {None, *(pause.scope for pause in self._store.pauses.all())}
-        self.skipped = {one: None for one in self.skipped if one.pause in in_force}
-        if calls.pause in in_force and self._finder.set_aside(calls, _CALLS_PER_WRITE):
+        in_force = {pause.scope for pause in self._store.pauses.all()}
+        self.skipped = {one: None for one in self.skipped if _is_still_unrunnable(one, in_force)}
+        if _is_still_unrunnable(calls, in_force) and self._finder.set_aside(calls, _CALLS_PER_WRITE):
             self.skipped[calls] = None
         self._write_at = started_at + max(
             timings.IDLE_CHECK_S, timings.SET_ASIDE_COST * (clock.monotonic() - started_at)
         )
+
+
+def _is_still_unrunnable(calls: Unrunnable, pauses: set[Scope]) -> bool:
+    is_unknown_task = calls.pause is None
+    return is_unknown_task or calls.pause in pauses
