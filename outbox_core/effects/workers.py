@@ -16,7 +16,7 @@ CODE_FIELDS = ("tasks", "limits", "batches", "schedules", "declared")
 
 RECORD_INTERVAL = timedelta(seconds=10)
 SILENT_AFTER = 3 * RECORD_INTERVAL
-MEMBER_FOR = 1.5 * RECORD_INTERVAL
+PEER_FOR = 1.5 * RECORD_INTERVAL
 """How long other workers leave a share of the new work to a worker after its last report."""
 
 GONE_AFTER = timedelta(minutes=1)

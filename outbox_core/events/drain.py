@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.effects.hints import hint_effects
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.errors import OutboxError, RowsRefusedError, TransientError, UnreachableError
-from outbox_core.events.matching import plan_batch
+from outbox_core.events.matching import match_events
 from outbox_core.events.model import Mark, contiguous_length, missing_between, over_age, with_mark
 from outbox_core.events.store import JournalEntry
 from outbox_core.telemetry.context import bound
@@ -185,47 +185,47 @@ def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]
 def _materialize(
     store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], *, at_log_end: bool
 ) -> DrainReport:
-    batch, entry, new_ids = _insert_effects(store, runtime, cursor, entries)
+    matched, entry, new_ids = _insert_effects(store, runtime, cursor, entries)
     if entry is None:
-        if batch.poison != cursor.poison:
-            store.progress.commit(cursor, seq=cursor.seq, marks=cursor.marks, poison=batch.poison, entry=None)
+        if matched.poison != cursor.poison:
+            store.progress.commit(cursor, seq=cursor.seq, marks=cursor.marks, poison=matched.poison, entry=None)
         return DrainReport(Step.BLOCKED, cursor.seq)
-    reached_seq = entries[batch.length - 1].seq
+    reached_seq = entries[matched.length - 1].seq
     marks = tuple(mark for mark in cursor.marks if mark.last_seq > reached_seq)
-    poison = batch.poison.above(reached_seq)
+    poison = matched.poison.above(reached_seq)
     advanced = store.progress.commit(cursor, seq=reached_seq, marks=marks, poison=poison, entry=entry)
-    hint_effects(store.effects, runtime.hints, [one for one in batch.effects if one.effect_id in new_ids], cursor.now)
+    hint_effects(store.effects, runtime.hints, [one for one in matched.effects if one.effect_id in new_ids], cursor.now)
     if new_ids:
         runtime.meters.count(Count.EFFECTS_CREATED, len(new_ids))
     if not advanced:
         return DrainReport(Step.AGAIN, cursor.seq, len(new_ids))
-    runtime.meters.count(Count.EVENTS_DRAINED, batch.length)
-    caught_up = at_log_end and batch.length == len(entries)
+    runtime.meters.count(Count.EVENTS_DRAINED, matched.length)
+    caught_up = at_log_end and matched.length == len(entries)
     return DrainReport(Step.CAUGHT_UP if caught_up else Step.ADVANCED, reached_seq, len(new_ids))
 
 
 def _insert_effects(
     store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry]
 ) -> tuple[MatchedEvents, JournalEntry | None, frozenset[str]]:
-    """Plan a batch and insert its effects. Returns it, its journal entry unless it is empty, and the new effect ids.
+    """Match events and insert their effects. Returns the matched events, any journal entry, and the new effect ids.
 
     An effect that the store permanently rejects fails its event.
     """
     refused: dict[int, str] = {}
     new_ids: frozenset[str] = frozenset()
     while True:
-        batch = plan_batch(store, runtime, cursor, entries, refused)
-        entry = _prepare_journal_entry(store, runtime, batch) if batch.length else None
+        matched = match_events(store, runtime, cursor, entries, refused)
+        entry = _prepare_journal_entry(store, runtime, matched) if matched.length else None
         try:
-            new_ids |= store.effects.materialize(batch.effects, cursor.now) if batch.effects else frozenset()
+            new_ids |= store.effects.materialize(matched.effects, cursor.now) if matched.effects else frozenset()
         except RowsRefusedError as error:
             new_ids |= error.inserted
-            newly_refused = {effect.seq: error.reasons[effect.effect_id] for effect in _refused(batch, error)}
+            newly_refused = {effect.seq: error.reasons[effect.effect_id] for effect in _refused(matched, error)}
             if newly_refused.keys() <= refused.keys():
                 raise TransientError(f"the store rejected effects that were already excluded: {error}") from error
             refused |= newly_refused
             continue
-        for effect in batch.effects:
+        for effect in matched.effects:
             if effect.kind == DEAD_EVENT and effect.effect_id in new_ids:
                 runtime.meters.alarm(Alarm.DEAD_EVENT, store.tenant_id, effect.error)
                 _log.error(
@@ -235,32 +235,32 @@ def _insert_effects(
                     effect.effect_id,
                     effect.error,
                 )
-        return batch, entry, new_ids
+        return matched, entry, new_ids
 
 
-def _prepare_journal_entry(store: TenantStore, runtime: Runtime, batch: MatchedEvents) -> JournalEntry:
+def _prepare_journal_entry(store: TenantStore, runtime: Runtime, matched: MatchedEvents) -> JournalEntry:
     """Store the batch's subscription set, and return the journal entry that refers to it.
 
     Call it before storing the effects, so that they can be explained even if the batch is never committed.
     """
     return JournalEntry(
-        rules=store.subscriptions.remember(batch.context.enabled),
+        rules=store.subscriptions.remember(matched.context.enabled),
         entry_id=runtime.entropy.token(),
-        follows=batch.cursor.entry_id,
-        first_seq=batch.cursor.seq + 1,
-        last_seq=batch.cursor.seq + batch.length,
-        rows=len(batch.effects),
-        skips=batch.skips,
-        boards=tuple(sorted(batch.context.bindings)),
+        follows=matched.cursor.entry_id,
+        first_seq=matched.cursor.seq + 1,
+        last_seq=matched.cursor.seq + matched.length,
+        rows=len(matched.effects),
+        skips=matched.skips,
+        boards=tuple(sorted(matched.context.bindings)),
     )
 
 
-def _refused(batch: MatchedEvents, error: RowsRefusedError) -> list[NewEffect]:
-    return [effect for effect in batch.effects if effect.effect_id in error.reasons]
+def _refused(matched: MatchedEvents, error: RowsRefusedError) -> list[NewEffect]:
+    return [effect for effect in matched.effects if effect.effect_id in error.reasons]
 
 
 class _Plan(NamedTuple):
-    batch: MatchedEvents
+    matched: MatchedEvents
     entry: JournalEntry
     read: Undrained
 
@@ -330,23 +330,23 @@ def _plan(store: TenantStore, runtime: Runtime, read: Undrained) -> _Plan | None
     if not entries or cursor.marks or cursor.poison.counts:
         return None
     with bound(tenant=store.tenant_id):
-        batch = plan_batch(store, runtime, cursor, entries, {}, read.subscriptions)
-    if batch.length < len(entries) or any(effect.kind == DEAD_EVENT for effect in batch.effects):
+        matched = match_events(store, runtime, cursor, entries, {}, read.subscriptions)
+    if matched.length < len(entries) or any(effect.kind == DEAD_EVENT for effect in matched.effects):
         return None
-    return _Plan(batch, _prepare_journal_entry(store, runtime, batch), read)
+    return _Plan(matched, _prepare_journal_entry(store, runtime, matched), read)
 
 
 def _apply(
     runtime: Runtime, group: TenantGroup, plans: Mapping[str, _Plan], materialize: Materialize
 ) -> dict[str, Step]:
     """Store the effects, then move the cursors. Omits a tenant if the store refused one of its effects."""
-    now = min(plan.batch.cursor.now for plan in plans.values())
-    effects = [effect for plan in plans.values() for effect in plan.batch.effects]
+    now = min(plan.matched.cursor.now for plan in plans.values())
+    effects = [effect for plan in plans.values() for effect in plan.matched.effects]
     try:
         new_ids = materialize(group.effects, effects, now, {tenant_id: plan.read for tenant_id, plan in plans.items()})
     except RowsRefusedError as error:
         new_ids = error.inserted
-        plans = {tenant_id: plan for tenant_id, plan in plans.items() if not _refused(plan.batch, error)}
+        plans = {tenant_id: plan for tenant_id, plan in plans.items() if not _refused(plan.matched, error)}
     if new_ids:
         runtime.meters.count(Count.EFFECTS_CREATED, len(new_ids))
     hint_effects(
@@ -355,8 +355,8 @@ def _apply(
         [one for one in effects if one.effect_id in new_ids and one.tenant_id in plans],
         now,
     )
-    moved = group.commit({tenant_id: (plan.batch.cursor, plan.entry) for tenant_id, plan in plans.items()})
-    runtime.meters.count(Count.EVENTS_DRAINED, sum(plans[tenant_id].batch.length for tenant_id in moved))
+    moved = group.commit({tenant_id: (plan.matched.cursor, plan.entry) for tenant_id, plan in plans.items()})
+    runtime.meters.count(Count.EVENTS_DRAINED, sum(plans[tenant_id].matched.length for tenant_id in moved))
     behind = group.clear_undrained({tenant_id: plans[tenant_id].entry.last_seq for tenant_id in moved})
     steps = dict.fromkeys(plans, Step.AGAIN)
     steps |= dict.fromkeys(moved, Step.CAUGHT_UP)

@@ -231,7 +231,7 @@ class MatchedEvents:
     poison: Poison
 
 
-def plan_batch(
+def match_events(
     store: TenantStore,
     runtime: Runtime,
     cursor: Cursor,

@@ -64,7 +64,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
     )
 
 
-def decode_member(document: Mapping[str, Any]) -> Peer:
+def decode_peer(document: Mapping[str, Any]) -> Peer:
     """Decode the fields by which workers divide new work. A worker of an earlier release has no topics."""
     return Peer(str(document["_id"]), frozenset(_names(document.get("topics"))), document.get("full") is True)
 

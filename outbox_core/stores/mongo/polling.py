@@ -17,12 +17,12 @@ from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import broker_queue, limited_queue, queue_prefixes
 from outbox_core.effects.states import State
-from outbox_core.effects.workers import MEMBER_FOR
+from outbox_core.effects.workers import PEER_FOR
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.limiters import LIMITERS, version_stages
 from outbox_core.stores.codec.pauses import IS_OVER, PAUSES, scopes_of
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
-from outbox_core.stores.codec.workers import WORKERS, decode_member
+from outbox_core.stores.codec.workers import WORKERS, decode_peer
 from outbox_core.stores.mongo.client import estimated_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.task_schedules import SCHEDULES
@@ -137,11 +137,11 @@ class Polling:
         """
         now = estimated_now(self._database)
         pipeline = _poll_stages(queues, now, horizon, patience, app, limits)
-        with_members = time.monotonic() >= self._denied_until
+        with_peers = time.monotonic() >= self._denied_until
         try:
-            found = self._read([*pipeline, _members(now)] if with_members else pipeline)
+            found = self._read([*pipeline, _peers(now)] if with_peers else pipeline)
         except AccessDeniedError:
-            if not with_members:
+            if not with_peers:
                 raise
             found = self._read(pipeline)  # The reports need a privilege of their own.
             self._denied_until = time.monotonic() + _DENIED_RETRY_S
@@ -152,7 +152,7 @@ class Polling:
             cut_at=_cut_at(sample),
             pauses=scopes_of(found[PAUSES]),
             pause_is_over=bool(scopes_of(one for one in found[PAUSES] if one["over"])),
-            members=[decode_member(one) for one in found[WORKERS]],
+            members=[decode_peer(one) for one in found[WORKERS]],
             undrained=_neglected(found["event_sequences"]),
             blocked=_neglected(found["blocked"]),
             ticks={one["_id"]: one["next_at"] - one["now"] for one in found["ticks"] if _has_time(one)},
@@ -247,8 +247,8 @@ def _tenants_of_each(queues: Collection[str], now: datetime) -> Stages:
     ]
 
 
-def _members(now: datetime) -> dict[str, Any]:
-    live = {"seen_at": {"$gt": now - MEMBER_FOR}, "stopped": {"$ne": True}}
+def _peers(now: datetime) -> dict[str, Any]:
+    live = {"seen_at": {"$gt": now - PEER_FOR}, "stopped": {"$ne": True}}
     return _union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1}}])
 
 
