@@ -35,57 +35,68 @@ Stores: TypeAlias = "Callable[[str], TenantStore]"
 
 @dataclass
 class Result:
-    """What a run leaves to be recorded.
-
-    Without an `outcome`, nothing is written, because the claim was `lost` or a commit was unclear. The outcome and
-    `follow_ons` are already stored if the run's transaction `committed`. `ran` is the handler's name and seconds,
-    and `ran_from` is when it started on the monotonic clock. `failed_steps` are removed with the outcome.
-    `others` are the results of a job's `others`, unless they all have this one's outcome.
-    """
+    """What a run leaves to be recorded."""
 
     outcome: Outcome | None = None
+    """How the run ended. Without one, nothing is written, because the claim was lost or a commit was unclear."""
     follow_ons: list[NewTask] = field(default_factory=list)
+    """The tasks that are stored together with the outcome."""
     committed: bool = False
+    """Whether the run's transaction has already stored the outcome and the follow-on tasks."""
     lost: bool = False
+    """Whether the run found that it had lost its claim."""
     ran: tuple[str, float] | None = None
+    """The handler's name and the seconds for which it ran, or None if it was not called."""
     ran_from: float = 0.0
+    """When the handler started, on the monotonic clock."""
     failed_steps: FailedSteps | None = None
+    """The steps that are removed with the outcome."""
     has_steps: bool = False
+    """Whether the task has used steps, and so may have signals that it has not read."""
     batch_limit: int = 0
     """The size of the largest batch in which a retry may run, or 0 for any."""
     shown: str | None = None
     """The value of a call in a batch, for monitors."""
     others: Sequence[Result] = ()
+    """The results of the job's `others`. It is empty if they all have this one's outcome."""
 
 
 @dataclass(eq=False, kw_only=True)
 class Job:
-    """One claimed effect. `claimed_at` is server time; the other times are on the monotonic `clock`.
-
-    With `pool_limits`, the worker's pool enforces a task's time limits, so the running process does not.
-    `retries` is None for the default policy. `transaction_limit` is the time limit of a run in a transaction.
-
-    The first job of a batch has the `others`. They wait, run and end with it. If it `has_rate`, its permit is for one
-    call of the function.
-    """
+    """One claimed effect that a worker holds."""
 
     effect: Effect
+    """The effect as it was when it was claimed."""
     claim_id: str
+    """The claim that every later write must still hold."""
     worker: str
+    """The id of the worker that made the claim."""
     claimed_at: datetime
+    """When the claim was made, in server time."""
     sent_at: float
+    """When the claim was sent, on the monotonic clock."""
     lease_ends: float
+    """When the lease ends unless it is renewed, on the monotonic clock."""
     clock: Clock
+    """The source of the monotonic times."""
     started_at: float = 0.0
+    """When the job started, on the monotonic clock. It is 0 until then."""
     pool_limits: bool = False
+    """Whether the worker's pool enforces the task's time limits, so that the running process does not."""
     has_rate: bool = False
+    """Whether its batch has a rate limit. The permit is then for one call of the function."""
     keep: timedelta | None = None
     """How long the finished task is kept, if that is less than DONE_TTL."""
     retries: RetryPolicy | None = None
+    """The retry policy, or None for the default one."""
     transaction_limit: timedelta | None = None
+    """The time limit of a run in a transaction."""
     result: Result = field(default_factory=Result)
+    """What the run has left to be recorded so far."""
     cancellation: Cancellation = field(default_factory=Cancellation)
+    """Tells the running code that it should stop."""
     others: Sequence[Job] = ()
+    """For the first job of a batch, the other jobs. They wait, run and end with it."""
     settlement: Settlement | None = None
     """How it is to be settled, once it has finished."""
 

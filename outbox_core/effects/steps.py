@@ -41,32 +41,42 @@ class StepKind(StrEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class StoredStep:
-    """One step. `number` counts the uses of its name in a run, from 1. It `began`, and last changed `at`.
-
-    It ends with an encoded `value`, the position of the `signal` that it took, or an encoded `error`. An error is kept
-    for later runs once the task has `caught` it, or if the function `succeeded` and only its result was refused.
-    `until` ends a sleep or a wait. A call without a value has a `call_id`, its chord, the ids of its `children` and the
-    `digests` of their arguments. `ended_claim` is the run that the call's failure ended, if no step followed it. A step
-    that is set aside has the task's `replay` of that time.
-    """
+    """One step of a task. Its result is a `value`, a `signal` or an `error`."""
 
     name: str
+    """The name that, with `number`, identifies the step in later runs."""
     kind: StepKind
+    """The method that made it."""
     at: datetime
+    """When it last changed."""
     began: datetime | None = None
+    """When it began."""
     number: int = 1
+    """Counts the uses of its name in a run, from 1."""
     value: str = ""
+    """The encoded value with which it ended."""
     signal: int | None = None
+    """The position of the signal that it took."""
     error: str = ""
+    """The encoded exception with which it ended."""
     caught: bool = False
+    """Whether the task has caught the error, which is then kept for later runs."""
     succeeded: bool = False
+    """Whether the function succeeded and only its result was refused. That error is kept for later runs too."""
     until: datetime | None = None
+    """When a sleep or a wait ends."""
     call_id: str = ""
+    """Identifies a call to its chord's end, until the call has a value."""
     chord_id: str = ""
+    """The chord of a call's tasks, until the call has a value."""
     ended_claim: str = ""
+    """The claim of the run that the call's failure ended, if no step followed it."""
     replay: str = ""
+    """For a step that is set aside, the task's `Workflow.replay` at that time."""
     children: tuple[str, ...] = ()
+    """The ids of a call's tasks, until the call has a value."""
     digests: tuple[str, ...] = ()
+    """A hash of the name and arguments of each of a call's tasks, until the call has a value."""
 
     @property
     def label(self) -> str:
