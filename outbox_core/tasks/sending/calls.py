@@ -28,6 +28,8 @@ from outbox_core.tasks.serialization import encode_call, require_shallow
 from outbox_core.tasks.task import is_durable, outbox_of
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from outbox_core.effects.chords import ChordMember
     from outbox_core.tasks.task import DurableTask
 
@@ -102,8 +104,7 @@ def _build(
     *,
     chosen_id: bool,
 ) -> NewTask:
-    if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):
-        raise InvalidInputError("args must be a list or tuple, and kwargs a dict")
+    _require_argument_types(args, kwargs)
     require_shallow(args, kwargs, given.get("headers"))
     options = routed(task, args, kwargs, given)
     new_keywords = options.pop(NEW_KEYWORDS, None)
@@ -111,19 +112,18 @@ def _build(
     task_id = as_id(options["task_id"]) if "task_id" in options else uuid()
     due = _due(options)
     request = _request(task.app, options, due)
-    embedded = {field: maybe_list(options[name]) for name, field in _FOLLOW_ONS.items() if name in options}
-    if options.get("chord"):
-        embedded["chord"] = options["chord"]
+    embedded = _embedded_signatures(options)
+
     key = _ordering_key(task, args, kwargs, options)
-    if key and key.name in held_keys(options):
-        raise InvalidInputError("a task that waits for this call holds this ordering key, so the call could never run")
-    kwargs = {**kwargs, **new_keywords} if new_keywords else kwargs
+    _refuse_held_key(key, options)
+    if new_keywords:
+        kwargs = {**kwargs, **new_keywords}
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
-    scope = f"{task.name}|{request[SCHEMA_HEADER]}" if SCHEMA_HEADER in request else task.name
-    unique = merging.unique(scope, args, kwargs, key) if merging else None
-    results = args[0] if args and isinstance(args[0], ChordResults) else None
+    unique = merging.unique(_unique_scope(task, request), args, kwargs, key) if merging else None
+
+    results = _chord_results(args)
     if results:
-        args = (None, *args[1:])
+        args = (None, *args[1:])  # The worker reads the results, and puts them here.
     if publication.is_observed:
         publication.send_before(task_id, (args, kwargs, embedded), request, options)
         due = _apply_changes(publication, request, options, due)
@@ -132,11 +132,13 @@ def _build(
         request[RESULTS_OF] = results.chord_id
     if parameters := task.outbox_parameters[: len(args)]:
         request[PARAMETERS] = parameters
+
     runtime = outbox_of(task).runtime
     serializer = options.get("serializer") or task.serializer
     members = _members(tenant_id, task_id, options) if any(embedded.values()) else ()
-    if (canvas := current_canvas.get()) and not is_built_in(task.name):
-        request |= {name: value for name, value in options.get("headers", {}).items() if name in canvas.headers}
+    canvas = current_canvas.get()
+    if canvas and not is_built_in(task.name):
+        request |= _given_headers(options, canvas.headers)
         canvas.note_call(members, serializer, {**request, "id": task_id})
     fields = {**request, **embedded, "args": args, "kwargs": kwargs}
     message, chunks = encode_call(fields, serializer, runtime.limits, tenant_id, inline=_inline_bytes(results))
@@ -160,6 +162,39 @@ def _build(
             trace=dict(trace),
             chunks=chunks,
         )
+
+
+def _require_argument_types(args: object, kwargs: object) -> None:
+    if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):
+        raise InvalidInputError("args must be a list or tuple, and kwargs a dict")
+
+
+def _embedded_signatures(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the call's links, chain and chord, under the names that they have in a request."""
+    embedded = {field: maybe_list(options[name]) for name, field in _FOLLOW_ONS.items() if name in options}
+    if options.get("chord"):
+        embedded["chord"] = options["chord"]
+    return embedded
+
+
+def _refuse_held_key(key: OrderingKey | None, options: Mapping[str, Any]) -> None:
+    if key and key.name in held_keys(options):
+        raise InvalidInputError("a task that waits for this call holds this ordering key, so the call could never run")
+
+
+def _unique_scope(task: DurableTask, request: Mapping[str, Any]) -> str:
+    """Return what calls must share to be merged: their task and, if they have one, their Django schema."""
+    return f"{task.name}|{request[SCHEMA_HEADER]}" if SCHEMA_HEADER in request else task.name
+
+
+def _chord_results(args: Any) -> ChordResults | None:
+    """Return the first argument if it stands for a chord's results."""
+    first = args[0] if args else None
+    return first if isinstance(first, ChordResults) else None
+
+
+def _given_headers(options: Mapping[str, Any], names: Container[str]) -> dict[str, Any]:
+    return {name: value for name, value in options.get("headers", {}).items() if name in names}
 
 
 def _inline_bytes(results: ChordResults | None) -> int | None:

@@ -30,7 +30,7 @@ from outbox_core.tasks.task import calling_task
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.effects.steps import Caller, StoredStep
+    from outbox_core.effects.steps import Caller, StoredStep, Workflow
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
 
@@ -130,23 +130,22 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     if caller is None:
         return False
     workflow = caller.workflow
-    new = [(max(workflow.steps, default=-1) + 1, step) for step in workflow.still_set_aside()]
-    found = [(position, step) for position, step in (*workflow.steps.items(), *new) if step.call_id == call_id]
-    if not found:
+    found = _find_call(workflow, call_id)
+    if found is None:
         return False
-    position, step = found[0]
-    is_stopped = caller.state == State.DONE or (caller.revoked and caller.state == State.PENDING)
-    if is_stopped and isinstance(outcome, BaseException):
-        return False  # The step keeps waiting, so that a retry of the caller runs its tasks again.
-    has_failed = bool(step.error) or position not in workflow.steps
-    if has_failed and (step.caught or isinstance(outcome, BaseException) or caller.state == State.DONE):
+    position, step = found
+    is_set_aside = position not in workflow.steps
+    has_failed = bool(step.error) or is_set_aside
+    if not _takes_outcome(caller, step, outcome, has_failed=has_failed):
         return False
     if has_failed and caller.state == State.CLAIMED:
         raise RetryLater(timedelta(seconds=1), "the caller is handling the earlier failure")
+
     used = sum(other.size for at, other in workflow.steps.items() if at != position)
     value = outcome if is_group or isinstance(outcome, BaseException) else outcome[0]
     waiting = replace(step, chord_id=chord_id, error="", ended_claim="", at=run.now())
     ended = _ended(app, run, body.options["serializer"], waiting, value, used)
+
     ended_the_caller = caller.state == State.FAILED and step.ended_claim == caller.claim_id
     if ended_the_caller and ended.value and not caller.revoked:
         run_in_transaction(run.store, run.runtime, partial(_continue_caller, run, caller, position, ended))
@@ -154,6 +153,31 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
         raise _changed(task_id)
     run.announce(caller.queue)
     return bool(ended.value)
+
+
+def _find_call(workflow: Workflow, call_id: str) -> tuple[int, StoredStep] | None:
+    """Return a call's position and step. A step that was set aside gets the next free position."""
+    for position, step in workflow.steps.items():
+        if step.call_id == call_id:
+            return position, step
+    next_position = max(workflow.steps, default=-1) + 1
+    for step in workflow.still_set_aside():
+        if step.call_id == call_id:
+            return next_position, step
+    return None
+
+
+def _takes_outcome(caller: Caller, step: StoredStep, outcome: object, *, has_failed: bool) -> bool:
+    """Return whether an outcome is stored in a step, which either waits or `has_failed` earlier."""
+    is_failure = isinstance(outcome, BaseException)
+    is_done = caller.state == State.DONE
+    is_stopped = is_done or (caller.revoked and caller.state == State.PENDING)
+    if is_stopped and is_failure:
+        return False  # The step keeps waiting, so that a retry of the caller runs its tasks again.
+    if not has_failed:
+        return True
+    # Only a success replaces a failure, and only if the caller has not continued after that failure.
+    return not is_failure and not step.caught and not is_done
 
 
 def _ended(app: Any, run: ClaimedTask, serializer: str, step: StoredStep, outcome: object, used: int) -> StoredStep:

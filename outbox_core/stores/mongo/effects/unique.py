@@ -79,31 +79,34 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         """Return the tasks that remain to be inserted, and what has become of the unique calls."""
         tasks = self._still_to_merge(tasks, transaction)
         merging = Merging()
-        by_key: dict[StagedKey, list[NewTask]] = defaultdict(list)
-        for task in tasks:
-            if task.unique:
-                by_key[StagedKey(task.tenant_id, task.unique.key)].append(task)
+        by_key = _calls_by_key(tasks)
         if not by_key:
             return tasks, merging
         if transaction is None:
             raise InvariantError("a unique call needs a transaction")
         states = self._key_states(by_key, transaction)
         existing = self._existing(tasks, transaction)
-        if searched := [state for state in states.values() if _needs_search(state, by_key[state.key])]:
-            self._search_tasks(searched, transaction)
-        self._refresh([states[key] for key, calls in by_key.items() if unique_of(calls[0]).is_staged])
-        for key, given in by_key.items():
-            write_id = sha256(" ".join(call.task_id for call in given).encode()).hexdigest()[:32]
-            if task_id := dict(states[key].receipts).get(write_id):
-                merging.merged |= {call.task_id: task_id for call in given}
-            elif calls := [call for call in given if task_key(call.tenant_id, call.task_id) not in existing]:
-                _merge_key(merging, states[key], calls, write_id, now)
+        self._complete_states(states, by_key, transaction)
+        for key, calls in by_key.items():
+            _merge_new_calls(merging, states[key], calls, existing, now)
         self._note_writes(merging.key_writes, now, transaction)
         self._set_in(transaction, EFFECTS, merging.task_changes)
         self._set_in(transaction, RUNS, launch_results(tasks, merging.merged))
         self._set_in(transaction, RESULTS, _receipts(tasks, merging.merged, now))
-        remaining = [task for task in tasks if task.task_id in merging.inserts or task.task_id not in merging.merged]
-        return [merging.inserts.get(task.task_id, task) for task in remaining], merging
+        return _tasks_to_insert(tasks, merging), merging
+
+    def _complete_states(
+        self,
+        states: Mapping[StagedKey, KeyState],
+        by_key: Mapping[StagedKey, Sequence[NewTask]],
+        transaction: Transaction,
+    ) -> None:
+        """Search for the tasks of keys whose last write does not decide, and refresh the keys of staged calls."""
+        undecided = [state for state in states.values() if _needs_search(state, by_key[state.key])]
+        if undecided:
+            self._search_tasks(undecided, transaction)
+        staged = [states[key] for key, calls in by_key.items() if unique_of(calls[0]).is_staged]
+        self._refresh(staged)
 
     def _still_to_merge(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> Sequence[NewTask]:
         """Leave out the relayed calls that have a receipt. One that was revoked becomes a task of its own."""
@@ -190,9 +193,42 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
             return list(self._in(transaction, collection).find(query, fields, hint=BY_ID, session=transaction.session))
 
 
+def _calls_by_key(tasks: Sequence[NewTask]) -> dict[StagedKey, list[NewTask]]:
+    by_key: dict[StagedKey, list[NewTask]] = defaultdict(list)
+    for task in tasks:
+        if task.unique:
+            by_key[StagedKey(task.tenant_id, task.unique.key)].append(task)
+    return by_key
+
+
+def _tasks_to_insert(tasks: Sequence[NewTask], merging: Merging) -> list[NewTask]:
+    remaining = []
+    for task in tasks:
+        if task.task_id in merging.inserts:
+            remaining.append(merging.inserts[task.task_id])
+        elif task.task_id not in merging.merged:
+            remaining.append(task)
+    return remaining
+
+
 def _needs_search(state: KeyState, calls: Sequence[NewTask]) -> bool:
     """The task of the last write usually decides, so that a call does not read all the tasks that are retrying."""
     return not state.knows_newest or (not state.tasks and unique_of(calls[0]).until_finished)
+
+
+def _merge_new_calls(
+    merging: Merging, state: KeyState, calls: Sequence[NewTask], existing: set[str], now: datetime
+) -> None:
+    """Merge the calls of one key that are not stored yet. A repeated write gets the task that it got before."""
+    call_ids = [call.task_id for call in calls]
+    write_id = sha256(" ".join(call_ids).encode()).hexdigest()[:32]
+    earlier_task_id = dict(state.receipts).get(write_id)
+    if earlier_task_id:
+        merging.merged |= dict.fromkeys(call_ids, earlier_task_id)
+        return
+    new_calls = [call for call in calls if task_key(call.tenant_id, call.task_id) not in existing]
+    if new_calls:
+        _merge_key(merging, state, new_calls, write_id, now)
 
 
 def _merge_key(merging: Merging, state: KeyState, calls: Sequence[NewTask], write_id: str, now: datetime) -> None:
