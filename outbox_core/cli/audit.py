@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -72,39 +73,72 @@ def audit(  # noqa: PLR0913 - command options
     "findings" and "repairs" hold the first 1,000 entries. "more" counts the
     remaining findings; "mended" counts all repaired effects.
     """  # noqa: D301 - click's no-wrap marker
+    seqs = _sequence_range(tenant, first_seq, last_seq)
+    _check_repair_options(repair=repair, dry_run=dry_run, by=by, why=why)
+    repairing = repair and not dry_run
+    results = _Results()
+    with opened() as outbox:
+        run = partial(outbox.repair, by=by, why=why) if repairing else outbox.audit
+        tenant_ids = outbox.tenants() if tenant is None else (tenant,)
+        for tenant_id in tenant_ids:
+            try:
+                with _bar(tenant_id, hidden=as_json) as on_progress:
+                    report = run(tenant_id, tell=on_progress, **seqs)
+            except InvariantError as error:
+                # Continue with the remaining tenants.
+                results.unreadable[tenant_id] = str(error)
+                say(f"outbox: {error}")
+                continue
+            results.reports.append(report)
+            if not as_json:
+                _print(outbox, report, repaired=repairing)
+    if as_json:
+        print_json(results.document())
+    else:
+        _print_summary(results, repair=repair, dry_run=dry_run)
+    ctx.exit(Exit.OK if results.consistent else Exit.REFUSED)
+
+
+@dataclass
+class _Results:
+    """The audits of all tenants."""
+
+    reports: list[AuditReport] = field(default_factory=list)
+    unreadable: dict[str, str] = field(default_factory=dict)
+    """The error of each tenant that could not be audited."""
+
+    @property
+    def proven(self) -> bool:
+        return not self.unreadable and all(report.proven for report in self.reports)
+
+    @property
+    def consistent(self) -> bool:
+        return not self.unreadable and all(report.consistent for report in self.reports)
+
+    def document(self) -> dict[str, Any]:
+        tenants = [_report_document(report) for report in self.reports]
+        return {"proven": self.proven, "consistent": self.consistent, "unreadable": self.unreadable, "tenants": tenants}
+
+
+def _sequence_range(tenant: str | None, first_seq: int | None, last_seq: int | None) -> dict[str, Any]:
+    """Check --from and --to, and return them as the arguments of an audit."""
     if tenant is None and (first_seq is not None or last_seq is not None):
         raise InvalidInputError("--from and --to require --tenant: sequence numbers are per tenant")
+    return {"first_seq": 1 if first_seq is None else first_seq, "last_seq": last_seq}
+
+
+def _check_repair_options(*, repair: bool, dry_run: bool, by: str, why: str) -> None:
     if dry_run and not repair:
         raise InvalidInputError("--dry-run requires --repair; a plain audit is already read-only")
     if not repair and (by or why):
         raise InvalidInputError("--by and --why require --repair: only repairs are recorded in the audit log")
-    reports: list[AuditReport] = []
-    unreadable: dict[str, str] = {}
-    repairing = repair and not dry_run
-    seqs: dict[str, Any] = {"first_seq": 1 if first_seq is None else first_seq, "last_seq": last_seq}
-    with opened() as outbox:
-        run = partial(outbox.repair, by=by, why=why) if repairing else outbox.audit
-        for tenant_id in outbox.tenants() if tenant is None else (tenant,):
-            try:
-                with _bar(tenant_id, hidden=as_json) as on_progress:
-                    reports.append(run(tenant_id, tell=on_progress, **seqs))
-            except InvariantError as error:
-                # Continue with the remaining tenants.
-                unreadable[tenant_id] = str(error)
-                say(f"outbox: {error}")
-                continue
-            if not as_json:
-                _print(outbox, reports[-1], repaired=repairing)
-    if repair and not as_json:
-        _print_repair_summary(reports, dry_run=dry_run)
-    proven = not unreadable and all(report.proven for report in reports)
-    consistent = not unreadable and all(report.consistent for report in reports)
-    if as_json:
-        tenants = [_report_document(report) for report in reports]
-        print_json({"proven": proven, "consistent": consistent, "unreadable": unreadable, "tenants": tenants})
-    elif not reports and not unreadable:
+
+
+def _print_summary(results: _Results, *, repair: bool, dry_run: bool) -> None:
+    if repair:
+        _print_repair_summary(results.reports, dry_run=dry_run)
+    if not results.reports and not results.unreadable:
         say("no tenant has events yet")
-    ctx.exit(Exit.OK if consistent else Exit.REFUSED)
 
 
 def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:

@@ -59,10 +59,7 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
       "sharded": [NAME, ...] and "roles": [NAME, ...] if requested,
       and "atlas_commands": [COMMAND, ...] for --roles on Atlas
     """  # noqa: D301 - click's no-wrap marker
-    if sql and (check or as_json):
-        raise click.UsageError("--sql cannot be combined with --check or --json")
-    if (shard or roles) and (check or sql):
-        raise click.UsageError("--shard and --roles cannot be combined with --check or --sql")
+    _check_schema_options(check=check, sql=sql, shard=shard, roles=roles, as_json=as_json)
     with opened(needs_schema=False) as outbox, _showing_progress():
         if sql:
             click.echo(outbox.postgres.schema_sql())
@@ -75,17 +72,22 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
         if shard:
             extra["sharded"] = shard_by_tenant(mongo_database(outbox))
         if roles:
-            extra["roles"] = ensure_roles(mongo_database(outbox))
-            if not extra["roles"]:
-                extra["atlas_commands"] = [atlas_command(outbox.settings.mongo_db, role) for role in ROLES]
+            extra |= _create_roles(outbox)
     if as_json:
         print_json({"applied": applied, "pending": pending, **extra})
     elif check:
-        say(f"missing: {counted(len(pending), 'migration')}" if pending else "the schema is up to date")
+        _print_migrations("missing", pending)
     else:
-        say(f"applied: {counted(len(applied), 'migration')}" if applied else "the schema is up to date")
+        _print_migrations("applied", applied)
         _print_extra(extra)
     ctx.exit(Exit.REFUSED if pending else Exit.OK)
+
+
+def _check_schema_options(*, check: bool, sql: bool, shard: bool, roles: bool, as_json: bool) -> None:
+    if sql and (check or as_json):
+        raise click.UsageError("--sql cannot be combined with --check or --json")
+    if (shard or roles) and (check or sql):
+        raise click.UsageError("--shard and --roles cannot be combined with --check or --sql")
 
 
 @contextmanager
@@ -108,6 +110,22 @@ def _apply(outbox: Outbox) -> list[str]:
         app.loader.import_default_modules()
         outbox.declare_subscriptions()
     return steps
+
+
+def _create_roles(outbox: Outbox) -> dict[str, list[str]]:
+    """Return the output's fields: the roles that were created or, on Atlas, the commands that create them."""
+    created = ensure_roles(mongo_database(outbox))
+    if created:
+        return {"roles": created}
+    commands = [atlas_command(outbox.settings.mongo_db, role) for role in ROLES]
+    return {"roles": [], "atlas_commands": commands}
+
+
+def _print_migrations(label: str, names: list[str]) -> None:
+    if names:
+        say(f"{label}: {counted(len(names), 'migration')}")
+    else:
+        say("the schema is up to date")
 
 
 def _print_extra(extra: dict[str, list[str]]) -> None:

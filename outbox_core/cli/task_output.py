@@ -47,27 +47,55 @@ def print_summary(summary: TaskSummary, workers: Sequence[Worker], default_queue
     names = [(one.key, one) for one in summary.by_name if one.failed or not is_built_in(one.key)]
     queues = [(f"queue {one.key or default_queue}", one) for one in summary.by_queue]
     rows = [*names, *queues]
-    alive = [worker for worker in workers if worker.alive and worker.queues]
-    stopping = sum(worker.alive for worker in workers) - len(alive)
-    if not rows:
-        echo("No task is unfinished or failed, and none ran in this period.")
-    else:
-        states = [*_ALWAYS_COUNTED, *(state for state in _ALSO_COUNTED if getattr(summary.total, state))]
-        print_table(("now", *states), ((key, *(_count(one, state) for state in states)) for key, one in rows))
-    if ran := [(key, one) for key, one in rows if one.succeeded or one.errors or one.run_p50 is not None]:
-        echo("")
-        period = f"last {span(timedelta(minutes=summary.minutes))}"
-        print_table((period, "runs", "errors", "wait", "run", "chart"), ((key, *_runs(one)) for key, one in ran))
-        echo("Wait and run times are the median and the 95th percentile.")
+    _print_stored_counts(rows, summary.total)
+    _print_recent_runs(rows, summary.minutes)
     if not summary.exact:
         echo("Counting stopped early where a number ends in +.")
-    processes = sum(worker.concurrency for worker in alive)
-    echo(f"\n{counted(len(alive), 'live worker')}" + (f", running up to {processes} tasks." if alive else "."))
+    alive = [worker for worker in workers if worker.alive]
+    consuming = [worker for worker in alive if worker.queues]
+    _print_worker_counts(consuming, stopping=len(alive) - len(consuming))
+    if consuming:
+        _print_unconsumed_queues(summary.by_queue, consuming, default_queue)
+
+
+def _print_stored_counts(rows: Sequence[tuple[str, TaskFigures]], total: TaskFigures) -> None:
+    if not rows:
+        echo("No task is unfinished or failed, and none ran in this period.")
+        return
+    states = [*_ALWAYS_COUNTED, *(state for state in _ALSO_COUNTED if getattr(total, state))]
+    lines = []
+    for label, figures in rows:
+        counts = [_count(figures, state) for state in states]
+        lines.append((label, *counts))
+    print_table(("now", *states), lines)
+
+
+def _print_recent_runs(rows: Sequence[tuple[str, TaskFigures]], minutes: int) -> None:
+    lines = []
+    for label, figures in rows:
+        has_run = figures.succeeded or figures.errors or figures.run_p50 is not None
+        if has_run:
+            lines.append((label, *_runs(figures)))
+    if not lines:
+        return
+    echo("")
+    period = f"last {span(timedelta(minutes=minutes))}"
+    print_table((period, "runs", "errors", "wait", "run", "chart"), lines)
+    echo("Wait and run times are the median and the 95th percentile.")
+
+
+def _print_worker_counts(consuming: Sequence[Worker], *, stopping: int) -> None:
+    processes = sum(worker.concurrency for worker in consuming)
+    capacity = f", running up to {processes} tasks" if consuming else ""
+    echo(f"\n{counted(len(consuming), 'live worker')}{capacity}.")
     if stopping:
         echo(f"{counted(stopping, 'other worker')} shutting down, or without a queue.")
-    for one in summary.by_queue:
-        if one.waiting and alive and not any(worker.consumes(one.key) for worker in alive):
-            echo(f"No worker consumes the queue {one.key or default_queue}.")
+
+
+def _print_unconsumed_queues(queues: Sequence[TaskFigures], workers: Sequence[Worker], default_queue: str) -> None:
+    for queue in queues:
+        if queue.waiting and not any(worker.consumes(queue.key) for worker in workers):
+            echo(f"No worker consumes the queue {queue.key or default_queue}.")
 
 
 def _count(figures: TaskFigures, state: TaskState) -> str:

@@ -138,33 +138,25 @@ class LogAuditor:
     def _unchained(
         self, page: LogRange, valid: Sequence[JournalEntry], overlapping: Sequence[JournalEntry]
     ) -> Iterator[Finding]:
-        """Check that each entry starts where its predecessor ends, or earlier after a cursor rewind.
-
-        A break is accepted if the preceding sequence number was later drained again. An entry that drains a range again
-        may follow a lost entry, whose range is by now either covered or reported.
-        """
+        """Check that each entry starts where its predecessor ends, or earlier after a cursor rewind."""
         by_id = {entry.entry_id: entry for entry in valid}
         begun = [entry for entry in overlapping if entry.first_seq >= page.first_seq]
         elsewhere = {entry.follows for entry in begun if entry.follows} - by_id.keys()
         if elsewhere:
             by_id |= self._store.progress.entries(elsewhere)
         for entry in begun:
-            before = entry.first_seq - 1
             previous = by_id.get(entry.follows)
-            if (not before and not entry.follows) or (previous is not None and previous.last_seq >= before):
-                continue
-            if any(_drained_later(other, entry) and other.first_seq <= before <= other.last_seq for other in valid):
-                continue
-            if previous is None and entry.follows and any(_drained_again(other, entry) for other in valid):
-                continue
-            if not entry.follows:
-                yield self._altered(entry, "it has no predecessor but does not start at sequence 1")
-            elif previous is None:
-                seq = max(before, 1)
-                text = f"journal entry {entry.follows}, which precedes {entry.entry_id}, is missing"
-                yield self._finding(Fault.JOURNAL_MISSING, seq, seq, text, entry_id=entry.follows)
-            else:
-                yield self._altered(entry, f"there is a gap after its predecessor, which ends at {previous.last_seq}")
+            if not _is_chained(entry, previous) and not _is_break_accepted(entry, previous, valid):
+                yield self._broken_chain(entry, previous)
+
+    def _broken_chain(self, entry: JournalEntry, previous: JournalEntry | None) -> Finding:
+        if not entry.follows:
+            return self._altered(entry, "it has no predecessor but does not start at sequence 1")
+        if previous is None:
+            seq = max(entry.first_seq - 1, 1)
+            text = f"journal entry {entry.follows}, which precedes {entry.entry_id}, is missing"
+            return self._finding(Fault.JOURNAL_MISSING, seq, seq, text, entry_id=entry.follows)
+        return self._altered(entry, f"there is a gap after its predecessor, which ends at {previous.last_seq}")
 
     def _check_entry(
         self, entry: LogEntry, covering: Sequence[JournalEntry], skips: Mapping[str, Mapping[int, str]]
@@ -307,6 +299,25 @@ def _is_valid(entry: JournalEntry) -> bool:
     numbers = [seq for seq, _reason in entry.skips]
     inside = all(entry.first_seq <= seq <= entry.last_seq for seq in numbers)
     return 1 <= entry.first_seq <= entry.last_seq and entry.rows >= 0 and inside and len(set(numbers)) == len(numbers)
+
+
+def _is_chained(entry: JournalEntry, previous: JournalEntry | None) -> bool:
+    """Return whether an entry begins the journal, or leaves no gap after its predecessor."""
+    if entry.first_seq == 1 and not entry.follows:
+        return True
+    return previous is not None and previous.last_seq >= entry.first_seq - 1
+
+
+def _is_break_accepted(entry: JournalEntry, previous: JournalEntry | None, valid: Sequence[JournalEntry]) -> bool:
+    """A break is accepted if the preceding sequence number was later drained again.
+
+    An entry that drains a range again may follow a lost entry, whose range is by now either covered or reported.
+    """
+    before = entry.first_seq - 1
+    if any(_drained_later(other, entry) and other.first_seq <= before <= other.last_seq for other in valid):
+        return True
+    follows_lost_entry = previous is None and bool(entry.follows)
+    return follows_lost_entry and any(_drained_again(other, entry) for other in valid)
 
 
 def _drained_later(entry: JournalEntry, than: JournalEntry) -> bool:

@@ -87,29 +87,56 @@ def task_summary(store: MetricsStore, minutes: int, tenant_id: str | None, *, al
     if type(minutes) is not int or not 1 <= minutes <= MAX_MINUTES:
         raise InvalidInputError(f"minutes: {minutes!r:.40} must be a whole number from 1 to {MAX_MINUTES}")
     found = store.task_counts(tenant_id, SUMMARY_BUDGET, all_work=all_work)
-    recent = defaultdict(list)
-    for series, ended in store.recent_runs(found.now, minutes).items():
-        if all_work or series.by not in OF_BOTS:
-            recent[Series(OF_BOTS.get(series.by, series.by), series.key)].append(ended)
-    listed = [one for one in found.counts if one.state == TaskState.FAILED or not is_built_in(one.name)]
-    stored = _by_series(listed if all_work else found.counts)
-    inexact = {one.name or PROJECTION for one in found.counts if not one.exact}
-    exact = found.complete and not inexact
+    recent = _runs_by_series(store.recent_runs(found.now, minutes), all_work=all_work)
+    counts = _without_healthy_built_ins(found.counts) if all_work else found.counts
+    stored = _by_series(counts)
+    inexact_names = {one.name or PROJECTION for one in found.counts if not one.exact}
+    exact = found.complete and not inexact_names
     rows: dict[By, list[TaskFigures]] = {by: [] for by in By}
     for series in sorted(stored.keys() | recent.keys(), key=_display_order):
-        is_exact = found.complete and series.key not in inexact if series.by is By.NAME else exact
+        is_exact = exact
+        if series.by is By.NAME:
+            is_exact = found.complete and series.key not in inexact_names
         rows[series.by].append(_figures(series.key, stored[series], recent[series], minutes, exact=is_exact))
-    all_stored = sum((states for series, states in stored.items() if series.by is By.QUEUE), Counter[str]())
-    all_runs = [runs for series in recent if series.by is By.QUEUE for runs in recent[series]]
     return TaskSummary(
         now=found.now,
         minutes=minutes,
         by_name=rows[By.NAME],
         by_queue=rows[By.QUEUE],
         by_tenant=rows[By.TENANT],
-        total=_figures("", all_stored, all_runs, minutes, exact=exact),
+        total=_total(stored, recent, minutes, exact=exact),
         exact=exact,
     )
+
+
+def _runs_by_series(recorded: Mapping[Series, RecentRuns], *, all_work: bool) -> dict[Series, list[RecentRuns]]:
+    """Group the runs by the summary's rows. Those of bots are recorded apart, and count only for `all_work`."""
+    recent = defaultdict(list)
+    for series, runs in recorded.items():
+        if series.by not in OF_BOTS:
+            recent[series].append(runs)
+        elif all_work:
+            recent[Series(OF_BOTS[series.by], series.key)].append(runs)
+    return recent
+
+
+def _without_healthy_built_ins(counts: Iterable[TaskCount]) -> list[TaskCount]:
+    return [one for one in counts if one.state == TaskState.FAILED or not is_built_in(one.name)]
+
+
+def _total(
+    stored: Mapping[Series, Counter[str]], recent: Mapping[Series, Sequence[RecentRuns]], minutes: int, *, exact: bool
+) -> TaskFigures:
+    """Add up the queues, because each task and run is in exactly one."""
+    all_stored: Counter[str] = Counter()
+    for series, states in stored.items():
+        if series.by is By.QUEUE:
+            all_stored += states
+    all_runs: list[RecentRuns] = []
+    for series, runs in recent.items():
+        if series.by is By.QUEUE:
+            all_runs += runs
+    return _figures("", all_stored, all_runs, minutes, exact=exact)
 
 
 def task_metrics(store: MetricsStore) -> TaskMetrics:

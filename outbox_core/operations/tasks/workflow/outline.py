@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 _SUCCEEDED = TaskState.SUCCEEDED.value
 _FAILED = TaskState.FAILED.value
+_NOT_READ = "not read"
 _ENDINGS = {_FAILED: "failed", TaskState.RAISED.value: "raised", TaskState.CANCELLED.value: "was cancelled"}
 _ENDED_BADLY = tuple(_ENDINGS)
 _BY_URGENCY = (
@@ -153,23 +154,40 @@ class _Outline:
         item.note = "ordinary task" if item.ordinary else gone
 
     def _leave(self, item: Item) -> None:
+        """Decide whether the workflow waits for an item, once its members and calls have their states."""
         if item.kind != "task":
             self._sum_up(item)
             return
         if item.state == _SUCCEEDED and not item.ignored:
             return
-        waited_for = bool(item.before or item.group or item in self._followers or item.name.startswith("outbox."))
         if item.stored:
-            calls = (one for one in self._called.get(item, ()) if one.kind == "chord" and one.state != _SUCCEEDED)
-            delegates = item.state == TaskState.SUSPENDED and any(one.state not in _ENDED_BADLY for one in calls)
-            is_last = item not in self._followers and item.id not in self._records.reports
-            item.stuck = waited_for and not delegates and not (is_last and item.ignored)
+            item.stuck = self._waits_for_stored(item)
         elif item.state == ORDINARY:
-            is_due = item.started or (item.before is not None and item.before.state == _SUCCEEDED)
-            awaited = item.id in self._records.reports or any(not one.ordinary for one in self._sequence(item))
-            item.stuck = is_due and awaited and not self._is_held(item)
+            item.stuck = self._waits_for_ordinary(item)
         else:
             item.stuck = item.state == _FAILED
+
+    def _waits_for_stored(self, item: Item) -> bool:
+        """Return whether the workflow waits for a stored task that has not succeeded, or has raised Ignore."""
+        if item.state == TaskState.SUSPENDED and self._has_unfinished_call(item):
+            return False  # It waits for the tasks of that call instead.
+        has_followers = item in self._followers
+        is_last = not has_followers and item.id not in self._records.reports
+        if is_last and item.ignored:
+            return False
+        is_in_canvas = bool(item.before or item.group or has_followers)
+        return is_in_canvas or item.name.startswith("outbox.")
+
+    def _has_unfinished_call(self, item: Item) -> bool:
+        calls = [one for one in self._called.get(item, ()) if one.kind == "chord"]
+        return any(call.state not in (_SUCCEEDED, *_ENDED_BADLY) for call in calls)
+
+    def _waits_for_ordinary(self, item: Item) -> bool:
+        """Return whether an ordinary task should have been published, and a chord or a durable task needs its end."""
+        follows_success = item.before is not None and item.before.state == _SUCCEEDED
+        is_due = item.started or follows_success
+        is_awaited = item.id in self._records.reports or any(not one.ordinary for one in self._sequence(item))
+        return is_due and is_awaited and not self._is_held(item)
 
     def _is_held(self, item: Item) -> bool:
         """Return whether one of the outbox's own tasks has yet to publish a task or to end a chord."""
@@ -187,7 +205,38 @@ class _Outline:
         return list(steps)
 
     def _sum_up(self, group: Item) -> None:
-        """Give a group the state of its members. A chain counts as its first step that has not succeeded."""
+        """Give a group the state of its members, and a note that counts them."""
+        counts = self._count_members(group)
+        self._count_unread(group, counts)
+        if group.state == NEVER:
+            return
+        if not group.started and group not in self._passed:
+            noun = "member" if counts.total() == 1 else "members"
+            group.note = f"{counts.total():,} {noun}"
+            return
+        group.note = _counts_text(counts)
+        chord = self._records.chords.get(group.id, {})
+        if chord.get("succeeded") or group in self._passed:
+            self._blame.pop(group, None)
+            group.state = _SUCCEEDED
+            return
+        group.state = next((state for state in _BY_URGENCY if counts[state]), NOT_STORED)
+        if group.state == _SUCCEEDED and group.id in self._records.chords:
+            self._mark_not_ended(group, counts)
+
+    def _mark_not_ended(self, chord: Item, counts: Counter[str]) -> None:
+        """Show a chord as waiting, because it has not ended although the members that were read have succeeded."""
+        chord.state = TaskState.WAITING.value
+        has_other_cause = chord in self._blame or self._is_held(chord) or counts[_NOT_READ]
+        if not has_other_cause:
+            chord.stuck = True
+            chord.note += "; a worker has yet to run outbox.chord_check"
+
+    def _count_members(self, group: Item) -> Counter[str]:
+        """Count the members by state, and note the first that keeps what follows the group from running.
+
+        A chain counts as its first step that has not succeeded.
+        """
         counts: Counter[str] = Counter()
         for head in self._members.get(group, ()):
             steps = self._sequence(head) if head in self._followers else (head,)
@@ -195,25 +244,7 @@ class _Outline:
             counts[str(current.state)] += 1
             if current in self._blame:
                 self._blame.setdefault(group, self._blame[current])
-        self._count_unread(group, counts)
-        if group.state == NEVER:
-            return
-        if not group.started and group not in self._passed:
-            group.note = f"{counts.total():,} member{'s' * (counts.total() != 1)}"
-            return
-        ended = self._records.chords.get(group.id, {}).get("succeeded") or group in self._passed
-        if ended:
-            self._blame.pop(group, None)
-        states = [state for state in _BY_URGENCY if counts[state]]
-        group.state = _SUCCEEDED if ended else states[0] if states else NOT_STORED
-        group.note = ", ".join(
-            f"{counts[state]:,} {state_label(state)}" for state in (*states, "not read") if counts[state]
-        )
-        if group.state == _SUCCEEDED and group.id in self._records.chords and not ended:
-            group.state = TaskState.WAITING.value
-            if group not in self._blame and not self._is_held(group) and not counts["not read"]:
-                group.stuck = True
-                group.note += "; a worker has yet to run outbox.chord_check"
+        return counts
 
     def _count_unread(self, chord: Item, counts: Counter[str]) -> None:
         """Add the members that have expired or were not read."""
@@ -225,4 +256,9 @@ class _Outline:
         chord.unread = min(missing, len(reports))
         succeeded = min(chord.unread, reports.count(True))
         counts[_SUCCEEDED] += succeeded
-        counts["not read"] += chord.unread - succeeded
+        counts[_NOT_READ] += chord.unread - succeeded
+
+
+def _counts_text(counts: Counter[str]) -> str:
+    states = [state for state in (*_BY_URGENCY, _NOT_READ) if counts[state]]
+    return ", ".join(f"{counts[state]:,} {state_label(state)}" for state in states)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.operations.tasks.model import stored_task
@@ -26,38 +26,32 @@ _MAX_SUCCEEDED = 10
 _MAX_UNSTORED = 30
 _MAX_ANCESTORS = 5
 
+_RANKS: dict[str, int] = {TaskState.FAILED: 0, TaskState.CANCELLED: 1, TaskState.RUNNING: 2, TaskState.RETRYING: 2}
+"""Unfinished items with a lower rank are chosen first."""
+_LAST_RANK = 3
+
+
+class _Links(NamedTuple):
+    """How an item is related to the items that are shown."""
+
+    above: Item | None = None
+    """The nearest shown item that encloses it."""
+    before: Item | None = None
+    """The nearest shown item that it follows."""
+    skipped: int = 0
+    """How many steps after `before` are left out for lack of room."""
+
 
 def show(items: list[Item], records: Records, now: datetime) -> WorkflowView:
     """Return the view of items that are in display order."""
     visible = [item for item in items if not _is_hidden(item) or item.id == records.asked_id]
     chosen = set(visible) if len(visible) <= MAX_NODES else _choose(visible, records.asked_id)
     shown = [item for item in visible if item in chosen]
-    records.read_details(item.id for item in sorted(shown, key=lambda one: not one.stuck) if item.stored)
+    stuck_first = sorted(shown, key=lambda item: not item.stuck)
+    records.read_details(item.id for item in stuck_first if item.stored)
     nodes: dict[Item, Node] = {}
-    enclosing: dict[Item | None, Item | None] = {}
-    latest: dict[Item | None, tuple[Item | None, int]] = {}
-    for item in items:
-        above = item.above if item.above in chosen else enclosing.get(item.above)
-        before, skipped = (item.before, 0) if item.before in chosen else latest.get(item.before, (None, 0))
-        if item not in chosen:
-            enclosing[item] = above
-            latest[item] = (before, skipped + (not _is_hidden(item)))
-            continue
-        gap = f"after {skipped:,} step{'s' * (skipped != 1)} not shown" if skipped else ""
-        nodes[item] = Node(
-            id=item.alias or item.id,
-            kind=item.kind,
-            name=one_line(_MAPS.get(item.name, item.name)) or ("" if item.kind == "task" else item.kind),
-            state=str(item.state),
-            depth=nodes[above].depth + 1 if above else 0,
-            after=(nodes[before].id,) if before else (),
-            task=stored_task(records.tasks[item.id], now) if item.stored else None,
-            note=one_line("; ".join(filter(None, (item.role, item.note, gap)))),
-            stuck=item.stuck,
-            needs_operator=item.stuck and item.state in _WILL_NOT_CONTINUE,
-            parent=nodes[above].id if above else "",
-            has_id=item.has_id,
-        )
+    for item, links in _link(items, chosen).items():
+        nodes[item] = _node(item, links, nodes, records, now)
     return WorkflowView(
         tenant_id=records.tenant_id,
         root_id=nodes[shown[0]].id,
@@ -68,33 +62,101 @@ def show(items: list[Item], records: Records, now: datetime) -> WorkflowView:
     )
 
 
+def _link(items: list[Item], chosen: set[Item]) -> dict[Item, _Links]:
+    """Return the links of the chosen items. An item that is left out passes its own on to those that refer to it."""
+    shown: dict[Item, _Links] = {}
+    left_out: dict[Item | None, _Links] = {}
+    no_links = _Links()
+    for item in items:
+        above = item.above
+        if above not in chosen:
+            above = left_out.get(above, no_links).above
+        before = item.before
+        skipped = 0
+        if before not in chosen:
+            inherited = left_out.get(before, no_links)
+            before = inherited.before
+            skipped = inherited.skipped
+        if item in chosen:
+            shown[item] = _Links(above, before, skipped)
+        elif _is_hidden(item):
+            left_out[item] = _Links(above, before, skipped)
+        else:
+            left_out[item] = _Links(above, before, skipped + 1)
+    return shown
+
+
+def _node(item: Item, links: _Links, earlier: dict[Item, Node], records: Records, now: datetime) -> Node:
+    parent = earlier[links.above] if links.above else None
+    name = one_line(_MAPS.get(item.name, item.name))
+    if not name and item.kind != "task":
+        name = item.kind
+    return Node(
+        id=item.alias or item.id,
+        kind=item.kind,
+        name=name,
+        state=str(item.state),
+        depth=parent.depth + 1 if parent else 0,
+        after=(earlier[links.before].id,) if links.before else (),
+        task=stored_task(records.tasks[item.id], now) if item.stored else None,
+        note=_note(item, links.skipped),
+        stuck=item.stuck,
+        needs_operator=item.stuck and item.state in _WILL_NOT_CONTINUE,
+        parent=parent.id if parent else "",
+        has_id=item.has_id,
+    )
+
+
+def _note(item: Item, skipped: int) -> str:
+    parts = [item.role, item.note]
+    if skipped:
+        noun = "step" if skipped == 1 else "steps"
+        parts.append(f"after {skipped:,} {noun} not shown")
+    return one_line("; ".join(part for part in parts if part))
+
+
 def _is_hidden(item: Item) -> bool:
     return (item.name == _ACCUMULATE or is_built_in(item.name)) and not item.stuck
 
 
 def _choose(items: list[Item], asked_id: str) -> set[Item]:
     """Keep the asked id, both ends, and what has not succeeded, each with the groups that it is in."""
-    top = [item for item in items if item.above is None]
-    unstored = [item for item in items if item.state in {NOT_STORED, NEVER, ORDINARY} and not item.stuck]
-    succeeded = [item for item in items if item.state == TaskState.SUCCEEDED and not item.stuck]
-    unfinished = [item for item in items if item.stuck or (item.stored and item.state != TaskState.SUCCEEDED)]
-    order = {TaskState.FAILED: 0, TaskState.CANCELLED: 1, TaskState.RUNNING: 2, TaskState.RETRYING: 2}
-    ranks = {state.value: rank for state, rank in order.items()}
-    wanted = (
-        *(item for item in items if asked_id in (item.id, item.alias)),
-        top[0],
-        top[-1],
-        *[item for item in top if item.state != TaskState.SUCCEEDED][:_NEAR],
-        *sorted(unfinished, key=lambda item: ranks.get(item.state, 3)),
-        *unstored[:_MAX_UNSTORED],
-        *succeeded[-_MAX_SUCCEEDED:],
-    )
+    asked = [item for item in items if asked_id in (item.id, item.alias)]
     chosen: set[Item] = set()
-    for item in wanted:
-        path = [item]
-        while path[-1].above and path[-1].above not in chosen and len(path) <= _MAX_ANCESTORS:
-            path.append(path[-1].above)
+    for item in (*asked, *_top_level_sample(items), *_unfinished(items), *_sample_of_rest(items)):
+        path = _with_ancestors(item, chosen)
         if len(chosen) + len(path) > MAX_NODES:
             break
         chosen.update(path)
     return chosen
+
+
+def _top_level_sample(items: list[Item]) -> list[Item]:
+    """Return both ends of the top level, and its first items that have not succeeded."""
+    top = [item for item in items if item.above is None]
+    not_succeeded = [item for item in top if item.state != TaskState.SUCCEEDED]
+    return [top[0], top[-1], *not_succeeded[:_NEAR]]
+
+
+def _unfinished(items: list[Item]) -> list[Item]:
+    """Return the items that are stuck, or are stored and have not succeeded, the most urgent first."""
+    unfinished = [item for item in items if item.stuck or (item.stored and item.state != TaskState.SUCCEEDED)]
+    return sorted(unfinished, key=lambda item: _RANKS.get(item.state, _LAST_RANK))
+
+
+def _sample_of_rest(items: list[Item]) -> list[Item]:
+    """Return the first items that are not stored, and the last that have succeeded."""
+    rest = [item for item in items if not item.stuck]
+    unstored = [item for item in rest if item.state in {NOT_STORED, NEVER, ORDINARY}]
+    succeeded = [item for item in rest if item.state == TaskState.SUCCEEDED]
+    return [*unstored[:_MAX_UNSTORED], *succeeded[-_MAX_SUCCEEDED:]]
+
+
+def _with_ancestors(item: Item, chosen: set[Item]) -> list[Item]:
+    """Return an item and the nearest items that enclose it, up to one that is chosen already."""
+    path = [item]
+    above = item.above
+    while above and above not in chosen and len(path) <= _MAX_ANCESTORS:
+        path.append(above)
+        above = above.above
+    return path
