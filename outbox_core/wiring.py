@@ -214,6 +214,7 @@ class Wiring(OutboxBase):
         return (self._substitute or self).test_calls or self.postgres.calls
 
     def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
+        """Store the payloads as SQL rows, unless they belong in MongoDB. Returns whether they were handled here."""
         if within is not None and not is_sql_session(within):
             return False
         host = framework.current()
@@ -223,12 +224,15 @@ class Wiring(OutboxBase):
             with closing(self.postgres.database), host.joined(within) as session:
                 if session is not None:
                     self._sql_calls.insert(session, list(payloads()))
-        elif within is not None:
+            return True
+        if within is not None:
             self._sql_calls.insert(within, list(payloads()))
-        elif not self._has_store or (self._settings.django_database and not (self._settings.has_mongo_url or direct)):
-            self.postgres.calls.insert_and_commit(list(payloads()))
-        else:
+            return True
+        has_only_django_database = self._settings.django_database and not self._settings.has_mongo_url
+        sends_through_django = has_only_django_database and not direct
+        if self._has_store and not sends_through_django:
             return False
+        self.postgres.calls.insert_and_commit(list(payloads()))
         return True
 
     def _rows_wait(self, texts: Sequence[str]) -> bool | None:

@@ -71,8 +71,11 @@ class WorkerService:
             if outbox.tasks.keys():
                 self.ticker.add("subscriptions", self.dispatcher.drainer.subscriptions.sync, RECORD_INTERVAL)
             self.dispatcher.poller.app = entries.app
-            for computed in {False, any(entry.build for entry in entries.by_key.values())}:
-                scheduler = Scheduler(outbox.store, outbox.runtime, entries, computed=computed)
+            schedulers = [Scheduler(outbox.store, outbox.runtime, entries)]
+            has_computed_arguments = any(entry.build for entry in entries.by_key.values())
+            if has_computed_arguments:
+                schedulers.append(Scheduler(outbox.store, outbox.runtime, entries, computed=True))
+            for scheduler in schedulers:
                 self.dispatcher.poller.on_polled.append(scheduler.note_polled)
                 self._loops.append(scheduler.loop)
             retention = Retention(outbox.store, outbox.runtime, settings.failed_retention)

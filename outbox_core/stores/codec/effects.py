@@ -82,17 +82,27 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     effect_id = fields["effect_id"]
     kind = fields["kind"] or LAUNCH
     owner = split_key(effect_id)[0]
-    if key_of(kind, owner, fields["event_id"], fields["sub_id"]) not in {effect_id, None}:
+    expected_key = key_of(kind, owner, fields["event_id"], fields["sub_id"])
+    if expected_key is not None and expected_key != effect_id:
         raise ValueError("the key does not match the effect's kind, tenant, event and subscription")
-    call = (fields.pop("message"), fields.pop("retries"), fields.pop("revoked"))
-    listed = fields.pop("members")
-    members = stored_members(listed) if listed else ()
+
+    # These fields belong to `StoredCall`. Those that remain in `fields` belong to `Effect`.
+    message = fields.pop("message")
+    retries = fields.pop("retries")
+    revoked = fields.pop("revoked")
+    listed_members = fields.pop("members")
+    members = stored_members(listed_members) if listed_members else ()
     place = fields.pop("place")
-    origin = Origin(**dict(stored)) if (stored := fields.pop("origin")) else None
-    extra = (place, fields.pop("debounce_key"), tuple(fields.pop("continues") or ()))
-    fields["call"] = (
-        StoredCall(*call, members, decode_workflow(document), *extra, origin=origin) if kind == TASK else None
-    )
+    debounce_key = fields.pop("debounce_key")
+    continues = tuple(fields.pop("continues") or ())
+    stored_origin = fields.pop("origin")
+    origin = Origin(**dict(stored_origin)) if stored_origin else None
+    call = None
+    if kind == TASK:
+        workflow = decode_workflow(document)
+        call = StoredCall(message, retries, revoked, members, workflow, place, debounce_key, continues, origin)
+
+    fields["call"] = call
     fields["owner"] = owner
     fields["kind"] = kind
     fields["attributes"] = fields["attributes"].to_domain()

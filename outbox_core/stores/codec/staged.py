@@ -11,6 +11,7 @@ from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.staged import EVENTS_KEY, RELAY, RELAYED, RELAYED_KEPT, StagedKey, unmerged
 from outbox_core.effects.states import RELAY_STAGED, UNSTAGE, State
 from outbox_core.effects.unique import read_unique
+from outbox_core.effects.write_queue import MAX_GROUP_BYTES
 from outbox_core.stores.codec.transitions import NOW, edge_update
 
 if TYPE_CHECKING:
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
 
 _KEY_FIELDS = ("ordering_key", "position", "dead_blocks", "key_changed")
 _CALL_FIELDS = ("merge", "unique_key", "debounce_key", "chunks", "origin", "place", "related", "review_at")
-_BATCH_CHARS = 2_000_000
 
 
 class StagedBatch(NamedTuple):
@@ -35,7 +35,7 @@ def first_batch(documents: Iterable[dict[str, Any]], limit: int) -> StagedBatch:
     for document in documents:
         taken.append(document)
         size += len(stored_text(document, "message"))
-        if size >= _BATCH_CHARS or len(taken) == limit:
+        if size >= MAX_GROUP_BYTES or len(taken) == limit:
             return StagedBatch(taken, is_complete=False)
     return StagedBatch(taken, is_complete=True)
 
