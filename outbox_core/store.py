@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from outbox_core.effects.states import State
 from outbox_core.lifecycle.store import CardEntities, LifecycleMaintenance
+from outbox_core.telemetry.metrics import MetricsStore
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.boards.model import BoardStore, CardStore
@@ -35,9 +36,9 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
+    from outbox_core.tasks.data import TaskData
     from outbox_core.tasks.periodic.stored import TaskScheduleStore
     from outbox_core.tasks.scan import ErrorCount, Stretch, TaskScan
-    from outbox_core.telemetry.metrics import MetricsStore
 
     IdsByTenant = Mapping[str, Collection[str]]
 
@@ -66,6 +67,8 @@ class TenantStore:
     stream: LifecycleStream
     consumers: ConsumerStore
     audit: AuditLog
+    task_data: TaskData
+    tenant_data: TenantData
     transactions: Transactions
 
     @property
@@ -82,7 +85,7 @@ class Store(Protocol):
         """Operations that span tenants."""
 
     @property
-    def metrics(self) -> MetricsStore:
+    def metrics(self) -> DeploymentMetrics:
         """Deployment-wide metrics."""
 
     @property
@@ -185,6 +188,10 @@ class Maintenance(LifecycleMaintenance, Protocol):
     def leases(self) -> LeaseStore:
         """The leases of all tenants' effects."""
 
+    @property
+    def retention(self) -> RetentionStore:
+        """The retention of all tenants' tasks and events."""
+
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants whose undrained flag is set. Idle tenants add no cost."""
 
@@ -223,6 +230,81 @@ class Maintenance(LifecycleMaintenance, Protocol):
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants that have a log, a cursor or effects."""
+
+
+class RetentionStore(Protocol):
+    """The retention of all tenants' tasks and events. Every call can be repeated, and may raise TransientError."""
+
+    def to_review(self, now: datetime, limit: int) -> Sequence[Mapping[str, Any]]:
+        """Return the done tasks whose retention may have ended, without their arguments and results."""
+
+    def event_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """Return a page of the tenants that may have drained events, in ascending order."""
+
+    def prune_events(self, tenant_id: str, keep: timedelta, limit: int) -> bool:
+        """Delete up to `limit` of a tenant's old events that nothing needs. Returns whether more may remain."""
+
+
+class QueueDemand(Protocol):
+    """One tenant's running and due effects in one stored queue."""
+
+    @property
+    def queue(self) -> str:
+        """The stored queue."""
+
+    @property
+    def tenant_id(self) -> str:
+        """The tenant."""
+
+    @property
+    def running(self) -> int:
+        """The number of busy processes."""
+
+    @property
+    def due(self) -> int:
+        """The number of due effects."""
+
+    @property
+    def since(self) -> datetime:
+        """When the first effect became due."""
+
+
+class DeploymentMetrics(MetricsStore, Protocol):
+    """The metrics of the database that holds the effects."""
+
+    def demand(self, now: datetime) -> Sequence[QueueDemand]:
+        """Count the busy processes and the due effects of each stored queue and tenant. Running work comes first."""
+
+    def has_due_schedule(self, now: datetime) -> bool:
+        """Return whether a schedule of tasks or of events is due. Those of paused tenants do not count."""
+
+
+class TenantData(Protocol):
+    """Counts and deletes everything that one tenant has. Every call can be repeated, and may raise TransientError."""
+
+    def unfinished(self) -> int:
+        """Count the effects that have not ended, except the outbox's own tasks."""
+
+    def has_open_chord(self) -> bool:
+        """Return whether a chord waits for a member."""
+
+    def counts(self) -> dict[str, int]:
+        """Return the number of documents to delete in each collection."""
+
+    def require_privilege(self) -> None:
+        """Raise AccessDeniedError unless the user may delete from every collection. Changes nothing."""
+
+    def delete_sources(self) -> Iterator[int]:
+        """Delete what new work comes from, such as schedules and events, and yield the size of each page."""
+
+    def delete_records(self) -> Iterator[int]:
+        """Delete the other documents, except counters and unfinished work, and yield the size of each page."""
+
+    def delete_mentions(self) -> None:
+        """Remove the tenant from the documents that all tenants share."""
+
+    def delete_counters(self, transaction: Transaction) -> None:
+        """Delete the sequence numbers together with whatever has used one meanwhile, so that they can begin again."""
 
 
 class FirstEffect(NamedTuple):

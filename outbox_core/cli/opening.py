@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -16,13 +16,13 @@ from outbox_core.outbox import Outbox
 from outbox_core.settings import PREFIX, load_settings
 from outbox_core.stores.mongo.features import INDEX_PENDING, lacks_index
 from outbox_core.stores.mongo.schema import background_steps
+from outbox_core.stores.mongo.store import driver_database
 from outbox_core.telemetry.logs import set_up_logs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from outbox_core.lifecycle.store import LifecycleDatabase
-    from outbox_core.stores.mongo.store import MongoStore
 
 
 @contextlib.contextmanager
@@ -125,4 +125,4 @@ def load_handlers(outbox: Outbox) -> None:
 
 def mongo_database(outbox: Outbox) -> Any:  # noqa: ANN401 - the driver's type
     """Return the driver's database, for the commands that administer MongoDB itself."""
-    return cast("MongoStore", outbox.store).database
+    return driver_database(outbox.store)

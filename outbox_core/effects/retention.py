@@ -14,8 +14,10 @@ from outbox_core.errors import OutboxError, TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from datetime import timedelta
 
     from outbox_core.runtime import Runtime
+    from outbox_core.store import RetentionStore
 
 MAX_QUEUED = 1_000
 _PAGE = 100
@@ -66,3 +68,12 @@ def prune_tenants(
             if continue_later(Pass(start.what, after, list(queued))) or runtime.stopping():
                 return
             listed = False
+
+
+def prune_events(store: RetentionStore, runtime: Runtime, start: Pass, keep: timedelta) -> None:
+    """Continue a pass over the events that are older than `keep`."""
+
+    def prune(tenant_id: str) -> bool:
+        return store.prune_events(tenant_id, keep, runtime.limits.prune_batch)
+
+    prune_tenants(runtime, start, store.event_tenants, prune)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, task_key
 from outbox_core.common.limits import DEFAULT_RATE
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from outbox_core.operations.explain.model import Explanation
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
-    from outbox_core.stores.mongo.store import MongoStore
     from outbox_core.telemetry.metrics import Activity, Overview, RelayBacklog
 
 
@@ -59,7 +58,7 @@ class OperatorMethods(Wiring):
         elif not self.is_lifecycle_known:
             overview = overview.without(*CONSUMER_FIGURES)
         if self._has_store:
-            overview = with_tasks_demand(overview, cast("MongoStore", self.store), self.runtime)
+            overview = with_tasks_demand(overview, self.store, self.runtime)
         return with_upkeep_demand(overview)
 
     def relay_backlog(self) -> RelayBacklog | None:

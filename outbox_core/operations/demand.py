@@ -12,58 +12,103 @@ from outbox_core.operations.limits.reading import declared_quotas
 from outbox_core.telemetry.task_runs import By, Series
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.effects.workers import Worker
     from outbox_core.runtime import Runtime
-    from outbox_core.stores.mongo.store import MongoStore
+    from outbox_core.store import QueueDemand, Store
     from outbox_core.telemetry.metrics import Overview
+    from outbox_core.telemetry.task_runs import RecentRuns
 
 _MINUTES = 15
 _ASSUMED_RUN_S = 10.0
 """Stands for the duration of a task with a rate, until one of its runs has ended."""
 
 
-def wanted_processes(store: MongoStore, runtime: Runtime, now: datetime) -> Counter[str]:
+def wanted_processes(store: Store, runtime: Runtime, now: datetime) -> Counter[str]:
     """Count what runs, and what could start within its limits. A batch needs one process.
 
     Due schedules need one in the default queue, because the queues of their calls are chosen when they fire.
     """
     workers = sorted(store.workers.all(), key=lambda worker: worker.started_at)
-    quotas = declared_quotas(runtime.declared_quotas(), workers)
-    batches = runtime.declared_batches() | {name: batch for worker in workers for name, batch in worker.batches.items()}
-    controls = store.limiters.controls()
-    has_rates = controls.overrides or any(quota.rate for quota in quotas.values())
-    recent = store.metrics.recent_runs(now, _MINUTES) if has_rates else {}
-    wanted = Counter({queue: 0 for one in workers for queue in one.queues if queue != one.default_queue})
-    by_limit: Counter[str] = Counter()
-    starting: Counter[str] = Counter()
-    by_tenant: Counter[str] = Counter()
+    estimate = _Estimate(store, runtime, workers, now)
     for demand in store.metrics.demand(now):  # Running work comes first.
-        name = limited_bot(demand.queue)
-        quota = controls.applied(quotas.get(name) or Quota(name), demand.tenant_id)
-        key = quota.limiter_key(demand.tenant_id)
-        size, wait_s = batches.get(name, (1, 0.0))
-        running = demand.running
-        due = math.ceil(demand.due / size) if (now - demand.since).total_seconds() >= wait_s else demand.due // size
-        bounds = [due if controls.hold(quota, demand.tenant_id).until <= now else 0]
-        if quota.concurrency:
-            bounds.append(quota.concurrency - by_limit[key] - running)
-        if runtime.limits.tenant_slots:
-            bounds.append(runtime.limits.tenant_slots - by_tenant[demand.tenant_id] - running)
-        if quota.rate and (runs := recent.get(Series(By.NAME, name))) and runs.run.buckets:
-            bounds.append(math.ceil(quota.rate * runs.run.seconds / runs.run.buckets.total()) - by_limit[key])
-        elif quota.rate:
-            bounds.append(math.ceil(quota.rate * _ASSUMED_RUN_S) - starting[key])
-        queue = broker_queue(demand.queue)
-        least = int(bounds[0] > 0 and not wanted[queue] + running)  # Queues that share a full limit take turns.
-        count = running + max(least, min(bounds))
-        wanted[queue] += count
-        by_limit[key] += count
-        starting[key] += count - running
-        by_tenant[demand.tenant_id] += count
+        estimate.add(demand)
+    wanted = estimate.by_queue
     if store.metrics.has_due_schedule(now):
         wanted[""] += 1
     return wanted
+
+
+class _Estimate:
+    """Adds up the processes of each queue. Work that is added earlier uses up the limits that later work shares."""
+
+    def __init__(self, store: Store, runtime: Runtime, workers: Sequence[Worker], now: datetime) -> None:
+        self._now = now
+        self._tenant_slots = runtime.limits.tenant_slots
+        self._quotas = declared_quotas(runtime.declared_quotas(), workers)
+        self._controls = store.limiters.controls()
+        self._batches = dict(runtime.declared_batches())
+        for worker in workers:
+            self._batches.update(worker.batches)
+        self._recent_runs: Mapping[Series, RecentRuns] = {}
+        if self._controls.overrides or any(quota.rate for quota in self._quotas.values()):
+            self._recent_runs = store.metrics.recent_runs(now, _MINUTES)
+        named_queues = [queue for worker in workers for queue in worker.queues if queue != worker.default_queue]
+        self.by_queue = Counter(dict.fromkeys(named_queues, 0))
+        self._by_tenant: Counter[str] = Counter()
+        self._by_limiter: Counter[str] = Counter()
+        self._starting_by_limiter: Counter[str] = Counter()
+
+    def add(self, demand: QueueDemand) -> None:
+        """Count the processes for one tenant's work in one stored queue."""
+        name = limited_bot(demand.queue)
+        queue = broker_queue(demand.queue)
+        declared = self._quotas.get(name) or Quota(name)
+        quota = self._controls.applied(declared, demand.tenant_id)
+        ready = self._ready_runs(demand, name, quota)
+        allowed = min([ready, *self._allowed_starts(demand, name, quota)])
+        starting = max(allowed, 0)
+        queue_is_idle = self.by_queue[queue] + demand.running == 0
+        if ready > 0 and queue_is_idle:
+            starting = max(starting, 1)  # Queues that share a full limit take turns.
+        processes = demand.running + starting
+        limiter = quota.limiter_key(demand.tenant_id)
+        self.by_queue[queue] += processes
+        self._by_tenant[demand.tenant_id] += processes
+        self._by_limiter[limiter] += processes
+        self._starting_by_limiter[limiter] += starting
+
+    def _ready_runs(self, demand: QueueDemand, name: str, quota: Quota) -> int:
+        """Count the due runs, unless their limit is held. A partial batch counts once it has waited long enough."""
+        if self._controls.hold(quota, demand.tenant_id).until > self._now:
+            return 0
+        batch_size, batch_wait_s = self._batches.get(name, (1, 0.0))
+        waited_s = (self._now - demand.since).total_seconds()
+        if waited_s >= batch_wait_s:
+            return math.ceil(demand.due / batch_size)
+        return demand.due // batch_size
+
+    def _allowed_starts(self, demand: QueueDemand, name: str, quota: Quota) -> list[int]:
+        """Return how many more runs each limit allows. The number is negative if that limit is exceeded."""
+        limiter = quota.limiter_key(demand.tenant_id)
+        allowed = []
+        if quota.concurrency:
+            allowed.append(quota.concurrency - self._by_limiter[limiter] - demand.running)
+        if self._tenant_slots:
+            allowed.append(self._tenant_slots - self._by_tenant[demand.tenant_id] - demand.running)
+        if quota.rate:
+            allowed.append(self._allowed_by_rate(name, quota.rate, limiter))
+        return allowed
+
+    def _allowed_by_rate(self, name: str, rate: float, limiter: str) -> int:
+        """The processes that a rate keeps busy are its starts per second times the mean duration of a run."""
+        recent = self._recent_runs.get(Series(By.NAME, name))
+        if recent and recent.run.buckets:
+            busy = math.ceil(rate * recent.run.seconds / recent.run.buckets.total())
+            return busy - self._by_limiter[limiter]
+        return math.ceil(rate * _ASSUMED_RUN_S) - self._starting_by_limiter[limiter]
 
 
 def wanted_for_upkeep(overview: Overview) -> int:

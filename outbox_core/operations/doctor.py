@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import TASKS
 from outbox_core.common.limits import DONE_TTL
@@ -21,6 +21,7 @@ from outbox_core.stores.mongo.admin import (
     unfinished_chords,
 )
 from outbox_core.stores.mongo.schema import background_steps
+from outbox_core.stores.mongo.store import driver_database
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 from outbox_core.tasks.periodic.stored import beat_key
 
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from outbox_core.operations.api import OperatorMethods
-    from outbox_core.stores.mongo.store import MongoStore
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.tasks.registry import Dependencies
     from outbox_core.telemetry.metrics import Overview
@@ -57,10 +57,27 @@ class _InUse(NamedTuple):
 
 
 def uses_events(outbox: OperatorMethods) -> bool:
-    """Return whether a deployment has subscriptions or consumers."""
+    """Return whether a deployment has subscriptions or consumers, including ended and retired ones."""
     return any(next(outbox.tenants(having=kind), "") for kind in ("subscriptions", "consumers")) or bool(
         outbox.store.declarations.all()
     )
+
+
+def _has_subscriptions(outbox: OperatorMethods) -> bool:
+    """Return whether a subscription is in use. A declared one keeps its document after it has ended."""
+    if any(outbox.tenants(having="subscriptions")):
+        return True
+    return any(declaration.state in IN_USE for declaration in outbox.store.declarations.all().values())
+
+
+def _has_consumers(outbox: OperatorMethods) -> bool:
+    """Return whether a consumer is in use. A retired one keeps its record."""
+    for tenant_id in outbox.tenants(having="consumers"):
+        consumers = outbox.lifecycle.tenant(tenant_id).consumers.all()
+        are_unreadable = not consumers
+        if are_unreadable or any(consumer.retired_at is None for consumer in consumers):
+            return True
+    return False
 
 
 class Doctor:
@@ -136,13 +153,9 @@ class Doctor:
         configured = {"OUTBOX_MONGO_URL": settings.uses_mongo, "OUTBOX_POSTGRES_URL": settings.postgres_url}
         return " or ".join(name for name, is_set in configured.items() if is_set)
 
-    @property
-    def _mongo(self) -> MongoStore:
-        return cast("MongoStore", self._outbox.store)
-
     @cached_property
     def _in_use(self) -> _InUse:
-        bots = bots_in_use(self._mongo.database)
+        bots = bots_in_use(driver_database(self._outbox.store))
         queues = {*map(broker_queue, self._outbox.store.maintenance.due_queues())}
         queues |= {bot.flow.queue for bot in registry if bot.bot_id in bots}
         return _InUse(bots, sorted(queues - {""}))
@@ -152,13 +165,13 @@ class Doctor:
         return self._outbox.overview()
 
     def _replica_set(self) -> CheckResult:
-        members = data_members(self._mongo.database)
+        members = data_members(driver_database(self._outbox.store))
         if members is None or members >= _SAFE_MEMBERS:
             return CheckResult("ok", f"connected to {members} members" if members else "connected to a sharded cluster")
         return CheckResult("warning", f"connected, but only {members} member(s) hold data", "use three in production")
 
     def _privileges(self) -> CheckResult:
-        missing = missing_privileges(self._mongo.database, self._role)
+        missing = missing_privileges(driver_database(self._outbox.store), self._role)
         fix = f"run `outbox schema --roles`, and use a user with the role {self._outbox.settings.mongo_db}-{self._role}"
         if missing is None:
             return CheckResult("warning", "no MongoDB user is logged in", fix)
@@ -223,8 +236,8 @@ class Doctor:
         return CheckResult("ok", f"workers fire all {len(fired)} entries of beat_schedule")
 
     def _subscriptions(self) -> CheckResult:
-        stored = {sub_id: one for sub_id, one in self._mongo.declarations.all().items() if one.state in IN_USE}
-        if stored and (earlier := earlier_workers(self._mongo.workers.all())):
+        stored = {sub_id: one for sub_id, one in self._outbox.store.declarations.all().items() if one.state in IN_USE}
+        if stored and (earlier := earlier_workers(self._outbox.store.workers.all())):
             found = [f"{sub_id}: {hindrance(one, earlier)}" for sub_id, one in stored.items()]
             return CheckResult("error", "; ".join(found[:_MAX_LISTED]), "upgrade or stop those workers")
         active = {sub_id for sub_id, one in stored.items() if one.subscription.enabled}
@@ -234,7 +247,7 @@ class Doctor:
 
     def _storage(self) -> CheckResult:
         try:
-            storage = storage_in_use(self._mongo.database)
+            storage = storage_in_use(driver_database(self._outbox.store))
         except AccessDeniedError:
             return CheckResult("warning", "the user may not read its size", "run `outbox schema --roles`")
         kept = 0.0
@@ -254,14 +267,14 @@ class Doctor:
             return CheckResult("ok", f"these tasks need the outbox: {own}" if own else "`durable=` can be reverted")
         counts = {
             "unfinished or failed calls": sum(self._overview.rows.values()),
-            "members of chords": unfinished_chords(self._mongo.database),
+            "members of chords": unfinished_chords(driver_database(self._outbox.store)),
             "calls in PostgreSQL": self._overview.relay.rows if self._overview.relay else 0,
-            "schedules": len(self._mongo.task_schedules.page(f"{TASKS}|", "", _MAX_COUNTED)),
+            "schedules": len(self._outbox.store.task_schedules.page(f"{TASKS}|", "", _MAX_COUNTED)),
         }
         needs = [*(f"{what} ({count:,})" for what, count in counts.items() if count), *code.settings, own]
         if self._overview.relay and self._overview.relay.error:
             needs.append("any calls in PostgreSQL, which cannot be counted")
-        if uses_events(self._outbox):
+        if _has_subscriptions(self._outbox) or _has_consumers(self._outbox):
             needs.append("subscriptions or consumers")
         listed = ", ".join(filter(None, needs))
         return CheckResult("ok", f"`install` is still needed for {listed}" if listed else "`install` can be removed")

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import require_id
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.stores.mongo.tenant_data import SOURCES, MongoTenantData, naming
+from outbox_core.stores.mongo.tenant_data import naming
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.stores.mongo.store import MongoStore
+    from outbox_core.store import TenantData
     from outbox_core.wiring import Wiring
 
 _AUDIT_CODE = "tenant:erased"
@@ -29,7 +29,7 @@ class TenantErasure:
         self._tenant = require_id(tenant_id, "tenant")
         self._mongo = self._postgres = None
         if outbox.settings.uses_mongo:
-            self._mongo = MongoTenantData(cast("MongoStore", outbox.store).database, tenant_id)
+            self._mongo = outbox.tenant(tenant_id).tenant_data
         if outbox.settings.postgres_url:
             from outbox_core.stores.postgres.tenant_data import PostgresTenantData  # noqa: PLC0415 - an extra
 
@@ -72,11 +72,11 @@ class TenantErasure:
         elif self._postgres:
             self._postgres.note(_AUDIT_CODE, request)
 
-    def _erase_mongo(self, data: MongoTenantData, request: OperatorRequest) -> Iterator[int]:
-        for names in (SOURCES, data.others):
-            for name in names:
-                yield from data.delete(name)
-            self._require_finished()  # A schedule or an application may have made a call meanwhile.
+    def _erase_mongo(self, data: TenantData, request: OperatorRequest) -> Iterator[int]:
+        yield from data.delete_sources()
+        self._require_finished()  # A schedule or an application may have made a call meanwhile.
+        yield from data.delete_records()
+        self._require_finished()
         data.delete_mentions()
         tenant = self._outbox.tenant(self._tenant)
 

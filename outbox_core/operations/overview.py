@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.runtime import Runtime
-    from outbox_core.stores.mongo.store import MongoStore
+    from outbox_core.store import Store
     from outbox_core.telemetry.metrics import MetricsStore, Overview
 
 _log = logging.getLogger("outbox.metrics")
@@ -44,7 +44,7 @@ def with_postgres_consumers(overview: Overview, metrics: MetricsStore, top: int)
         return overview.without(*CONSUMER_FIGURES)
 
 
-def with_tasks_demand(overview: Overview, store: MongoStore, runtime: Runtime) -> Overview:
+def with_tasks_demand(overview: Overview, store: Store, runtime: Runtime) -> Overview:
     """Add the health of schedules, and the processes that effects and schedules could use."""
     now = overview.now
     overview = with_figure(overview, "wanted", lambda: dict(wanted_processes(store, runtime, now)))

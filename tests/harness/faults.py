@@ -17,8 +17,17 @@ from outbox_core.errors import TransientError
 from outbox_core.events.schedules import ScheduleStore
 from outbox_core.events.store import DrainProgress, EventLog, StagedEventStore, SubscriptionStore
 from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
-from outbox_core.store import AuditLog, Maintenance, TenantGroup, TenantStore
-from outbox_core.telemetry.metrics import MetricsStore
+from outbox_core.store import (
+    AuditLog,
+    DeploymentMetrics,
+    Maintenance,
+    RetentionStore,
+    Search,
+    TenantData,
+    TenantGroup,
+    TenantStore,
+)
+from outbox_core.tasks.data import TaskData
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -37,6 +46,8 @@ PORTS: dict[str, type] = {
     "stream": LifecycleStream,
     "consumers": ConsumerStore,
     "audit": AuditLog,
+    "task_data": TaskData,
+    "tenant_data": TenantData,
     "transactions": Transactions,
 }
 """The Protocol of each port of a TenantStore."""
@@ -106,7 +117,13 @@ class FaultyStore:
     @property
     def maintenance(self) -> Maintenance:
         proxy: Maintenance = self._proxy("maintenance", Maintenance, self._store.maintenance)
+        if hasattr(self._store.maintenance, "retention"):  # PostgreSQL has neither tasks nor events.
+            proxy.retention = self._proxy("retention", RetentionStore, self._store.maintenance.retention)
         return proxy
+
+    @property
+    def search(self):
+        return self._proxy("search", Search, self._store.search)
 
     @property
     def results(self):
@@ -114,8 +131,8 @@ class FaultyStore:
         return self._store.results
 
     @property
-    def metrics(self) -> MetricsStore:
-        proxy: MetricsStore = self._proxy("metrics", MetricsStore, self._store.metrics)
+    def metrics(self) -> DeploymentMetrics:
+        proxy: DeploymentMetrics = self._proxy("metrics", DeploymentMetrics, self._store.metrics)
         return proxy
 
     @property

@@ -15,7 +15,7 @@ import pytest
 from outbox_core.effects.limits import LimiterStore
 from outbox_core.effects.pauses import PauseStore
 from outbox_core.events.schedules import ScheduleStore
-from outbox_core.store import Maintenance, TenantGroup
+from outbox_core.store import Maintenance, RetentionStore, TenantGroup
 from tests.harness.faults import PORTS, When, port_methods
 from tests.simulation.crash.every_play import PLAYS
 from tests.simulation.crash.matrix import READS, Covered, Mode, MongoStage, Point, TwinStage, chosen, points_of, strike
@@ -162,6 +162,7 @@ def test_every_call_of_every_port_is_struck_or_says_why_not(
     calls = {f"{port}.{name}" for port, protocol in PORTS.items() for name in port_methods(protocol)}
     calls |= {f"maintenance.{name}" for name in port_methods(Maintenance)} | {"transaction.commit"}
     calls |= {f"group.{name}" for name in port_methods(TenantGroup)}
+    calls |= {f"retention.{name}" for name in port_methods(RetentionStore)}
     for port, protocol in {"pauses": PauseStore, "limiters": LimiterStore, "schedules": ScheduleStore}.items():
         calls |= {f"{port}.{name}" for name in port_methods(protocol)}
     if store == MEMORY:

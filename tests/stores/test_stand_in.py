@@ -23,6 +23,7 @@ CONDITIONS = [
     {"$not": {"$gt": ""}},
     {"$exists": True},
     {"$type": "date"},
+    {"$elemMatch": {"$in": ["a"]}},
     {"$regex": "^a"},
     {"$regex": "^a\\z"},
 ]
@@ -64,6 +65,22 @@ def test_several_ranges_of_ids_match_the_same_documents(collections):
     ranges = [{"_id": {"$gt": low, "$lt": high}} for low, high in (("v05", "v08"), ("v00", "v02"), ("v06", "v09"))]
     in_memory, on_mongo = (list(one.find({"$or": ranges, "v": {"$ne": True}}).sort("_id")) for one in collections)
     assert in_memory == on_mongo != []
+
+
+@pytest.mark.parametrize("item", [{"k": "ab"}, {"k": {"$regex": "^a"}}, {"$elemMatch": {"$in": ["ab"]}}])
+def test_the_same_items_are_pulled_from_an_array(collections, item):
+    for collection in collections:
+        collection.insert_one({"_id": "items", "v": ["ab", {"k": "ab", "n": 1}, {"k": "b"}, [1, "ab"], [1, "b"]]})
+        assert collection.update_many({"v": {"$elemMatch": item}}, {"$pull": {"v": item}}).modified_count == 1
+    in_memory, on_mongo = (list(one.find().sort("_id")) for one in collections)
+    assert in_memory == on_mongo
+
+
+def test_an_update_keeps_the_same_maximum(collections):
+    for collection in collections:
+        collection.update_many({}, {"$max": {"v": 1}})
+    in_memory, on_mongo = (list(one.find().sort("_id")) for one in collections)
+    assert in_memory == on_mongo
 
 
 def test_a_lookup_joins_by_each_item_of_an_array(collections):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
 from outbox_core.effects.dead_letters import SettleReport, operator_request
@@ -16,7 +17,6 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant
-from outbox_core.stores.mongo.task_data import MongoTaskData
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
-    from outbox_core.stores.mongo.store import MongoStore
 
     Row = Mapping[str, Any]
 
@@ -53,7 +52,6 @@ class DataChanger:
         self._runtime = runtime
         self._request = request
         self._to = to
-        self._data = MongoTaskData(cast("MongoStore", store).database)
         self._begun: set[str] = set()
 
     def change(self, rows: Sequence[Row]) -> SettleReport:
@@ -64,26 +62,26 @@ class DataChanger:
     def _move(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
         def write(opened: OutboxTransaction) -> int:
             tenant.audit.note("tasks:moved", self._to or "the default queue", self._request, opened.transaction)
-            return self._data.move(rows, self._to or "", opened.transaction)
+            return tenant.task_data.move(rows, self._to or "", opened.transaction)
 
         moved = retry_transaction(tenant, self._runtime, write)
         return SettleReport(settled=moved, taken=len(rows) - moved)
 
     def _erase(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
         """Copies go first, because a repeated command finds only the tasks that have not been erased."""
-        needed = self._data.needed(rows, UNFINISHED) | self._data.awaiting_retry(rows)
+        needed = tenant.task_data.needed(rows, UNFINISHED) | tenant.task_data.awaiting_retry(rows)
         report = SettleReport(failed=len(needed), failures=dict.fromkeys(needed, _NEEDED))
         rows = [row for row in rows if row["_id"] not in needed]
         if not rows:
             return report
         if tenant.tenant_id not in self._begun:
-            self._data.erase_own_tasks(tenant.tenant_id)
+            tenant.task_data.erase_own_tasks()
             self._begun.add(tenant.tenant_id)
         if with_errors := [row["_id"] for row in rows if row.get("last_error")]:
-            self._data.forget_failures({"$in": with_errors})
+            tenant.task_data.forget_failures(with_errors)
 
         def write(opened: OutboxTransaction) -> int:
-            erased = self._data.erase(rows, opened.transaction)
+            erased = tenant.task_data.erase(rows, opened.transaction)
             failed = [{**row, "members": None} for row in erased if row["state"] == State.FAILED]
             if calls := [
                 call for row in failed for call in calls_after_operator(self._runtime.entropy, row, DISCARDED)
@@ -103,7 +101,6 @@ class Retention:
         self._store = store
         self._runtime = runtime
         self._keep_failed = keep_failed
-        self._data = MongoTaskData(cast("MongoStore", store).database)
         self._after: TaskPosition | None = None
 
     @property
@@ -115,9 +112,12 @@ class Retention:
     def step(self) -> float:
         """Handle a page of each kind, and return the seconds until the next."""
         now = self._store.maintenance.now()
-        rows = self._data.to_review(now, _REVIEWED_ROWS)
-        for some in by_tenant(rows).values():
-            self._review(some, now)
+        rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS)
+        rows_by_tenant = defaultdict(list)
+        for row in rows:
+            rows_by_tenant[row["tenant_id"]].append(row)
+        for tenant_id, some in rows_by_tenant.items():
+            self._review(self._store.tenant(tenant_id), some, now)
         if self._keep_failed:
             self._discard(now, now - self._keep_failed)
         return 0.0 if rows or self._after else _IDLE_S * self._runtime.entropy.jitter()
@@ -126,18 +126,18 @@ class Retention:
         handler = self._runtime.tasks.get(name)
         return handler.keep if handler else DONE_TTL
 
-    def _review(self, rows: Sequence[Row], now: datetime) -> None:
+    def _review(self, tenant: TenantStore, rows: Sequence[Row], now: datetime) -> None:
         ended = {row["_id"] for row in rows if row["done_at"] + self._keep(row["bot_id"]) <= now}
-        ended -= self._data.needed(rows, (*UNFINISHED, State.FAILED))
-        self._data.expire([row for row in rows if row["_id"] in ended])
-        self._data.review_again([row for row in rows if row["_id"] not in ended], now + SHORTEST_RETENTION)
+        ended -= tenant.task_data.needed(rows, (*UNFINISHED, State.FAILED))
+        tenant.task_data.expire([row for row in rows if row["_id"] in ended])
+        tenant.task_data.review_again([row for row in rows if row["_id"] not in ended], now + SHORTEST_RETENTION)
 
     def _discard(self, now: datetime, until: datetime) -> None:
         scan = TaskScan(now=now, states=(TaskState.FAILED,), until=until, oldest_first=True, after=self._after)
         rows = self._store.search.tasks(scan, _DISCARDED_ROWS)
         request = operator_request("outbox", "older than OUTBOX_FAILED_RETENTION", self._runtime.entropy.token())
         changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
-        for some in by_tenant(rows).values():
-            needed = self._data.needed(some, UNFINISHED)
+        for tenant_id, some in by_tenant(rows).items():
+            needed = self._store.tenant(tenant_id).task_data.needed(some, UNFINISHED)
             changer.change([row for row in some if row["_id"] not in needed])
         self._after = TaskPosition(rows[-1]["updated_at"], rows[-1]["_id"]) if rows else None

@@ -90,11 +90,22 @@ def _condition(condition: Any) -> Test:
 def _operator(name: str, operand: Any) -> Test:
     if name == "$exists":
         return lambda value: (value is not MISSING) == bool(operand)
+    if name == "$elemMatch":
+        matches = item_test(operand)
+        return lambda value: type(value) is list and any(map(matches, value))
     if name == "$not" or name in _NEGATIONS:
         negated = _condition(operand) if name == "$not" else _operator(_NEGATIONS[name], operand)
         return lambda value: not negated(value)
     test = _scalar_test(name, operand)
     return lambda value: test(value) or (type(value) is list and any(map(test, value)))
+
+
+def item_test(condition: Any) -> Test:
+    """Return the test that `$elemMatch` and `$pull` apply to each item of an array."""
+    if type(condition) is not dict or _has_operators(condition):
+        return _condition(condition)
+    has_fields = _all_of(condition, {})
+    return lambda item: type(item) is dict and has_fields(item)
 
 
 def _scalar_test(name: str, operand: Any) -> Test:

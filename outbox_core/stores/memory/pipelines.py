@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.stores.memory.expressions import evaluate
-from outbox_core.stores.memory.filters import matching
+from outbox_core.stores.memory.filters import item_test, matching
 from outbox_core.stores.memory.values import MISSING, or_null, order, sorted_by, value_at, with_values
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def updated(document: Document, update: Any, variables: Variables, *, is_new: bo
     return {"_id": document["_id"], **changed} if "_id" in document else changed
 
 
-def _operated(name: str, current: Any, operand: Any, variables: Variables) -> Any:
+def _operated(name: str, current: Any, operand: Any, variables: Variables) -> Any:  # noqa: PLR0911 - one case per operator
     match name:
         case "$set" | "$setOnInsert":
             return operand
@@ -144,9 +144,22 @@ def _operated(name: str, current: Any, operand: Any, variables: Variables) -> An
             return variables["NOW"]
         case "$inc":
             return operand if current is MISSING else current + operand
+        case "$max":
+            return operand if current is MISSING else max(current, operand, key=order)
         case "$push":
             modifiers = operand if type(operand) is dict and "$each" in operand else {"$each": [operand]}
             items = ([] if current is MISSING else current) + modifiers["$each"]
             return evaluate({"$slice": [{"$literal": items}, modifiers.get("$slice", len(items))]}, {}, variables)
+        case "$pull":
+            return _without_items(current, operand)
         case _:
             raise NotImplementedError(f"the update operator {name}")
+
+
+def _without_items(array: Any, condition: Any) -> Any:
+    if array is MISSING:
+        return MISSING
+    if type(array) is not list:
+        raise TypeError("$pull needs an array")
+    matches = item_test(condition)
+    return [item for item in array if not matches(item)]

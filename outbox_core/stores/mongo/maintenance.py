@@ -25,6 +25,7 @@ from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.stores.mongo.leases import MongoLeases
 from outbox_core.stores.mongo.lifecycle.due import due_consumers
+from outbox_core.stores.mongo.retention import MongoRetention
 from outbox_core.stores.mongo.schema import apply_steps, pending_steps
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ class MongoMaintenance:
         self._database = database
         self._limits = limits
         self.leases = MongoLeases(database)
+        self.retention = MongoRetention(database)
 
     def now(self) -> datetime:
         return server_now(self._database)
@@ -179,9 +181,9 @@ class MongoMaintenance:
             (found,) = self._tolerant("event_sequences").aggregate(
                 [*stages, {"$facet": {"lagging": lagging, "full": page}}]
             )
-        return [one["_id"] for one in found["lagging"] if is_id(one["_id"])], found["full"][0]["last"] if found[
-            "full"
-        ] else ""
+        tenants = [one["_id"] for one in found["lagging"] if is_id(one["_id"])]
+        last_scanned = found["full"][0]["last"] if found["full"] else ""
+        return tenants, last_scanned
 
     def _tolerant(self, collection: str) -> Collection[dict[str, Any]]:
         return self._database[collection].with_options(codec_options=TOLERANT)

@@ -20,6 +20,7 @@ from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.subscriptions import SubscriptionHistory
+from outbox_core.stores.mongo.task_data import MongoTaskData
 from outbox_core.telemetry.metrics import sequence_or_zero
 
 if TYPE_CHECKING:
@@ -29,6 +30,25 @@ if TYPE_CHECKING:
 
 _TOMBSTONE_AGE = timedelta(days=1)
 """A tombstone refuses a stalled writer's late insert, so a shorter retention keeps it."""
+
+
+class MongoRetention:
+    """A `RetentionStore` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database
+
+    def to_review(self, now: datetime, limit: int) -> Sequence[Mapping[str, Any]]:
+        return MongoTaskData(self._database).to_review(now, limit)
+
+    def event_tenants(self, after: str, limit: int) -> Sequence[str]:
+        cursors = self._database.get_collection("trigger_cursors", codec_options=TOLERANT)
+        with translated():
+            found = cursors.find({"_id": {"$gt": after}}, ["_id"]).sort("_id").limit(limit)
+            return [cursor["_id"] for cursor in found if is_id(cursor["_id"])]
+
+    def prune_events(self, tenant_id: str, keep: timedelta, limit: int) -> bool:
+        return EventRetention(self._database, keep, limit).prune(tenant_id)
 
 
 class EventRetention:
@@ -41,9 +61,7 @@ class EventRetention:
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return a page of the tenants that have a cursor."""
-        with translated():
-            found = self._database["trigger_cursors"].find({"_id": {"$gt": after}}, ["_id"]).sort("_id").limit(limit)
-            return [cursor["_id"] for cursor in found if is_id(cursor["_id"])]
+        return MongoRetention(self._database).event_tenants(after, limit)
 
     def prune(self, tenant_id: str) -> bool:
         """Prune one batch, and return whether the tenant needs another. Raises TransientError."""

@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import require_id
+from outbox_core.errors import InvariantError
 from outbox_core.store import TenantStore
 from outbox_core.stores.mongo.audit import MongoAuditLog
 from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
@@ -25,7 +26,9 @@ from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.stores.mongo.sessions import CallersSessions
 from outbox_core.stores.mongo.staged_events import MongoStagedEvents
 from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
+from outbox_core.stores.mongo.task_data import MongoTenantTasks
 from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
+from outbox_core.stores.mongo.tenant_data import MongoTenantData
 from outbox_core.stores.mongo.transactions import MongoTransactions
 from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.stores.mongo.workflows import MongoWorkflows
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
+    from outbox_core.store import Store
 
 _CACHED_HANDLES = 1_024
 """Each handle builds about twenty driver objects."""
@@ -89,9 +93,18 @@ class MongoStore:
             stream=MongoLifecycleStream(database, tenant_id),
             consumers=MongoConsumers(database, tenant_id, self._limits, self._clock, self._entropy, self._transactions),
             audit=MongoAuditLog(database, tenant_id),
+            task_data=MongoTenantTasks(database, tenant_id),
+            tenant_data=MongoTenantData(database, tenant_id),
             transactions=self._transactions,
         )
 
     def group(self, tenant_ids: Sequence[str]) -> MongoGroup:
         valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
         return MongoGroup(self.database, valid, self._limits, self._clock, self._entropy, self.pauses)
+
+
+def driver_database(store: Store) -> Database[dict[str, Any]]:
+    """Return the driver's database, for the commands that administer or check MongoDB itself."""
+    if not isinstance(store, MongoStore):
+        raise InvariantError(f"{type(store).__name__} has no MongoDB database")
+    return store.database

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pymongo
 
-from outbox_core.common.ids import OWN_TASKS, join_key, task_key
+from outbox_core.common.ids import ID_PATTERN, OWN_TASKS, join_key, split_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import stored_members
 from outbox_core.effects.chunks import CHUNK_CHECK
@@ -41,9 +41,10 @@ if TYPE_CHECKING:
 SCAN_S = 86_400
 _DONE = State.DONE.value
 _DATA = ("steps", "set_aside", "signals", "last_error", "traceback", "log", "history", "trace", "chunks", "review_at")
+_ERASED_MESSAGE = '{"args":[],"kwargs":{},"argsrepr":"(erased)"}'
 _ERASE = {
     **dict.fromkeys(_DATA, "$$REMOVE"),
-    "message": '{"args":[],"kwargs":{},"argsrepr":"(erased)"}',
+    "message": _ERASED_MESSAGE,
     "result": "",
     "ordering_key": {"$cond": ["$key_changed", "$ordering_key", "$$REMOVE"]},
     "erased": True,
@@ -60,26 +61,59 @@ _RELATIONS = [
     "place",
     "debounce_key",
 ]
+_ACCUMULATE = "outbox.accumulate"
+"""Takes over the id of a task that a group has replaced. Its result is that task's: the members' results."""
+
+_SUCCESS = r'^\{"status": ?"SUCCESS"'
+"""Matches a successful result in JSON. The store cannot read the output of other serializers."""
+
 _SENDING = timedelta(minutes=5)
 """A chunk that was written this recently may belong to another call that is about to be stored."""
 
 
 class MongoTaskData:
-    """Methods take the documents of one tenant's tasks, and may raise TransientError."""
+    """The queries that span tenants. They may raise TransientError."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+
+    def to_review(self, now: datetime, limit: int) -> Sequence[Row]:
+        """Return the done tasks whose retention may have ended. One without a valid tenant stays for the week."""
+        query = {
+            "tenant_id": {"$regex": rf"^{ID_PATTERN}\z"},
+            "state": _DONE,
+            "review_at": {"$exists": True, "$lte": now},
+            "done_at": {"$type": "date"},
+        }
+        effects = self._database[EFFECTS]
+        with translated():
+            return list(effects.find(query, _RELATIONS, hint="review", limit=limit, batch_size=limit + 1))
+
+    def forget_failures(self, effect_ids: Row) -> None:
+        """Remove the recent failures whose effect ids match a condition."""
+        of_effects = {"$elemMatch": effect_ids}
+        with translated():
+            self._database["activity"].update_many(
+                {"failures": {"$elemMatch": of_effects}}, {"$pull": {"failures": of_effects}}
+            )
+
+
+class MongoTenantTasks:
+    """One tenant's `TaskData` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
+        self._tenant = tenant_id
         self._database = database.with_options(codec_options=TOLERANT)
         self._effects = self._database[EFFECTS]
         self._chords = self._database[CHORDS]
 
     def move(self, rows: Sequence[Row], queue: str, transaction: Transaction) -> int:
-        """Move those that are neither claimed nor done, and return their number. They keep their limits."""
         by_queue = defaultdict(list)
         for row in rows:
             by_queue[stored_text(row, "queue")].append(row)
         moved = 0
         for old, some in by_queue.items():
-            query = {**_with_ids(some), "queue": old or None, "state": {"$nin": [State.CLAIMED.value, _DONE]}}
+            query = {**self._with_ids(some), "queue": old or None, "state": {"$nin": [State.CLAIMED.value, _DONE]}}
             update = {"$set": {"queue": queue + old.removeprefix(broker_queue(old)) or None}}
             with translated():
                 moved += self._effects.update_many(
@@ -88,9 +122,7 @@ class MongoTaskData:
         return moved
 
     def needed(self, rows: Sequence[Row], states: Collection[State]) -> set[str]:
-        """Return the ids of those whose canvas, caller or debounced predecessor has a task in one of these states."""
-        tenant_id = rows[0]["tenant_id"]
-        wanted = {"tenant_id": tenant_id, "state": {"$in": [state.value for state in states]}}
+        wanted = {"tenant_id": self._tenant, "state": {"$in": [state.value for state in states]}}
         with translated():
             open_chords = self._open_chords(rows, wanted)
             keys = {row["_id"]: _canvas_keys(row) for row in rows}
@@ -111,19 +143,17 @@ class MongoTaskData:
         }
 
     def awaiting_retry(self, rows: Sequence[Row]) -> set[str]:
-        """Return the ids of the done ones whose chord could still finish if a failed member or body were retried."""
-        tenant_id = rows[0]["tenant_id"]
         done = [row for row in rows if row["state"] == _DONE and row.get("members")]
-        failed = {"tenant_id": tenant_id, "state": State.FAILED.value}
+        failed = {"tenant_id": self._tenant, "state": State.FAILED.value}
         with translated():
-            query = {"tenant_id": tenant_id, "chord_id": {"$in": list(_chord_ids(done))}}
+            query: dict[str, Any] = {"tenant_id": self._tenant, "chord_id": {"$in": list(_chord_ids(done))}}
             query["$or"] = [{"error": {"$gt": ""}}, {"related": {"$exists": True}}]
             parts = self._chords.find(query, ["chord_id", "task_id", "related"], hint="by_chord") if done else ()
             chords = {
                 key: part["chord_id"]
                 for part in parts
                 for one in stored_ids([part.get("task_id"), *stored_ids(part.get("related"))])
-                for key in (one, task_key(tenant_id, one))
+                for key in (one, task_key(self._tenant, one))
             }
             found = self._values("_id", chords, failed) | self._values("related", chords, failed, **{"$exists": True})
         return {row["_id"] for row in done if _chord_ids([row]) & {chords.get(key) for key in found}}
@@ -133,14 +163,15 @@ class MongoTaskData:
         return set(self._effects.distinct(field, {**query, field: {"$in": listed, **bounds}})) if listed else set()
 
     def _open_chords(self, rows: Sequence[Row], wanted: Row) -> set[str]:
-        tenant_id = wanted["tenant_id"]
-        ids = [chord_key(tenant_id, chord_id) for chord_id in _chord_ids(rows)]
+        ids = [chord_key(self._tenant, chord_id) for chord_id in _chord_ids(rows)]
         heads = (
             list(self._chords.find({"_id": {"$in": ids}}, ["chord_id", "expires_at", "succeeded", "related"]))
             if ids
             else []
         )
-        bodies = {head["_id"]: {task_key(tenant_id, one) for one in stored_ids(head.get("related"))} for head in heads}
+        bodies = {
+            head["_id"]: {task_key(self._tenant, one) for one in stored_ids(head.get("related"))} for head in heads
+        }
         waiting = self._values("_id", (key for own in bodies.values() for key in own), wanted)
         awaits_retry = State.FAILED.value in wanted["state"]["$in"]
         return {
@@ -153,56 +184,78 @@ class MongoTaskData:
 
     # Retention
 
-    def to_review(self, now: datetime, limit: int) -> Sequence[Row]:
-        """Return the done tasks of all tenants whose retention may have ended."""
-        query = {"state": _DONE, "review_at": {"$exists": True, "$lte": now}, "done_at": {"$type": "date"}}
-        with translated():
-            return list(self._effects.find(query, _RELATIONS, hint="review", limit=limit, batch_size=limit + 1))
-
     def review_again(self, rows: Sequence[Row], at: datetime) -> None:
         self._update_reviewed(rows, {"review_at": at})
 
     def expire(self, rows: Sequence[Row]) -> None:
-        """Leave tasks to the TTL index. Those whose calls could be stored again keep their ids for the week."""
         keeping = [row for row in rows if row.get("keeps_id") or row.get("origin")]
         others = [row for row in rows if not (row.get("keeps_id") or row.get("origin"))]
         self._update_reviewed(keeping, _ERASE)
         self._update_reviewed(others, {"expires_at": "$review_at", "review_at": "$$REMOVE"})
 
     def _update_reviewed(self, rows: Sequence[Row], fields: Row) -> None:
-        if rows:
-            query = {**_with_ids(rows), "state": _DONE, "done_at": {"$lte": max(row["done_at"] for row in rows)}}
-            with translated():
-                self._effects.update_many(query, [{"$set": fields}], hint=BY_ID)
+        """Skip a task that has run again since it was read, or whose retention another worker has ended."""
+        if not rows:
+            return
+        query = {
+            **self._with_ids(rows),
+            "state": _DONE,
+            "done_at": {"$lte": max(row["done_at"] for row in rows)},
+            "review_at": {"$exists": True},
+        }
+        with translated():
+            self._effects.update_many(query, [{"$set": fields}], hint=BY_ID)
 
     # Erasure
 
     def erase(self, rows: Sequence[Row], transaction: Transaction) -> Sequence[Row]:
-        """Erase those that have ended, with their copies in other collections. Returns them as they were."""
         session = transaction.session
-        tenant_id = rows[0]["tenant_id"]
-        query = {**_with_ids(rows), "state": {"$in": [_DONE, State.FAILED.value]}}
+        query = {**self._with_ids(rows), "state": {"$in": [_DONE, State.FAILED.value]}}
         with translated():
             ended = list(self._effects.find(query, hint=BY_ID, session=session))
             if not ended:
                 return ended
-            discarded = edge_filter(DISCARD, tenant_id, [row["_id"] for row in ended])
+            discarded = edge_filter(DISCARD, self._tenant, [row["_id"] for row in ended])
             discard = edge_update(DISCARD, TransitionValues(outcome=DISCARDED))
             self._effects.update_many(discarded, discard, hint=BY_ID, session=session)
             self._effects.update_many(query, [{"$set": _ERASE}], hint=BY_ID, session=session)
-            holders = [*ended, *self._delete_chords(ended, transaction)]
-            task_ids = [row["event_id"] for row in ended]
-            unsuccessful = [row for row in holders if not row.get("succeeded") and row.get("outcome") != DELIVERED]
-            later = {one for row in unsuccessful for one in stored_ids(row.get("related"))}
-            # The failure of a task is also stored as the result of those that would have followed it.
-            own = {
-                "_id": {"$in": list(map(result_key, [*task_ids, *later]))},
-                "run": {"$regex": of_tenant(tenant_id) + "|^$"},
-            }
-            self._database[RESULTS].delete_many(own, session=session)
+            accumulators = self._erase_accumulated(ended, transaction)
+            chords = self._delete_chords(ended, accumulators, transaction)
+            holders = [*ended, *accumulators, *chords]
+            self._delete_results(ended, holders, transaction)
             self._delete_key_counters(ended, transaction)
-            self._delete_chunks(holders, max(row["updated_at"] for row in ended), transaction)
+            self._delete_chunks(holders, max(row["updated_at"] for row in [*ended, *accumulators]), transaction)
         return ended
+
+    def _erase_accumulated(self, rows: Sequence[Row], transaction: Transaction) -> list[Row]:
+        """Erase the calls of `outbox.accumulate` that have copied these tasks' results, also through nested groups."""
+        session = transaction.session
+        erased: list[Row] = []
+        while chord_ids := _chords_with_results(rows):
+            query = {
+                "tenant_id": self._tenant,
+                "related": {"$in": [root_key(chord_id) for chord_id in chord_ids], "$exists": True},
+                "bot_id": _ACCUMULATE,
+                "outcome": DELIVERED,
+                "erased": None,
+            }
+            rows = list(self._effects.find(query, {"message": 0, "result": 0}, session=session))
+            if rows:
+                self._effects.update_many(self._with_ids(rows), [{"$set": _ERASE}], hint=BY_ID, session=session)
+            erased += rows
+        return erased
+
+    def _delete_results(self, rows: Sequence[Row], holders: Sequence[Row], transaction: Transaction) -> None:
+        """Delete the tasks' values. A failure is also stored as the result of the tasks that would have followed."""
+        own_keys = [result_key(row["event_id"]) for row in rows]
+        unsuccessful = [row for row in holders if not row.get("succeeded") and row.get("outcome") != DELIVERED]
+        later_keys = {result_key(task_id) for row in unsuccessful for task_id in stored_ids(row.get("related"))}
+        copied_failures = {"_id": {"$in": list(later_keys)}, "value": {"$not": {"$regex": _SUCCESS}}}
+        query = {
+            "$or": [{"_id": {"$in": own_keys}}, copied_failures],
+            "run": {"$regex": of_tenant(self._tenant) + "|^$"},
+        }
+        self._database[RESULTS].delete_many(query, session=transaction.session)
 
     def _delete_key_counters(self, rows: Sequence[Row], transaction: Transaction) -> None:
         """A counter begins again at the time in microseconds, so one that is behind that time is not needed."""
@@ -210,11 +263,15 @@ class MongoTaskData:
             query = {"_id": {"$in": keys}, "$expr": {"$lt": ["$last", {"$multiply": [{"$toLong": NOW}, 1000]}]}}
             self._database["ordering_keys"].delete_many(query, session=transaction.session)
 
-    def _delete_chords(self, rows: Sequence[Row], transaction: Transaction) -> list[Row]:
-        """Delete the chords of which these tasks are members or bodies, and return what refers to other data."""
+    def _delete_chords(self, rows: Sequence[Row], accumulators: Sequence[Row], transaction: Transaction) -> list[Row]:
+        """Delete the chords with `rows` as members or bodies, or `accumulators` as bodies.
+
+        Returns the deleted documents that refer to other data.
+        """
         session = transaction.session
-        tenant = {"tenant_id": rows[0]["tenant_id"]}
-        bodies = {**tenant, "related": {"$in": [row["event_id"] for row in rows], "$exists": True}, "succeeded": True}
+        tenant = {"tenant_id": self._tenant}
+        body_ids = [row["event_id"] for row in [*rows, *accumulators]]
+        bodies = {**tenant, "related": {"$in": body_ids, "$exists": True}, "succeeded": True}
         ids = _chord_ids(rows) | {one["chord_id"] for one in self._chords.find(bodies, ["chord_id"], session=session)}
         if not ids:
             return []
@@ -237,25 +294,30 @@ class MongoTaskData:
             query = {"_id": {"$in": list(ids)}, "check_at": {"$lte": written_by + CHUNK_CHECK}}
             self._database[CHUNKS].delete_many(query, session=session)
 
-    def erase_own_tasks(self, tenant_id: str) -> None:
-        """Erase the outbox's finished tasks, which have carried copies of signals, errors and calls."""
-        query = {
-            "tenant_id": tenant_id,
-            "state": _DONE,
-            "kind": TASK,
-            "bot_id": {"$regex": OWN_TASKS.pattern},
-            "erased": None,
-        }
+    def erase_own_tasks(self) -> None:
+        done = {"tenant_id": self._tenant, "state": _DONE, "kind": TASK, "erased": None}
+        without_result = {**done, "bot_id": {"$regex": OWN_TASKS.pattern, "$ne": _ACCUMULATE}}
+        with_result = {**done, "bot_id": _ACCUMULATE, "message": {"$ne": _ERASED_MESSAGE}}
         with translated(), pymongo.timeout(SCAN_S):
-            self._effects.update_many(query, [{"$set": _ERASE}], hint="done")
+            self._effects.update_many(without_result, [{"$set": _ERASE}], hint="done")
+            self._erase_messages(with_result)
 
-    def forget_failures(self, effect_ids: Row) -> None:
-        """Remove the recent failures whose effect ids match a condition."""
-        of_effects = {"$elemMatch": effect_ids}
-        with translated():
-            self._database["activity"].update_many(
-                {"failures": {"$elemMatch": of_effects}}, {"$pull": {"failures": of_effects}}
-            )
+    def _erase_messages(self, query: Row) -> None:
+        """Erase the messages of done tasks, which contain the later calls of their chains. Their results stay."""
+        erased = {"message": _ERASED_MESSAGE}
+        self._effects.update_many({**query, CHUNKS: {"$exists": False}}, {"$set": erased}, hint="done")
+        for row in self._effects.find(query, ["result", CHUNKS], hint="done"):
+            result = stored_text(row, "result")
+            result_chunks = [chunk_id for chunk_id in stored_ids(row.get(CHUNKS)) if chunk_id in result]
+            update = {"$set": {**erased, CHUNKS: result_chunks}}
+            self._effects.update_one({**query, "_id": row["_id"]}, update, hint=BY_ID)
+
+    def forget_failures(self, effect_ids: Sequence[str]) -> None:
+        own_ids = [effect_id for effect_id in effect_ids if split_key(effect_id)[0] == self._tenant]
+        MongoTaskData(self._database).forget_failures({"$in": own_ids})
+
+    def _with_ids(self, rows: Sequence[Row]) -> dict[str, Any]:
+        return {"_id": {"$in": [row["_id"] for row in rows]}, "tenant_id": self._tenant}
 
 
 def of_tenant(tenant_id: str) -> str:
@@ -263,12 +325,18 @@ def of_tenant(tenant_id: str) -> str:
     return f"^{re.escape(join_key(tenant_id, ''))}"
 
 
-def _with_ids(rows: Sequence[Row]) -> dict[str, Any]:
-    return {"_id": {"$in": [row["_id"] for row in rows]}, "tenant_id": rows[0]["tenant_id"]}
-
-
 def _chord_ids(rows: Iterable[Row]) -> set[str]:
     return {member.chord_id for row in rows for member in stored_members(row.get("members"))}
+
+
+def _chords_with_results(rows: Iterable[Row]) -> set[str]:
+    """Return the chords that have these tasks' results. Of a member that is a chain, they have only the last step's."""
+    chord_ids = set()
+    for row in rows:
+        for member in stored_members(row.get("members")):
+            if member.task_id == row["event_id"]:
+                chord_ids.add(member.chord_id)
+    return chord_ids
 
 
 def _canvas_keys(row: Row) -> set[str]:

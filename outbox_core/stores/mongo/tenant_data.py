@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
 
-SOURCES = ("schedules", "trigger_subscriptions", "lifecycle_consumer_cursors", "board_events", "lifecycle_outbox")
+_SOURCES = ("schedules", "trigger_subscriptions", "lifecycle_consumer_cursors", "board_events", "lifecycle_outbox")
 """The collections from which new work comes."""
 
 _COUNTERS = ("event_sequences", "trigger_cursors", "lifecycle_sequences")
@@ -46,19 +47,24 @@ def naming(tenant_id: str) -> str:
 
 
 class MongoTenantData:
-    """Each step can be repeated, and may raise TransientError."""
+    """One tenant's `TenantData` on MongoDB."""
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
         self._tenant = tenant_id
+
+    @cached_property
+    def _filters(self) -> dict[str, Mapping[str, Any]]:
+        """The filter for the tenant's documents in each collection."""
+        tenant_id = self._tenant
         own = {"tenant_id": tenant_id}
         keys = prefix_range(f"{tenant_id}|")
         has_ended = [
             {"state": {"$nin": [state.value for state in UNFINISHED]}},
             {"bot_id": {"$regex": OWN_TASKS.pattern}},
         ]
-        self._filters: dict[str, Mapping[str, Any]] = {
-            **dict.fromkeys([*SOURCES, *_OWN, "pauses"], own),
+        return {
+            **dict.fromkeys([*_SOURCES, *_OWN, "pauses"], own),
             **dict.fromkeys((RUNS, REVOCATIONS), keys),
             "limiters": {"$or": [keys, prefix_range(f"{OPERATED}{tenant_id}|")]},
             EFFECTS: {**keys, "$or": has_ended},
@@ -66,10 +72,8 @@ class MongoTenantData:
             RESULTS: {"$or": [own, {"run": {"$regex": of_tenant(tenant_id)}}]},
             "alarms": {"$or": [{field: {"$regex": naming(tenant_id)}} for field in ("subject", "text")]},
         }
-        self.others = [name for name in self._filters if name not in (*SOURCES, *_COUNTERS)]
 
     def unfinished(self) -> int:
-        """Count the effects that have not ended, except the outbox's own tasks."""
         query = {"tenant_id": self._tenant, "bot_id": {"$not": {"$regex": OWN_TASKS.pattern}}}
         count = self._database[EFFECTS].count_documents
         with translated(), pymongo.timeout(SCAN_S):
@@ -85,12 +89,20 @@ class MongoTenantData:
             return {name: self._database[name].count_documents(query) for name, query in self._filters.items()}
 
     def require_privilege(self) -> None:
-        """Raise AccessDeniedError before anything is deleted."""
         with translated():
             for name in self._filters:
                 self._database[name].delete_many({"_id": {"$in": []}})
 
-    def delete(self, name: str) -> Iterator[int]:
+    def delete_sources(self) -> Iterator[int]:
+        for name in _SOURCES:
+            yield from self._delete(name)
+
+    def delete_records(self) -> Iterator[int]:
+        for name in self._filters:
+            if name not in (*_SOURCES, *_COUNTERS):
+                yield from self._delete(name)
+
+    def _delete(self, name: str) -> Iterator[int]:
         """Delete the tenant's documents in a collection, and yield the size of each page."""
         collection = self._database[name]
         query = self._filters[name]
@@ -116,7 +128,6 @@ class MongoTenantData:
         self._database[REVOCATIONS].delete_many({"_id": {"$in": [task_key(ALL_TENANTS, one) for one in ids]}})
 
     def delete_mentions(self) -> None:
-        """Remove the tenant from the documents that all tenants share."""
         own = {"$regex": of_tenant(self._tenant)}
         MongoTaskData(self._database).forget_failures(own)
         with translated():
@@ -125,7 +136,6 @@ class MongoTenantData:
             self._database["limiters"].update_many({"last_tenant": self._tenant}, {"$unset": {"last_tenant": ""}})
 
     def delete_counters(self, transaction: Transaction) -> None:
-        """Delete the sequence numbers together with whatever has used one meanwhile, so that they can begin again."""
         with translated():
             for name in (
                 *_COUNTERS,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.simulation.crash.data_plays import OF_DATA
 from tests.simulation.crash.flow_plays import OF_FLOW
 from tests.simulation.crash.letter_plays import OF_LETTERS
 from tests.simulation.crash.lifecycle_plays import OF_LIFECYCLE
@@ -12,4 +13,15 @@ from tests.simulation.crash.step_plays import OF_STEPS
 from tests.simulation.crash.task_plays import OF_TASKS
 from tests.simulation.crash.unique_plays import OF_UNIQUE
 
-PLAYS = (*OF_EFFECTS, *OF_LIFECYCLE, *OF_LETTERS, *OF_PAUSES, *OF_TASKS, *OF_FLOW, *OF_STEPS, *OF_UNIQUE, *OF_STAGED)
+PLAYS = (
+    *OF_EFFECTS,
+    *OF_LIFECYCLE,
+    *OF_LETTERS,
+    *OF_PAUSES,
+    *OF_TASKS,
+    *OF_FLOW,
+    *OF_STEPS,
+    *OF_UNIQUE,
+    *OF_STAGED,
+    *OF_DATA,
+)

@@ -32,6 +32,13 @@ _TEMPLATE = "TEMPLATE"
 READS = frozenset(
     {
         "group.read",
+        "task_data.needed",
+        "task_data.awaiting_retry",
+        "tenant_data.unfinished",
+        "tenant_data.has_open_chord",
+        "tenant_data.counts",
+        "retention.to_review",
+        "retention.event_tenants",
         "staged.exist",
         "staged.waiting",
         "effects.key_holder",
@@ -220,6 +227,8 @@ class MongoStage:
         self.harness.database["run_audit"].delete_many({"tenant_id": DEFAULT_TENANT})
         for collection, found in documents.items():
             self.harness.database[collection].insert_many([_renamed(document, scene.tenant) for document in found])
+        if play.deletes_events:  # Pruning visits every tenant with a cursor, including those of earlier scenes.
+            self.harness.database["trigger_cursors"].delete_many({"tenant_id": {"$ne": scene.tenant}})
         if play.by_ticks:
             self.harness.database["ticks"].delete_many({})
             # The ticks walk over all tenants: those of the scenes before would make each play another one.

@@ -104,6 +104,8 @@ class Play:
     meanwhile: Callable[[Scene, Actor], object] | None = None
     recover: Callable[[Scene, Actor], object] | None = None
     """Runs in each round of recovery, for work outside the default queue."""
+    deletes_events: bool = False
+    """The oracle reports every deleted event as lost, so `check` judges such a play instead."""
     sent_again: bool = False
     must_be_sent: bool = False
     promises: tuple[str, ...] = ()

@@ -18,7 +18,7 @@ from tests.harness.faults import FaultyStore
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.surroundings import KnownBots, KnownProjectors, RecordingHints
 from tests.harness.twin import TwinHarness
-from tests.oracle import Evidence, Execution, Watch, database_reader, judge, judge_progress, judge_watch
+from tests.oracle import Evidence, Execution, Figures, Watch, database_reader, judge, judge_progress, judge_watch
 from tests.simulation.crash.watching import CURSORS, Journal, Notices, Observers
 from tests.simulation.play import WORK
 
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantStore
     from tests.harness.base import Document, Harness
     from tests.harness.faults import Fault
-    from tests.oracle import Figures
     from tests.simulation.crash.plays import Play
 
 RUN = "bot.run"
@@ -176,6 +175,8 @@ class Scene:
         )
 
     def require_progress(self, where: object) -> None:
+        if self.play.deletes_events:
+            return
         if not self.play.flag_lost and not self.play.lost:
             judge_progress(self.raw, self.evidence()).require(where)
         self._require_watch(where, at_rest=False)
@@ -183,7 +184,7 @@ class Scene:
             self._require_proven(where)
 
     def require_rest(self, where: object) -> Figures:
-        figures = judge(self._read, self.evidence()).require(where)
+        figures = Figures() if self.play.deletes_events else judge(self._read, self.evidence()).require(where)
         self._require_watch(where, at_rest=True)
         self._require_proven(where)
         if broken := list(self.play.check(self)):

@@ -144,7 +144,23 @@ class Victim:
         )
 
     def everything(self) -> dict[str, list[dict[str, Any]]]:
-        return {name: self.harness.raw(name, tenant_id="other") for name in COLLECTIONS}
+        own = {name: self.harness.raw(name, tenant_id="other") for name in COLLECTIONS}
+        failures = [one["failures"] for one in self.harness.raw("activity")]
+        return {**own, "failures": failures, "results": self.harness.raw("results")}
+
+    def effects(self, **equal: object) -> list[dict[str, Any]]:
+        return self.harness.raw("trigger_effects", tenant_id="other", **equal)
+
+    def add_ended_tasks(self) -> None:
+        """Store what erasure and retention would change, or would find to be needed."""
+        harness = self.harness
+        now = harness.now()
+        ended = {"state": "done", "done_at": now, "review_at": now, "result": "1", "members": [["theirs", "member"]]}
+        for name in ("task", "outbox.signal", "outbox.accumulate"):
+            harness.other.effects.enqueue([replace(_TASK, task_id=name, bot_id=name)])
+            harness.change("trigger_effects", f"other|#task|{name}", **ended)
+        harness.store.results.put("celery-task-meta-task", "progress", None, "other|claim")
+        harness.put_raw("activity", {"_id": "minute", "minute": now, "failures": [[now, _FAILED]]})
 
 
 def _in_transaction(store: TenantStore, call: Callable[[Any], object]) -> object:
@@ -533,6 +549,22 @@ ATTACKS: dict[str, Attack] = {
     "consumers.prune_letters": (lambda acme, _: acme.consumers.prune_letters(timedelta(seconds=-9), 9), 0),
     "consumers.lags": (lambda acme, _: dict(acme.consumers.lags()), {}),
     "consumers.oldest_unacknowledged": (lambda acme, _: dict(acme.consumers.oldest_unacknowledged()), {}),
+    "task_data.move": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.move(v.effects(), "q", t)), 0),
+    "task_data.needed": (lambda acme, v: acme.task_data.needed(v.effects(), list(State)), set()),
+    "task_data.awaiting_retry": (lambda acme, v: acme.task_data.awaiting_retry(v.effects()), set()),
+    "task_data.review_again": (lambda acme, v: acme.task_data.review_again(v.effects(state="done"), EPOCH), None),
+    "task_data.expire": (lambda acme, v: acme.task_data.expire(v.effects(state="done")), None),
+    "task_data.erase": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.erase(v.effects(), t)), []),
+    "task_data.erase_own_tasks": (lambda acme, _: acme.task_data.erase_own_tasks(), None),
+    "task_data.forget_failures": (lambda acme, _: acme.task_data.forget_failures([_FAILED]), None),
+    "tenant_data.unfinished": (lambda acme, _: acme.tenant_data.unfinished(), 0),
+    "tenant_data.has_open_chord": (lambda acme, _: acme.tenant_data.has_open_chord(), False),
+    "tenant_data.counts": (lambda acme, _: sum(acme.tenant_data.counts().values()), 0),
+    "tenant_data.require_privilege": (lambda acme, _: acme.tenant_data.require_privilege(), None),
+    "tenant_data.delete_sources": (lambda acme, _: list(acme.tenant_data.delete_sources()), []),
+    "tenant_data.delete_records": (lambda acme, _: list(acme.tenant_data.delete_records()), []),
+    "tenant_data.delete_mentions": (lambda acme, _: acme.tenant_data.delete_mentions(), None),
+    "tenant_data.delete_counters": (lambda acme, _: _in_transaction(acme, acme.tenant_data.delete_counters), None),
     "transactions.begin": (lambda acme, _: _in_transaction(acme, lambda _: acme.cards.standing(["c1"])), frozenset()),
     "transactions.adopt": (lambda acme, _: _raises(InvalidInputError, lambda: _adopt(acme, object())), True),
 }
@@ -548,6 +580,7 @@ def test_every_call_of_every_port_is_tried() -> None:
 @pytest.mark.parametrize("call", sorted(ATTACKS))
 def test_a_handle_neither_returns_nor_changes_what_is_another_tenants(harness: Harness, call: str) -> None:
     victim = Victim(harness)
+    victim.add_ended_tasks()
     harness.other.effects.enqueue([_TASK])
     harness.other.staged.add([_STAGED_EVENT])
     _in_transaction(harness.other, lambda t: harness.other.effects.enqueue([_STAGED_CALL], t))
@@ -599,3 +632,22 @@ def test_a_group_reads_only_its_own_tenants_events_and_subscriptions(harness):
     assert found == {"a": [("a", "first")], "b": [("b", "second")]}
     subscriptions = {tenant: data.subscriptions for tenant, data in read.items()}
     assert subscriptions == {"a": harness.store.tenant("a").subscriptions.get(["s"]), "b": {}}
+
+
+@pytest.mark.promise("L21")
+def test_retention_prunes_only_the_events_of_the_named_tenant(harness):
+    victim = Victim(harness)
+    append(harness.acme, "e1", "e2")
+    harness.acme.progress.load()
+    harness.change("trigger_cursors", "acme", seq=2)
+    before = victim.everything()
+    harness.store.maintenance.retention.prune_events("acme", timedelta(minutes=-1), 10)
+    assert harness.raw("board_events", tenant_id="acme") == []
+    assert victim.everything() == before
+
+
+@pytest.mark.promise("L21")
+def test_retention_reads_no_arguments_or_results_across_tenants(harness):
+    Victim(harness).add_ended_tasks()
+    rows = harness.store.maintenance.retention.to_review(harness.now(), 10)
+    assert {field for row in rows for field in row} == {"_id", "tenant_id", "event_id", "bot_id", "done_at", "members"}

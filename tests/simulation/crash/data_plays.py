@@ -1,0 +1,188 @@
+"""Crash scenarios for moving tasks, erasing tasks and tenants, and retention."""
+
+from dataclasses import replace
+from datetime import timedelta
+from types import SimpleNamespace
+
+from outbox_core.effects.retention import Pass, prune_events
+from outbox_core.events.drain import drain_tenant
+from outbox_core.operations.erasure import TenantErasure
+from outbox_core.operations.tasks.data import DataChanger, Retention
+from outbox_core.worker.slice import run_slice
+from tests.harness.examples import said
+from tests.simulation.crash.plays import Play, appended, rules
+from tests.simulation.crash.task_plays import DONE, _call, _chord, _ends_with, _stored, _tasks, step
+
+EFFECTS = "trigger_effects"
+MARKER = "erased-marker"
+HOUR = timedelta(hours=1)
+REQUEST = said(operation="same")
+
+
+def _task(scene, task_id):
+    return scene.harness.row(f"{scene.tenant}|#task|{task_id}")
+
+
+def _audited_once(scene, code):
+    codes = [record["code"] for record in scene.raw("run_audit")]
+    if codes != [code]:
+        yield f"the audit records are {codes}"
+
+
+# Moving
+
+
+def _move(scene, actor):
+    DataChanger(actor.faulty, actor.runtime, REQUEST, "moved").change([_task(scene, "first")])
+
+
+def _run_moved(_scene, actor):
+    run_slice(actor.store, actor.runtime, "moved")
+
+
+def _ran_once(scene):
+    yield from _ends_with(DONE)(scene)
+    if _task(scene, "first").get("queue") == "moved":
+        yield from _audited_once(scene, "tasks:moved")
+
+
+def _ran_in_the_new_queue(scene):
+    yield from _ran_once(scene)
+    if _task(scene, "first").get("queue") != "moved":
+        yield "the task was not moved"
+
+
+# Erasing
+
+
+def _ended_tasks(scene):
+    """Run a chord and a failing task that have the marker, and a task that does not."""
+    enqueue = scene.store.effects.enqueue
+    enqueue(_chord(scene, [step, step], {"text": MARKER}))
+    enqueue(_call(scene, step, {"text": MARKER, "fails": True}, task_id="failed"))
+    enqueue(_call(scene, step, {"text": "kept"}, task_id="unrelated"))
+    scene.actor("earlier").to_rest()
+
+
+def _erase_tasks(scene, actor):
+    """Like the command, select only the tasks that have not been erased."""
+    changer = DataChanger(actor.faulty, actor.runtime, REQUEST, None)
+    for page in (["failed"], ["member-0", "member-1"]):
+        rows = [_task(scene, task_id) for task_id in page]
+        changer.change([row for row in rows if not row.get("erased")])
+
+
+def _only_the_marker_is_gone(scene):
+    if MARKER in repr(scene.raw(EFFECTS)) or scene.raw("chords"):
+        yield "erased data remains"
+    if "kept" not in _task(scene, "unrelated")["message"]:
+        yield "another task was erased"
+    if _task(scene, "failed").get("outcome") != "discarded":
+        yield "an erased task can be retried"
+    yield from _audited_once(scene, "tasks:erased")
+
+
+def _tasks_and_events(scene):
+    appended(scene, "e1", "e2")
+    _ended_tasks(scene)
+
+
+def _erase_tenant(scene, actor):
+    settings = SimpleNamespace(uses_mongo=True, postgres_url="")
+    outbox = SimpleNamespace(settings=settings, tenant=actor.faulty.tenant, runtime=actor.runtime)
+    erasure = TenantErasure(outbox, scene.tenant)
+    erasure.counts()
+    report_progress = actor.faulty.foreign("erasure.page", lambda: None)  # Adds a crash point after each page.
+    for _ in erasure.erase(REQUEST):
+        report_progress()
+
+
+def _only_the_audit_record_remains(scene):
+    for name in (EFFECTS, "chords", "board_events", "event_sequences", "drain_journal"):
+        if scene.raw(name):
+            yield f"documents remain in {name}"
+    if any(cursor["seq"] for cursor in scene.raw("trigger_cursors")):
+        yield "the cursor would skip new events"
+    yield from _audited_once(scene, "tenant:erased")
+
+
+# Retention
+
+
+def _old_tasks(scene):
+    """Only `needed` has a failed successor, and only `old-failure` has failed long ago."""
+    enqueue = scene.store.effects.enqueue
+    enqueue(_call(scene, task_id="expired"))
+    enqueue(_call(scene, step, {"text": MARKER}, task_id="keeps-id"))
+    enqueue(_call(scene, task_id="needed", chain=[step.s(fails=True).set(task_id="new-failure")]))
+    enqueue(_call(scene, step, {"fails": True}, task_id="old-failure"))
+    scene.actor("earlier").to_rest()
+    long_ago = scene.harness.now() - 3 * HOUR
+    ended = {"done_at": long_ago, "review_at": long_ago + HOUR}
+    changes = {
+        "expired": ended,
+        "keeps-id": {**ended, "keeps_id": True},
+        "needed": ended,
+        "old-failure": {"updated_at": long_ago},
+    }
+    for task_id, fields in changes.items():
+        scene.harness.change(EFFECTS, _task(scene, task_id)["_id"], **fields)
+
+
+def _end_retention(_scene, actor):
+    runtime = replace(actor.runtime, tasks={"step": SimpleNamespace(keep=HOUR)})
+    Retention(actor.faulty, runtime, keep_failed=HOUR).step()
+
+
+def _only_needed_tasks_are_kept(scene):
+    kept = {row["event_id"]: row for row in scene.raw(EFFECTS) if "expires_at" not in row}
+    states = {task_id: row["state"] for task_id, row in kept.items()}
+    if states != {"keeps-id": "done", "needed": "done", "new-failure": "failed", "old-failure": "done"}:
+        yield f"the tasks that do not expire are {states}"
+    elif kept["needed"]["review_at"] <= scene.harness.now():
+        yield "the next review was not postponed"
+    if MARKER in repr(kept):
+        yield "a task that keeps its id has kept its data"
+    yield from _audited_once(scene, "dead-letter:discarded")
+
+
+def _old_events(scene):
+    appended(scene, "e1", "e2", "e3", "young")
+    drain_tenant(scene.store, scene.harness.runtime())
+    for event_id in ("e1", "e2", "e3"):
+        scene.harness.change("board_events", f"{scene.tenant}|{event_id}", recorded_at=scene.harness.now() - 3 * HOUR)
+
+
+def _prune_events(_scene, actor):
+    prune_events(actor.faulty.maintenance.retention, actor.runtime, Pass("events"), HOUR)
+
+
+def _only_the_young_event_remains(scene):
+    event_ids = [event["event_id"] for event in scene.raw("board_events")]
+    if event_ids != ["young"]:
+        yield f"the events are {event_ids}"
+
+
+def _play(name, promise, prepare, act, check, *, repeated=True, **more):
+    fixed = {"rules": rules(), "tasks": _tasks, "sent_again": repeated, "must_be_sent": repeated}
+    return Play(name=name, promises=(promise,), prepare=prepare, act=act, check=check, **fixed, **more)
+
+
+OF_DATA = (
+    _play("move tasks", "T26", _stored(), _move, _ran_in_the_new_queue, recover=_run_moved),
+    _play("move tasks beside a worker", "T26", _stored(), _move, _ran_once, repeated=False, recover=_run_moved),
+    _play("erase tasks", "T25", _ended_tasks, _erase_tasks, _only_the_marker_is_gone),
+    _play(
+        "erase a tenant", "T25", _tasks_and_events, _erase_tenant, _only_the_audit_record_remains, deletes_events=True
+    ),
+    _play("retention of tasks", "T25", _old_tasks, _end_retention, _only_needed_tasks_are_kept),
+    _play(
+        "retention of events",
+        "O15",
+        _old_events,
+        _prune_events,
+        _only_the_young_event_remains,
+        deletes_events=True,
+        limits={"prune_batch": 2},
+    ),
+)
