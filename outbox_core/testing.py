@@ -15,6 +15,7 @@ from weakref import WeakSet
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.effects.admission import Admission
 from outbox_core.effects.states import LIVE, State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
 from outbox_core.local import LocalOutbox
@@ -180,9 +181,9 @@ class OutboxTest:
         To retry a failed effect, `advance` the clock and call again. Raises OutboxError on an endless loop, such as a
         bot that triggers itself.
         """
-        before = {one["_id"]: one.get("claims", 0) for one in self._documents()}
+        before = {one.effect_id: one.claims for one in self._stored_effects()}
         self._sql.settle_all()
-        return self._snapshots([one for one in self._documents() if one.get("claims", 0) > before.get(one["_id"], 0)])
+        return self._snapshots([one for one in self._stored_effects() if one.claims > before.get(one.effect_id, 0)])
 
     def run_to_the_end(self, within: Duration = timedelta(days=2)) -> list[Ran]:
         """Run effects and advance the clock until none is waiting. Returns the effects that were attempted.
@@ -222,7 +223,7 @@ class OutboxTest:
             self.advance(min([end, *(at for at in times if at > self.now)]) - self.now)
 
     def _due_times(self) -> list[datetime]:
-        return [*(due for one in self._documents() if (due := _due(one))), *self._observer_retries()]
+        return [*(due for one in self._stored_effects() if (due := _due(one))), *self._observer_retries()]
 
     def _observer_retries(self) -> list[datetime]:
         automatic = {observer.consumer_id for observer in self.outbox.runtime.observers if observer.all_tenants}
@@ -304,20 +305,20 @@ class OutboxTest:
             raise AssertionError(f"{what}: {len(found)} times, not {times}\n{_format_effects(self._all_effects())}")
 
     def _all_effects(self) -> list[Ran]:
-        return self._snapshots(self._documents())
+        return self._snapshots(self._stored_effects())
 
-    def _documents(self) -> list[Mapping[str, Any]]:
+    def _stored_effects(self) -> list[StoredEffect]:
         """Return the stored effects. They need no copies, because a write replaces a document."""
         self._sql.collect()
         storage = self.outbox.twin.storage
         with storage.lock:
-            return list(storage.documents("trigger_effects").values())
+            return list(map(StoredEffect, storage.documents("trigger_effects").values()))
 
-    def _snapshots(self, documents: Sequence[Mapping[str, Any]]) -> list[Ran]:
+    def _snapshots(self, effects: Sequence[StoredEffect]) -> list[Ran]:
         storage = self.outbox.twin.storage
         with storage.lock:
             runs = storage.documents("runs")
-            return [_snapshot(one, runs.get(one["_id"], {})) for one in documents]
+            return [_snapshot(one, runs.get(one.effect_id, {})) for one in effects]
 
 
 class _SequentialEntropy:
@@ -343,25 +344,25 @@ def _duration(given: Duration, name: str) -> timedelta:
     return given if isinstance(given, timedelta) else as_duration(given, name)
 
 
-def _due(document: Mapping[str, Any]) -> datetime | None:
-    return document.get("not_before") if document["state"] in LIVE else None
+def _due(effect: StoredEffect) -> datetime | None:
+    return effect.not_before if effect.state in LIVE else None
 
 
-def _snapshot(document: Mapping[str, Any], run: Mapping[str, Any]) -> Ran:
+def _snapshot(effect: StoredEffect, run: Mapping[str, Any]) -> Ran:
     return Ran(
-        effect_id=document["_id"],
-        tenant=document["tenant_id"],
-        event_id=document.get("event_id", ""),
-        kind=document["kind"],
-        sub_id=document.get("sub_id", ""),
-        bot_id=document.get("bot_id", ""),
-        state=str(document["state"]),
-        outcome=document.get("outcome") or "",
-        attempts=document.get("attempts", 0),
-        claims=document.get("claims", 0),
-        error=document.get("last_error") or "",
+        effect_id=effect.effect_id,
+        tenant=effect.tenant_id,
+        event_id=effect.event_id,
+        kind=effect.kind,
+        sub_id=effect.sub_id,
+        bot_id=effect.name,
+        state=str(effect.state),
+        outcome=effect.outcome,
+        attempts=effect.attempts,
+        claims=effect.claims,
+        error=effect.last_error,
         result=run.get("result"),
-        due=_due(document),
+        due=_due(effect),
     )
 
 

@@ -28,12 +28,12 @@ from outbox_core.cli.output import (
 from outbox_core.common.ids import TASKS, split_key
 from outbox_core.common.terminal import say
 from outbox_core.effects.outcomes import DELIVERED
-from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.listing import list_effects
 from outbox_core.operations.masking import for_display
 from outbox_core.operations.tasks.lookup import find_task
-from outbox_core.tasks.display import is_suspended, waits_forever
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -100,13 +100,14 @@ def list_command(*, tenant: str, state: str | None, sub_id: str | None, after: s
             warn_if_unknown_tenant(outbox, tenant)
             if sub_id is not None and sub_id not in store.subscriptions.get([sub_id]):
                 say(f"tenant {tenant} has no subscription {sub_id!r}")
+    found = [StoredEffect(document) for document in page.rows]
     next_after = page.next_after or None
     if as_json:
-        print_json({"effects": [_listed(effect) for effect in page.rows], "next_after": next_after})
+        print_json({"effects": [_listed(effect) for effect in found], "next_after": next_after})
         return
     print_table(
         ("seq", "subscription", "bot", "state", "outcome", "failures", "due", "finished", "effect", "last error"),
-        (_table_row(effect) for effect in page.rows),
+        (_table_row(effect) for effect in found),
         folds=("subscription", "bot", "effect", "last error"),
     )
     if next_after is not None:
@@ -125,8 +126,9 @@ def show_effect(*, tenant: str | None, effect_id: str, as_json: bool) -> None:
     only counted without --json.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        effect = for_display(_find(outbox, tenant, effect_id))
-    document = {"effect_id": effect["_id"], **{name: value for name, value in effect.items() if name != "_id"}}
+        effect = _find(outbox, tenant, effect_id)
+    fields = for_display(effect.document)
+    document = {"effect_id": effect.stored_id, **{name: value for name, value in fields.items() if name != "_id"}}
     document.setdefault("run", None)
     if as_json:
         print_json({"effect": document})
@@ -148,47 +150,48 @@ def cancel_effect(*, tenant: str | None, effect_id: str, why: str, by: str, as_j
     JSON: {"effect_id", "changed": true}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        effect_id = _find(outbox, tenant, effect_id)["_id"]
+        effect_id = _find(outbox, tenant, effect_id).effect_id
         if not outbox.cancel(effect_id, by=by, why=why):
-            raise DefinitiveError(f"{effect_id} is {outbox.effect(effect_id).get('state')}, so it cannot be cancelled")
+            state = StoredEffect(outbox.effect(effect_id)).stored_state
+            raise DefinitiveError(f"{effect_id} is {state}, so it cannot be cancelled")
     print_result({"effect_id": effect_id, "changed": True}, f"{effect_id} is cancelled", as_json=as_json)
 
 
-def _find(outbox: Outbox, tenant: str | None, given: str) -> Mapping[str, Any]:
+def _find(outbox: Outbox, tenant: str | None, given: str) -> StoredEffect:
     """Return the stored effect with this effect id or task id."""
     first, *rest = split_key(given)
     if rest:
-        return outbox.tenant(first if tenant is None else tenant).effects.get(given)
+        return StoredEffect(outbox.tenant(first if tenant is None else tenant).effects.get(given))
     effect = find_task(outbox.store, given, tenant)
-    return outbox.effect(effect["_id"])
+    return StoredEffect(outbox.effect(effect.effect_id))
 
 
-def _table_row(effect: Mapping[str, Any]) -> tuple[object, ...]:
+def _table_row(effect: StoredEffect) -> tuple[object, ...]:
     """Return table cells, omitting the due time once settled and the last error once delivered or suspended."""
-    live = effect.get("state") in UNFINISHED
-    suspended = is_suspended(effect)
-    due = "no timeout" if waits_forever(effect) else effect.get("not_before")
+    live = effect.is_unfinished
+    suspended = effect.is_suspended
+    due = "no timeout" if effect.waits_forever else effect.not_before
     # A task has no event or subscription. Without their placeholders, a narrow table has room for its name.
-    placeholders = effect.get("sub_id") == TASKS and on_terminal()
+    placeholders = effect.sub_id == TASKS and on_terminal()
     return (
-        None if placeholders else effect.get("seq"),
-        None if placeholders else effect.get("sub_id"),
-        effect.get("bot_id") or f"({effect.get('kind')})",
-        f"pending ({effect['waits_for']})" if suspended else effect.get("state"),
-        effect.get("outcome"),
-        effect.get("attempts"),
+        None if placeholders else effect.seq,
+        None if placeholders else effect.sub_id,
+        effect.name or f"({effect.kind})",
+        f"pending ({effect.waits_for})" if suspended else effect.stored_state,
+        effect.outcome or None,
+        effect.attempts,
         due if live else None,
-        None if live else effect.get("done_at") or effect.get("updated_at"),
-        effect["_id"],
-        None if suspended or effect.get("outcome") == DELIVERED else effect.get("last_error"),
+        None if live else effect.done_at or effect.updated_at,
+        effect.effect_id,
+        None if suspended or effect.outcome == DELIVERED else effect.last_error or None,
     )
 
 
-def _listed(effect: Mapping[str, Any]) -> Mapping[str, Any]:
-    fields = {**effect, "effect_id": effect["_id"]}
-    if waits_forever(effect):
+def _listed(effect: StoredEffect) -> Mapping[str, Any]:
+    fields = {**effect.document, "effect_id": effect.stored_id}
+    if effect.waits_forever:
         fields["not_before"] = None
-    if not is_suspended(effect):
+    if not effect.is_suspended:
         fields["waits_for"] = None
     return {name: fields.get(name) for name in _LISTED}
 

@@ -162,3 +162,8 @@ def stored_time(document: Mapping[str, Any], name: str) -> datetime | None:
     """Return a field of a document that may be damaged, or None if it is not a date."""
     value = document.get(name)
     return value if isinstance(value, datetime) else None
+
+
+def stored_ids(value: object) -> list[str]:
+    """Read a stored list of ids, skipping damaged entries."""
+    return [entry for entry in value if isinstance(entry, str)] if isinstance(value, list) else []

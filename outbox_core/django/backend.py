@@ -105,8 +105,8 @@ def _stored(app: Any, result_id: str) -> Any:
         return None  # A test's calls stay in its database.
     store = app.outbox.store
     for found in store.results.tasks([result_id]):
-        for effect in store.tenant(found["tenant_id"]).effects.rows([found["_id"]]).values():
-            if result := _result(app, result_id, effect["bot_id"], effect["message"]):
+        for effect in store.tenant(found.tenant_id).effects.stored([found.effect_id]).values():
+            if result := _result(app, result_id, effect.name, effect.message):
                 _describe(app, result, stored_task(effect, store.maintenance.now()))
                 return result
     return None

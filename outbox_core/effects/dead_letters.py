@@ -13,7 +13,6 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_text, join_key, require_id, split_key
-from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.effects.states import REPLAY
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.effects.model import NewEffect
+    from outbox_core.effects.stored import StoredEffect
 
 
 DELIVERY = "#delivery"
@@ -236,21 +236,6 @@ def tenant_of(letter_id: str) -> str:
     return require_id(parts[0], "tenant")
 
 
-def kind_of_effect(effect: Mapping[str, Any]) -> LetterKind:
-    """Return the dead letter kind of a failed effect."""
-    return LetterKind.EVENT if effect.get("kind") == DEAD_EVENT else LetterKind.EFFECT
-
-
-def settled_detail(effect: Mapping[str, Any]) -> dict[str, str | int]:
-    """Return the audit details that identify a settled effect after it has expired."""
-    counts = {name: effect.get(name) for name in ("seq", "attempts")}
-    strings = {name: effect.get(name) for name in ("event_id", "kind", "error_class")}
-    return {
-        **{name: value for name, value in counts.items() if isinstance(value, int) and not isinstance(value, bool)},
-        **{name: value[:MAX_DETAIL_CHARS] for name, value in strings.items() if isinstance(value, str) and value},
-    }
-
-
 def repaired_detail(effect: NewEffect, request: OperatorRequest) -> dict[str, str | int]:
     """Return the audit details of an effect that a repair recreated."""
     return {"event_id": effect.event_id, "seq": effect.seq, "operation": request.operation}
@@ -309,23 +294,21 @@ def require_rate(rate: object) -> int:
     return rate
 
 
-def letter_of_effect(tenant_id: str, effect: Mapping[str, Any]) -> DeadLetter:
-    """Return the dead letter for a failed effect, whose `updated_at` must be a datetime."""
-    key = effect.get("_id")
-    history = effect.get("history")
-    entries = history if isinstance(history, list) else []
+def letter_of_effect(tenant_id: str, effect: StoredEffect) -> DeadLetter:
+    """Return the dead letter for a failed effect."""
+    key = effect.stored_id
     return DeadLetter(
-        kind=kind_of_effect(effect),
+        kind=LetterKind.EVENT if effect.kind == DEAD_EVENT else LetterKind.EFFECT,
         tenant_id=tenant_id,
         letter_id=key if isinstance(key, str) else repr(key),
-        event_id=stored_text(effect, "event_id"),
-        seq=stored_count(effect, "seq"),
-        parked_at=effect["updated_at"],
-        attempts=stored_count(effect, "attempts"),
-        error_class=stored_text(effect, "error_class"),
-        error=stored_text(effect, "last_error"),
-        bot_id=stored_text(effect, "bot_id"),
-        sub_id=stored_text(effect, "sub_id"),
-        replays=sum(isinstance(entry, dict) and entry.get("edge") == REPLAY.name for entry in entries),
+        event_id=effect.event_id,
+        seq=effect.seq,
+        parked_at=effect.updated_at or NEVER,
+        attempts=effect.attempts,
+        error_class=effect.error_class,
+        error=effect.last_error,
+        bot_id=effect.name,
+        sub_id=effect.sub_id,
+        replays=sum(entry.edge == REPLAY.name for entry in effect.history),
         key=key,
     )

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import OWN_TASKS
-from outbox_core.common.payload import stored_text
-from outbox_core.effects.chords import END, ChordMember, ChordStarted, MemberAdded, Part, failed_parts, stored_members
+from outbox_core.effects.chords import END, ChordMember, ChordStarted, MemberAdded, Part, failed_parts
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask, Origin
-from outbox_core.effects.outcomes import CANCELLED, DISCARDED, RAISED, DropReason
+from outbox_core.effects.outcomes import RAISED, DropReason
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import plain_message
 
@@ -22,6 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Entropy
     from outbox_core.effects.model import Effect
     from outbox_core.effects.outcomes import Settlement
+    from outbox_core.effects.stored import StoredEffect
 
 REVOKE_CHILDREN = "outbox.revoke"
 STORE_REVOKED = "outbox.store_revoked"
@@ -34,13 +33,6 @@ REFUSED_OUTCOME = "the outcome cannot be stored"
 
 _REPORTING = frozenset({REVOKE_CHILDREN, END_REPLACED, CLOSE_REPLACED, STORE_REVOKED, STORE_RESULT})
 _WITHOUT_PART = frozenset({DropReason.REVOKED, DropReason.EXPIRED, DropReason.IGNORED})
-
-
-class WaitingCall(NamedTuple):
-    """A step that waits for a chord of tasks. Earlier releases did not store the chord's id."""
-
-    chord_id: str
-    children: Sequence[str]
 
 
 def calls_after_outcome(
@@ -111,13 +103,12 @@ def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence
     return [*calls, *parts]
 
 
-def calls_after_operator(entropy: Entropy, effect: Mapping[str, Any], reason: str) -> list[NewTask]:
-    """Return the calls for a stored task that an operator cancels or discards."""
-    tenant_id = effect["tenant_id"]
-    queue = stored_text(effect, "queue")
-    parts = failed_parts(entropy, tenant_id, queue, stored_members(effect.get("members")), reason)
-    replaced = _own_call(END_REPLACED, entropy, tenant_id, queue, stored_ids(effect.get("continues")))
-    return [*parts, *replaced, *revoking(entropy, tenant_id, queue, dependent_tasks(effect))]
+def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: str, reason: str) -> list[NewTask]:
+    """Return the calls, in a stored queue, for a task that an operator cancels or discards."""
+    parts = failed_parts(entropy, task.tenant_id, queue, task.members, reason)
+    replaced = _own_call(END_REPLACED, entropy, task.tenant_id, queue, task.continues)
+    revoked = revoking(entropy, task.tenant_id, queue, task.dependent_tasks)
+    return [*parts, *replaced, *revoked]
 
 
 def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str]]) -> NewTask:
@@ -149,51 +140,6 @@ def continuing(
         continues = tuple(task_id for task_id in replaced_ids if task_id in later)
         calls.append(replace(task, continues=continues, origin=begun if continues or task.members else None))
     return calls
-
-
-def is_continued(effect: Mapping[str, Any]) -> bool:
-    """Return whether a stored task was replaced by a canvas that has not reached its last task."""
-    is_replaced = effect.get("state") == State.DONE and effect.get("outcome") == DropReason.REPLACED
-    return is_replaced and effect.get("done_at") is None
-
-
-def was_stopped(effect: Mapping[str, Any]) -> bool:
-    """Return whether a stored task was revoked, cancelled or discarded."""
-    return bool(effect.get("revoked")) or effect.get("outcome") in (DropReason.REVOKED, CANCELLED, DISCARDED)
-
-
-def dependent_tasks(effect: Mapping[str, Any]) -> list[str]:
-    """Return the ids of the tasks that a stored task waits for, or that have replaced it."""
-    return [*(task_id for call in waiting_calls(effect) for task_id in call.children), *replacing_tasks(effect)]
-
-
-def called_tasks(effect: Mapping[str, Any], positions: Sequence[int]) -> list[str]:
-    """Return the ids of a stored task's replacement and unsuccessful calls: all, or those at these `positions`."""
-    steps = effect.get("steps")
-    wanted = set(map(str, positions))
-    entries = [one for at, one in steps.items() if not wanted or at in wanted] if isinstance(steps, Mapping) else []
-    if isinstance(effect.get("set_aside"), list):
-        entries += effect["set_aside"]
-    children = [task_id for one in entries if isinstance(one, Mapping) for task_id in stored_ids(one.get("children"))]
-    return [*children, *replacing_tasks(effect)]
-
-
-def replacing_tasks(effect: Mapping[str, Any]) -> list[str]:
-    """Return the ids in the canvas that has replaced a stored task."""
-    return stored_ids(effect.get("replaced_by"))
-
-
-def waiting_calls(effect: Mapping[str, Any]) -> list[WaitingCall]:
-    """Read the calls that a stored task waits for, skipping damaged entries."""
-    steps = effect.get("steps")
-    entries = [entry for entry in steps.values() if isinstance(entry, Mapping)] if isinstance(steps, Mapping) else []
-    waiting = [entry for entry in entries if entry.get("children") and not entry.get("error")]
-    return [WaitingCall(stored_text(entry, "chord_id"), stored_ids(entry["children"])) for entry in waiting]
-
-
-def stored_ids(value: object) -> list[str]:
-    """Read a stored list of ids, skipping damaged entries."""
-    return [task_id for task_id in value if isinstance(task_id, str)] if isinstance(value, list) else []
 
 
 def revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[str]) -> list[NewTask]:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import ALL_TENANTS, dead_event_key, launch_key, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
-from outbox_core.common.payload import require_json, stored_text
+from outbox_core.common.payload import require_json
 from outbox_core.effects import states
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue, large_queue
@@ -162,18 +162,6 @@ def id_taken(task_id: str) -> str:
     return f"the task id {task_id} was stored already"
 
 
-def expired_twice(document: Mapping[str, Any]) -> bool:
-    """Return `Effect.expired_twice` for a stored effect."""
-    attempts = document.get("attempts")
-    return document.get("runs_alone") is True and isinstance(attempts, int) and attempts >= SUSPECT_ATTEMPTS
-
-
-def subscription_of(document: Mapping[str, Any]) -> str:
-    """Return the subscription of a stored launch or task. A called task has TASKS."""
-    origin = document.get("origin")
-    return stored_text(origin if isinstance(origin, dict) else document, "sub_id")
-
-
 def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
     """Return the effect id of a launch, projection or task, or None for other kinds."""
     match kind:
@@ -242,35 +230,52 @@ class NewEffect:
 
 @dataclass(frozen=True, kw_only=True)
 class Effect:
-    """A claimed effect. `owner` is the tenant named in its key.
-
-    `attempts` counts used attempts, including one added by a reclaim; `claims` counts all claims. `waiting_since` is
-    when its bot first raised RetryLater. `consume_marked` is true once its labels have been consumed. Only a task
-    has a `call`, and its `event_id` is its task id. `batch_size` is 0 unless it was claimed for a batch.
-    """
+    """A claimed effect, whose fields have been validated. `StoredEffect` reads an effect in any state."""
 
     effect_id: str
+    """Its key, which begins with its tenant."""
     owner: str
+    """The tenant in that key. A worker refuses the effect if this differs from `tenant_id`."""
     tenant_id: str
+    """The tenant that it was claimed for."""
     seq: int
+    """Its event's number in the tenant's log. A task has 0."""
     event_id: str
+    """Its event's id. A task stores its own id here; read that as `task_id`."""
     kind: str
+    """TASK, LAUNCH or PROJECTION."""
     attributes: Attributes
+    """Its event's attributes, which are matched again before it runs."""
     sub_id: str
+    """The subscription of a launch. Every task has TASKS."""
     bot_id: str
+    """The bot of a launch. A task stores its name here; read that as `name`."""
     attempts: int
+    """How many attempts its failures and expired leases have used."""
     claims: int
+    """How often it has been claimed, including this time."""
     due_at: datetime
+    """When it was due before this claim."""
     created_at: datetime
+    """When it was stored."""
     waiting_since: datetime | None
+    """When its task or bot first raised RetryLater."""
     trace: Mapping[str, str]
+    """The trace context of its sender."""
     consume_marked: bool = False
+    """Whether a launch has already removed the labels that its subscription consumes."""
     rank: int = 0
+    """Its priority within the tenant and queue. The lowest runs first."""
     call: StoredCall | None = None
+    """The call of a task. Other kinds have none."""
     queue: str = ""
+    """Its stored queue, which is "" for the default queue."""
     ordering_key: str = ""
+    """Its stored ordering key, if it has one."""
     runs_alone: bool = False
+    """Whether its last lease expired, so that it was claimed by itself."""
     batch_size: int = 0
+    """The number of calls in its batch, or 0 if it was not claimed for a batch."""
 
     @property
     def task_id(self) -> str:
@@ -395,44 +400,58 @@ class Origin(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewTask:
-    """A call to be stored. `message` holds its arguments and options, which only the task's handler interprets.
-
-    `queue` is "" for the default queue. Within a tenant and queue, a lower `rank` runs first. `due` is a time or a
-    delay. `may_exist` is false if the id was generated for this call. A task that `follows` another may have been
-    revoked before it is stored. It takes over the id of a task that called `replace`, as does one that `replaces`.
-    One that was `relayed` from a SQL transaction may have been revoked since `called_at`. One that is `revoked` follows
-    a task that was. A retry has `new_arguments` if the task has chosen others than those of its run.
-
-    `members` are the chords' members that cannot succeed unless this call does. See `chords` for `chord_write`.
-    It has an `origin` if a subscription has made the call. `continues` are the replaced tasks whose ids a
-    later task of its chain takes over. `chunks` are those of `message` and `chord_write` that are not stored yet.
-    """
+    """A call to be stored."""
 
     tenant_id: str
+    """The tenant that it belongs to."""
     task_id: str
+    """Its id, as Celery knows it."""
     bot_id: str
+    """The task's name, as `task_bot_id` returns it."""
     message: str
+    """Its arguments and options as JSON, which only the task's handler interprets."""
     queue: str = ""
+    """Its stored queue, which is "" for the default queue."""
     rank: int = 0
+    """Its priority within the tenant and queue. The lowest runs first."""
     retries: int = 0
+    """How many retries the task has asked for."""
     due: datetime | timedelta = timedelta(0)
+    """When it may start, as a time or as a delay from when it is stored."""
     may_exist: bool = True
+    """Whether a task may already have its id. That is false if the id was generated for this call."""
     follows: bool = False
+    """Whether it is stored with another task's outcome. It may then be revoked already, or take over a replaced id."""
     replaces: bool = False
+    """Whether it takes over the id of a task that called `replace`."""
     relayed: bool = False
+    """Whether it comes from a SQL transaction, and so may have been revoked since `called_at`."""
     is_occurrence: bool = False
+    """Whether a schedule has made it. Its id must then be kept, so that it is not stored again."""
     called_at: datetime | None = None
+    """The time before which a revocation of its id does not apply to it."""
     revoked: bool = False
+    """Whether it follows a task that was revoked, and so must not run."""
     new_arguments: bool = False
+    """Whether it is a retry for which the task has chosen other arguments than those of its run."""
     continues: tuple[str, ...] = ()
+    """The replaced tasks whose ids a later task of its chain takes over."""
     members: tuple[ChordMember, ...] = ()
+    """The members of chords that cannot succeed unless this call does."""
     chord_write: ChordWrite | None = None
+    """A change to a chord that is stored together with it; see `effects/chords.py`."""
     key: OrderingKey | None = None
+    """Its ordering key."""
     unique: Unique | None = None
+    """How it is merged with other calls."""
     origin: Origin | None = None
+    """The subscription and event that have made the call."""
     place: Place | None = field(default=None, compare=False)
+    """Its place in a workflow, for operators."""
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)
+    """The trace context of its sender."""
     chunks: tuple[Chunk, ...] = field(default=(), compare=False, repr=False)
+    """The pieces of a large `message` or `chord_write` that are not stored yet."""
 
     def __post_init__(self) -> None:
         if is_large(self.message):
@@ -448,10 +467,9 @@ class NewTask:
         """Whether the call is stored in place of a replaced task with its id."""
         return self.may_exist and (self.follows or self.replaces)
 
-    def continuing(self, replaced: Mapping[str, Any]) -> NewTask:
-        """Return the call as it takes over a stored task's id. A revocation before that task's last run missed it."""
-        claimed_at = replaced.get("claimed_at")
-        if not isinstance(claimed_at, datetime):
+    def continuing(self, claimed_at: datetime | None) -> NewTask:
+        """Return the call as it takes over the id of a task that ran at `claimed_at`. Earlier revocations miss it."""
+        if claimed_at is None:
             return self
         return replace(self, called_at=claimed_at + timedelta(milliseconds=1))
 

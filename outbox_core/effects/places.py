@@ -1,11 +1,11 @@
-"""Where a call or chord is in its workflow, and the reads with which operators find the rest of it."""
+"""Where a call or chord is in its workflow."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
 
 class Place(NamedTuple):
@@ -51,28 +51,3 @@ def stored_place(value: object) -> Place | None:
         elif type(entry) is type(Place._field_defaults.get(name, ())):
             fields[name] = entry
     return Place(**fields)
-
-
-class WorkflowReads(Protocol):
-    """Reads of tasks and chords for a view of their workflow. A `tenant_id` of None stands for every tenant."""
-
-    def tasks(
-        self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]
-    ) -> Sequence[Mapping[str, Any]]:
-        """Return fields of the tasks with these ids."""
-
-    def related_tasks(
-        self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
-    ) -> Sequence[Mapping[str, Any]]:
-        """Return fields of tasks that have one of these keys in `related`. For a few keys, the newest come first."""
-
-    def chords(self, tenant_id: str, chord_ids: Sequence[str], fields: Sequence[str]) -> Sequence[Mapping[str, Any]]:
-        """Return fields of the chords with these ids."""
-
-    def related_chords(
-        self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
-    ) -> Sequence[Mapping[str, Any]]:
-        """Return fields of chords that have one of these keys in `related`."""
-
-    def open_members(self, tenant_id: str, chord_ids: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
-        """Return `task_id` and `waiting` of the chords' members that have not succeeded."""

@@ -4,26 +4,21 @@ from __future__ import annotations
 
 from collections import defaultdict
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import split_key
-from outbox_core.common.payload import stored_text
-from outbox_core.effects.chords import ChordReopened, check_call, stored_members
-from outbox_core.effects.ending import replacing_tasks, waiting_calls, was_stopped
-from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES
+from outbox_core.effects.chords import ChordReopened, check_call
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable
 
     from outbox_core.common.system import Entropy
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.chords import ChordMember
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import TransitionValues
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.store import TenantStore
-
-    Row = Mapping[str, Any]
 
 
 class Rerun:
@@ -62,22 +57,36 @@ class Rerun:
         self._queues.setdefault(chord_id, queue)
         wanted = set(task_ids) - self._seen
         self._seen |= wanted
-        rows = self._store.effects.relatives(sorted(wanted), self._transaction) if wanted else []
-        self.unstored |= wanted.difference(split_key(row["_id"])[-1] for row in rows)
-        rows = [row for row in rows if self._reports_to(stored_members(row.get("members")), chord_id)]
-        self.found_remaining |= any(row["state"] != State.DONE or has_failed(row) for row in rows)
-        rows = [row for row in rows if cause.operation or not was_stopped(row)]
-        replaced = [row for row in rows if replacing_tasks(row)]
-        failed = [row for row in rows if has_failed(row) and not replacing_tasks(row)]
+        stored = self._store.effects.relatives(sorted(wanted), self._transaction) if wanted else []
+        self.unstored |= wanted.difference(task.task_id for task in stored)
+        failed = []
+        replaced = []
+        for task in stored:
+            if not self._reports_to(task.members, chord_id):
+                continue
+            if task.state != State.DONE or task.has_failed:
+                self.found_remaining = True
+            if task.was_stopped and not cause.operation:
+                continue
+            if task.replaced_by:
+                replaced.append(task)
+            elif task.has_failed:
+                failed.append(task)
         self._store.effects.rerun(self._transaction, _ids(failed), _ids(replaced), cause)
-        for row in failed:
-            self.queues.add(stored_text(row, "queue"))
-            self.reopen(stored_members(row.get("members")), queue)
-            for call in waiting_calls(row) if row["state"] == State.DONE else ():  # They were revoked with it.
-                if call.chord_id and self._head(call.chord_id):
-                    self.restart(call.chord_id, call.children, queue, cause)
+        for task in failed:
+            self.queues.add(task.queue)
+            self.reopen(task.members, queue)
+            if task.state == State.DONE:
+                self._restart_calls(task, queue, cause)
         if replaced:
-            self.restart(chord_id, [task_id for row in replaced for task_id in replacing_tasks(row)], queue, cause)
+            replacements = [task_id for task in replaced for task_id in task.replaced_by]
+            self.restart(chord_id, replacements, queue, cause)
+
+    def _restart_calls(self, task: StoredEffect, queue: str, cause: TransitionValues) -> None:
+        """Restart the calls that a stopped task was waiting for, because they were revoked with it."""
+        for call in task.waiting_calls:
+            if call.chord_id and self._head(call.chord_id):
+                self.restart(call.chord_id, call.children, queue, cause)
 
     def _reports_to(self, members: Iterable[ChordMember], chord_id: str) -> bool:
         """A task that only has the id of one of the call's tasks does not."""
@@ -99,10 +108,5 @@ class Rerun:
         return calls
 
 
-def has_failed(row: Row) -> bool:
-    """Return whether a stored task has ended without succeeding."""
-    return row["state"] == State.FAILED or (row["state"] == State.DONE and row.get("outcome") in UNSUCCESSFUL_OUTCOMES)
-
-
-def _ids(rows: Iterable[Row]) -> list[str]:
-    return [row["_id"] for row in rows]
+def _ids(rows: Iterable[StoredEffect]) -> list[str]:
+    return [row.effect_id for row in rows]

@@ -8,15 +8,15 @@ call of `outbox.relay`. Both have an ordering key, so a worker of release 0.4.0 
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_id, join_key
-from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from outbox_core.effects.stored import StoredEffect
+
 
 RELAY = "outbox.relay"
 """The task that holds a staged event, or a row of a SQL transaction that could not be stored."""
@@ -56,13 +56,13 @@ def is_staging_key(ordering_key: str) -> bool:
     return ordering_key.startswith(join_key(_STAGED, ""))
 
 
-def staged_key(effect: Mapping[str, Any]) -> StagedKey | None:
+def staged_key(effect: StoredEffect) -> StagedKey | None:
     """Return what a stored effect is staged under, or None if it is not staged."""
-    if effect.get("state") != State.BLOCKED or not is_id(effect.get("tenant_id")):
+    if effect.state != State.BLOCKED or not is_id(effect.tenant_id):
         return None
-    if effect.get("ordering_key") == EVENTS_KEY.name:
-        return StagedKey(effect["tenant_id"])
-    unique_key = stored_text(effect, "unique_key")
+    if effect.ordering_key == EVENTS_KEY.name:
+        return StagedKey(effect.tenant_id)
+    unique_key = effect.unique_key
     if unique_key.startswith(UNMERGED) and unique_key != UNMERGED:
-        return StagedKey(effect["tenant_id"], unique_key.removeprefix(UNMERGED))
+        return StagedKey(effect.tenant_id, unique_key.removeprefix(UNMERGED))
     return None

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.pauses import Scope, Unrunnable
     from outbox_core.effects.staged import StagedKey
     from outbox_core.effects.steps import Caller, Recipient, Signal, StoredStep
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.work_kind import WorkKind
 
 
@@ -253,7 +254,7 @@ class EffectStore(EffectWriter, Protocol):
     ) -> bool:
         """Like `deliver`, for a call that has ended. With `idle`, the task must not have run since it was read."""
 
-    def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[Mapping[str, Any]]:
+    def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[StoredEffect]:
         """Return the stored fields that link tasks to their chords, their calls and their replacements."""
 
     def rerun(
@@ -290,8 +291,8 @@ class EffectStore(EffectWriter, Protocol):
     def join_claim(self, transaction: Transaction, claim: Claim, effect_ids: Sequence[str]) -> None:
         """Add unfinished launches to a claim, which fences out any other. The transaction must also settle them."""
 
-    def key_holder(self, key: str) -> Mapping[str, Any] | None:
-        """Return the `_id` and `state` of the effect that holds an ordering key."""
+    def key_holder(self, key: str) -> StoredEffect | None:
+        """Return the id and state of the effect that holds an ordering key."""
 
     def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
         """Let a limiter grant nothing for this long, unless it is held for longer."""
@@ -338,6 +339,9 @@ class EffectStore(EffectWriter, Protocol):
 
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """Return raw effects by id, omitting missing ones."""
+
+    def stored(self, effect_ids: Iterable[str]) -> Mapping[str, StoredEffect]:
+        """Like `rows`, with typed effects."""
 
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """Return raw run records by effect id, omitting missing ones. A run record can outlive its effect."""
@@ -392,26 +396,20 @@ class EffectStore(EffectWriter, Protocol):
         Returns False if it is no longer a dead event, unless this operation settled it. Raises like `replay`.
         """
 
-    def cancel(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
-        """Settle a pending or paused effect without running it. Otherwise like `rematched`."""
-
     def cancel_many(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
-        """Like `cancel`. Returns the ids that this operation has changed."""
+        """Settle waiting effects without running them, and audit that. Returns the ids that this operation changed."""
 
     def run_many_now(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
-        """Like `run_now`. Returns the ids that this operation has changed."""
+        """Make pending effects due, unless they already are. Otherwise like `cancel_many`."""
 
     def cancel_replaced(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
         """Like `cancel_many`, for tasks whose ids the last task of a canvas has yet to take over."""
-
-    def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
-        """Make a pending effect due, unless it already is. Otherwise like `rematched`."""
 
     def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Revoke a claimed task, and ask its worker, once, to end the run. Otherwise like `rematched`."""

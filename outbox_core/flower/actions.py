@@ -23,6 +23,7 @@ from outbox_core.effects.dead_letters import (
 )
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.steps import require_name
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import ActionRun, Page
 from outbox_core.flower.pages import DEAD_FILTERS
@@ -251,7 +252,7 @@ class ActionPage(Page):
         new_id = self.given("new_id") or str(uuid4())  # With its id in the form, a second click calls nothing more.
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
-            send = partial(call_again, self.capp, self.outbox.effect(task.effect_id), new_id)
+            send = partial(call_again, self.capp, StoredEffect(self.outbox.effect(task.effect_id)), new_id)
             send_audited(self.outbox, task, send, operator_request(by, why, new_id), AUDIT_CALLED_AGAIN)
             return "The new call is stored."
 

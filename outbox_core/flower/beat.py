@@ -11,7 +11,7 @@ from celery.schedules import crontab, maybe_schedule, schedule
 
 from outbox_core.common.limits import duration_text
 from outbox_core.common.user_code import positional_parameters
-from outbox_core.operations.tasks.model import arguments_text
+from outbox_core.operations.tasks.model import message_arguments_text
 from outbox_core.tasks.display import PARAMETERS, one_line
 from outbox_core.tasks.periodic.entries import entry_key, entry_name
 from outbox_core.worker.celery.beat import TICKS
@@ -58,7 +58,7 @@ def _arguments(app: Celery, entry: Mapping[str, Any]) -> str:
     call |= {"args": entry.get("args"), "kwargs": entry.get("kwargs")}
     if task := app.tasks.get(entry.get("task")):
         call[PARAMETERS] = positional_parameters(task.run)
-    return one_line(arguments_text({"message": json.dumps(call, default=str, skipkeys=True)}))
+    return one_line(message_arguments_text(json.dumps(call, default=str, skipkeys=True)))
 
 
 def _timing(app: Celery, given: object) -> tuple[str, datetime | None]:

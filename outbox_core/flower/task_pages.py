@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import TASKS, is_event_id, split_key
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.effects.workers import current_workers, node_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page
@@ -29,11 +30,13 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.workers import Worker
+    from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
 
 _ERROR_FILTERS = ("tenant", "name", "queue", "since", "error", "error_at", "kind", "subscription", "event")
 TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search", "row")
 _COLUMNS = (*COUNTED, "runs", "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
+_UNFINISHED = set(COUNTED) - {TaskState.FAILED}
 _TOP = 6
 _STEPS = 200
 
@@ -202,7 +205,8 @@ class EffectsPage(TasksPage):
         states = ",".join(one for one in TaskState if stored in STORED_STATES[one]) or stored
         terms = {"name": self.given("bot"), "state": {"claimed": "running", "blocked": "blocked"}.get(stored, states)}
         if wanted := self.given("id"):
-            found = " ".join(row["_id"] for row in self.outbox.find_effects(wanted, self.scope or None))
+            effects = map(StoredEffect, self.outbox.find_effects(wanted, self.scope or None))
+            found = " ".join(effect.effect_id for effect in effects)
             terms = dict.fromkeys(("state", "since", "until"), "") | ({"row": found} if found else {"event": wanted})
         arguments = {name: [text.encode()] for name, text in terms.items()}
         self.request.arguments.update(arguments)
@@ -267,16 +271,32 @@ class TaskDetailPage(_TaskViewPage):
             detail = None
         self.read_workers()
         nodes = workflow.nodes if workflow else ()
-        tasks = [one.task for one in nodes if one.task] + ([detail.task] if detail else [])
-        states = {one.state for one in nodes} | {one.state for one in tasks}
-        unfinished = states & {*COUNTED} - {TaskState.FAILED}
+        tasks = [node.task for node in nodes if node.task]
+        if detail:
+            tasks.append(detail.task)
+        states = {node.state for node in nodes} | {task.state for task in tasks}
+        reasons = detail.reasons if detail else ()
+        return {
+            "task_id": task_id,
+            "detail": detail,
+            "workflow": workflow,
+            "timeline": self._timeline(tasks),
+            "run": self._run_record(detail.task) if detail else None,
+            "is_fault": any(isinstance(reason, Fault) for reason in reasons),
+            "shown": _STEPS,
+            "refresh": 2 if states & _UNFINISHED else 0,
+        }
+
+    def _timeline(self, tasks: Sequence[StoredTask]) -> Timeline:
         now = self.outbox.store.maintenance.now()
-        rows = {row["_id"]: row for row in rows_by_id(self.outbox.store, {task.effect_id for task in tasks})}
-        timeline = Timeline(tasks, now, {key: describe_steps(row, now) for key, row in rows.items()})
-        variables: dict[str, Any] = {"task_id": task_id, "detail": detail, "workflow": workflow, "timeline": timeline}
-        variables["run"] = self.outbox.effect(task_id).get("run") if detail and detail.task.kind != TASK else None
-        variables["is_fault"] = detail is not None and any(isinstance(reason, Fault) for reason in detail.reasons)
-        return {**variables, "shown": _STEPS, "refresh": 2 if unfinished else 0}
+        stored = rows_by_id(self.outbox.store, {task.effect_id for task in tasks})
+        return Timeline(tasks, now, {effect.effect_id: describe_steps(effect, now) for effect in stored})
+
+    def _run_record(self, work: StoredTask) -> Mapping[str, Any] | None:
+        """Return the record of a bot's or projector's run. A task has none."""
+        if work.kind == TASK:
+            return None
+        return self.outbox.tenant(work.tenant_id).effects.runs([work.effect_id]).get(work.effect_id)
 
 
 class WorkersPage(_TaskViewPage):

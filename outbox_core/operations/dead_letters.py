@@ -11,7 +11,6 @@ from outbox_core.common.ids import TASKS, require_id
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import (
-    NEVER,
     DeadFilter,
     LetterKind,
     SettleReport,
@@ -26,6 +25,7 @@ from outbox_core.effects.dead_letters import (
     tenant_of,
 )
 from outbox_core.effects.states import EDGES, State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import EffectNotFoundError, InvalidInputError, LetterNotFoundError
 from outbox_core.lifecycle.consumers import LetterState, letter_of_delivery
 from outbox_core.lifecycle.observers import forbid_in_observer
@@ -289,7 +289,7 @@ def list_dead_letters(
     """
     documents = store.effects.dead(criteria, after=after, limit=limit) if isinstance(store, TenantStore) else ()
     deliveries = store.consumers.dead(criteria, after=after, limit=limit)
-    found = [letter_of_effect(store.tenant_id, document) for document in documents]
+    found = [letter_of_effect(store.tenant_id, StoredEffect(document)) for document in documents]
     found += [letter_of_delivery(store.tenant_id, delivery) for delivery in deliveries]
     page = sorted(found, key=_order)[:limit]
     return LetterPage(page, page[-1].place if len(page) == limit else None)
@@ -402,22 +402,13 @@ def _whole_effect(store: LifecycleStore, letter_id: str) -> WholeLetter:
         document = for_display(store.effects.get(letter_id))
     except EffectNotFoundError:
         raise missing from None
-    if document.get("state") != State.FAILED and not _was_dead(document):
-        raise LetterNotFoundError(f"{letter_id[:200]!r} is {document.get('state')}, and never was a dead letter")
-    parked_at = document.get("updated_at")
-    shown = document if isinstance(parked_at, datetime) else {**document, "updated_at": NEVER}
-    return WholeLetter(
-        letter=letter_of_effect(store.tenant_id, shown),
-        dead=document.get("state") == State.FAILED,
-        state=str(document.get("state")),
-        row=document,
-    )
-
-
-def _was_dead(document: Mapping[str, Any]) -> bool:
-    history = document.get("history")
-    entries = history if isinstance(history, list) else ()
-    return any(isinstance(entry, dict) and entry.get("edge") in _DEAD_LETTER_EDGES for entry in entries)
+    effect = StoredEffect(document)
+    is_dead = effect.state == State.FAILED
+    was_dead = any(entry.edge in _DEAD_LETTER_EDGES for entry in effect.history)
+    if not is_dead and not was_dead:
+        raise LetterNotFoundError(f"{letter_id[:200]!r} is {effect.stored_state}, and never was a dead letter")
+    letter = letter_of_effect(store.tenant_id, effect)
+    return WholeLetter(letter=letter, dead=is_dead, state=str(effect.stored_state), row=document)
 
 
 def _whole_delivery(store: LifecycleStore, consumer_id: str, event_id: str) -> WholeLetter:

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, dead_event_key, join_key, launch_key, split_key, task_key
 from outbox_core.effects.order import BY_EVENT, EffectPosition, in_ms, parse_position, position_text
+from outbox_core.effects.states import State
 from outbox_core.effects.store import MAX_SCANNED, EffectPage
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.store import FINISHED_AT
@@ -17,11 +19,10 @@ from outbox_core.store import FINISHED_AT
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from outbox_core.effects.states import State
     from outbox_core.events.model import LogEntry
     from outbox_core.store import Store, TenantStore
 
-    _EffectsBySeq = Mapping[int, Sequence[Mapping[str, Any]]]
+    _EffectsBySeq = Mapping[int, Sequence[StoredEffect]]
 
 
 MAX_SCANNED_PER_CALL = 10_000
@@ -54,12 +55,10 @@ def list_effects(
     if page.next_after or sub_id not in {None, TASKS}:
         return page
     found = store.effects.list(after=after if after.startswith(prefix) else prefix, limit=limit - len(page.rows))
-    documents = [*page.rows, *(document for document in found if document["_id"].startswith(prefix))]
-    return EffectPage(
-        documents,
-        documents[-1]["_id"] if len(documents) == limit else "",
-        page.looked + len(documents) - len(page.rows),
-    )
+    tasks = [document for document in found if StoredEffect(document).effect_id.startswith(prefix)]
+    documents = [*page.rows, *tasks]
+    next_after = StoredEffect(documents[-1]).effect_id if len(documents) == limit else ""
+    return EffectPage(documents, next_after, page.looked + len(tasks))
 
 
 def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, limit: int) -> EffectPage:
@@ -90,7 +89,7 @@ def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) ->
         for entry in entries:
             scanned += 1
             shown = found.get(entry.seq, ())[skip : skip + limit - len(documents)]
-            documents += shown
+            documents += [effect.document for effect in shown]
             if len(documents) == limit:
                 return EffectPage(
                     documents, position_text(EffectPosition(BY_EVENT, entry.seq, skip + len(shown))), scanned
@@ -105,7 +104,7 @@ def _launches_of(store: TenantStore, entries: Sequence[LogEntry], sub_id: str) -
     """Read one subscription's effects for these entries."""
     seq_by_event = seqs_by_event_id(store.tenant_id, entries)
     keys = {launch_key(store.tenant_id, event_id, sub_id): seq for event_id, seq in seq_by_event.items()}
-    return {keys[key]: [document] for key, document in store.effects.rows(keys).items()}
+    return {keys[key]: [effect] for key, effect in store.effects.stored(keys).items()}
 
 
 def effects_of(store: TenantStore, entries: Sequence[LogEntry]) -> _EffectsBySeq:
@@ -115,11 +114,11 @@ def effects_of(store: TenantStore, entries: Sequence[LogEntry]) -> _EffectsBySeq
     broken = {entry.document_id: entry.seq for entry in entries if isinstance(entry, Undecodable)}
     dead = {dead_event_key(tenant, document_id): seq for document_id, seq in broken.items()}
     dead |= {dead_event_key(tenant, join_key(tenant, event_id)): seq for event_id, seq in seq_by_event.items()}
-    found: dict[int, list[Mapping[str, Any]]] = {}
-    for document in store.effects.history_of(seq_by_event, broken):
-        effect_id = document["_id"]
+    found: dict[int, list[StoredEffect]] = {}
+    for effect in map(StoredEffect, store.effects.history_of(seq_by_event, broken)):
+        effect_id = effect.effect_id
         seq = dead[effect_id] if effect_id in dead else seq_by_event[split_key(effect_id)[1]]
-        found.setdefault(seq, []).append(document)
+        found.setdefault(seq, []).append(effect)
     return found
 
 
@@ -158,7 +157,7 @@ class StateRange:
             if len(documents) == limit or (scanned and (scanned >= MAX_SCANNED_PER_CALL or self._reads >= _MAX_READS)):
                 return EffectPage(documents, "|".join(map(str, position)), scanned)
             scanned += 1
-            if bot_id is None or document.get("bot_id") == bot_id:
+            if bot_id is None or StoredEffect(document).name == bot_id:
                 documents.append(document)
         return EffectPage(documents, "", scanned)
 
@@ -186,7 +185,7 @@ class StateRange:
             self._reads += 1
             page = self._store.tenant(tenant).effects.page(self._state, sub_id=sub_id or None, after=after, limit=size)
             for document in page.rows:
-                at = self._sign * in_ms(document[FINISHED_AT.get(self._state, "not_before")])
+                at = self._sign * in_ms(_listed_at(StoredEffect(document)))
                 if at != ms:
                     ms = at
                     skip = 0
@@ -194,6 +193,18 @@ class StateRange:
                 skip += 1
             after = page.next_after
             size = min(4 * size, MAX_SCANNED)
+
+
+def _listed_at(effect: StoredEffect) -> datetime:
+    """Return the time by which `EffectStore.page` has sorted an effect."""
+    match effect.state:
+        case State.FAILED:
+            at = effect.updated_at
+        case State.DONE:
+            at = effect.done_at
+        case _:
+            at = effect.not_before
+    return at or _EARLIEST
 
 
 def _parse(after: str) -> _Position:

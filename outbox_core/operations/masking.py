@@ -8,85 +8,89 @@ from typing import Any
 
 from outbox_core.common.redaction import redact_arguments, redact_text, redact_value, without_values
 from outbox_core.effects.steps import DELIVER
+from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored_entries import read_run_times
 from outbox_core.tasks.display import (
     EMBEDDED,
-    EVENT_FIELDS,
     hidden_in_task,
     hides_arguments,
     json_text,
     parameters_of,
     read_error,
     read_message,
-    run_period,
-    waits_forever,
 )
 
 _HIDDEN = "(hidden)"
 _TEXTS = ("last_error", "traceback", "log")
 
 
-def for_display(effect: Mapping[str, Any]) -> Mapping[str, Any]:
+def for_display(document: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a stored effect without secrets, what `argsrepr` hides, or the due time of an endless wait."""
-    shown = _with_period(effect)
+    effect = StoredEffect(document)
+    shown = _with_run_times(document)
     hidden = hides_arguments(effect)
     secrets = hidden_in_task(effect)
-    if "message" in effect:
+    if "message" in document:
         shown["message"] = _message(effect)
-    if effect.get("result"):  # With `result_extended`, a result also contains the arguments.
+    if document.get("result"):  # With `result_extended`, a result also contains the arguments.
         shown["result"] = _HIDDEN if hidden else _result(effect, secrets)
-    for field in effect.keys() & {"steps", "signals"}:
-        if isinstance(effect[field], Mapping):
+    for field in document.keys() & {"steps", "signals"}:
+        if isinstance(document[field], Mapping):
             shown[field] = {
-                position: _entry(entry, secrets, hidden=hidden) for position, entry in effect[field].items()
+                position: _entry(entry, secrets, hidden=hidden) for position, entry in document[field].items()
             }
         else:
             shown[field] = _HIDDEN
-    if isinstance(effect.get("set_aside"), list):
-        shown["set_aside"] = [_entry(entry, secrets, hidden=hidden) for entry in effect["set_aside"]]
-    for field in effect.keys() & {"run", "history"}:
-        shown[field] = redact_value(effect[field])
+    if isinstance(document.get("set_aside"), list):
+        shown["set_aside"] = [_entry(entry, secrets, hidden=hidden) for entry in document["set_aside"]]
+    for field in document.keys() & {"run", "history"}:
+        shown[field] = redact_value(document[field])
     if isinstance(history := shown.get("history"), list):
-        shown["history"] = [_with_period(entry) if isinstance(entry, dict) else entry for entry in history]
+        shown["history"] = [_with_run_times(entry) if isinstance(entry, dict) else entry for entry in history]
     for field in _TEXTS:
         if isinstance(shown.get(field), str):
             shown[field] = redact_text(shown[field], secrets)
-    if waits_forever(effect):
+    if effect.waits_forever:
         shown["not_before"] = None
     return shown
 
 
-def _with_period(stored: Mapping[str, Any]) -> dict[str, Any]:
+def _with_run_times(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return an effect or an entry of its history with `ran` as text, if it is current."""
     shown = {name: value for name, value in stored.items() if name != "ran"}
-    if period := run_period(stored):
-        shown["ran"] = f"{period[1].total_seconds()} s from {period[0].isoformat(timespec='milliseconds')}"
+    if times := read_run_times(stored):
+        shown["ran"] = f"{times.duration.total_seconds()} s from {times.started_at.isoformat(timespec='milliseconds')}"
     return shown
 
 
-def call_for_display(effect: Mapping[str, Any]) -> dict[str, Any]:
+def call_for_display(effect: StoredEffect) -> dict[str, Any]:
     """Return the `args` and `kwargs` of a stored call without secrets, and its other fields as they are."""
-    call = read_message(effect.get("message"))
-    if "message" not in effect and isinstance(about := effect.get("attributes"), dict):
-        call["kwargs"] = {name: about[name] for name in EVENT_FIELDS if about.get(name)} | {
-            "event": effect.get("event_id")
-        }
+    call = read_message(effect.message)
+    if not effect.has_message and effect.event_fields is not None:
+        call["kwargs"] = {**effect.event_fields, "event": effect.event_id}
     args = call.get("args")
-    if isinstance(args, list) and effect.get("bot_id") == DELIVER:
+    if isinstance(args, list) and effect.name == DELIVER:
         # The last argument is a signal's value, and this call does not say whether its recipient hides values.
-        args = [*args[:-1], _HIDDEN]
-    if "origin" in effect and isinstance(args, list) and args and isinstance(args[0], dict) and "seq" in args[0]:
+        args[-1:] = [_HIDDEN]
+    if effect.has_origin and isinstance(args, list) and args and isinstance(args[0], dict) and "seq" in args[0]:
         args[0] = {name: value for name, value in args[0].items() if value}  # Most fields of an event are empty.
-    if args:
-        call["args"] = redact_arguments(args, parameters_of(call)) if isinstance(args, list) else redact_value(args)
-    if call.get("kwargs"):
-        call["kwargs"] = redact_value(call["kwargs"])
-    return call
+    return without_secrets(call)
 
 
-def _message(effect: Mapping[str, Any]) -> str:
+def without_secrets(call: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a result of `read_message` with the secrets in its `args` and `kwargs` hidden."""
+    shown = dict(call)
+    if args := call.get("args"):
+        shown["args"] = redact_arguments(args, parameters_of(call)) if isinstance(args, list) else redact_value(args)
+    if kwargs := call.get("kwargs"):
+        shown["kwargs"] = redact_value(kwargs)
+    return shown
+
+
+def _message(effect: StoredEffect) -> str:
     call = call_for_display(effect)
     if not call:
-        return _HIDDEN if effect["message"] else ""
+        return _HIDDEN if effect.document["message"] else ""
     for field in call.keys() & set(EMBEDDED):
         call[field] = _without_arguments(call[field])
     return json_text(redact_value(call))
@@ -107,12 +111,12 @@ def _without_arguments(value: object) -> object:
     return shown
 
 
-def _result(effect: Mapping[str, Any], secrets: list[str]) -> str:
-    meta = read_message(effect["result"])
+def _result(effect: StoredEffect, secrets: list[str]) -> str:
+    meta = read_message(effect.result)
     if not meta:
         return "(not stored as JSON)"
     if isinstance(meta.get("args"), list):
-        meta["args"] = redact_arguments(meta["args"], parameters_of(read_message(effect.get("message"))))
+        meta["args"] = redact_arguments(meta["args"], parameters_of(read_message(effect.message)))
     return without_values(json_text(redact_value(meta)), secrets)
 
 

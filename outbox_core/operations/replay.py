@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
-from outbox_core.common.ids import TASKS, dead_event_key, join_key, split_key
-from outbox_core.common.payload import stored_text
+from outbox_core.common.ids import TASKS, dead_event_key, join_key
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.chords import stored_members
 from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
-from outbox_core.effects.ending import called_tasks, calls_after_operator, is_continued, revoking
+from outbox_core.effects.ending import calls_after_operator, revoking
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.reruns import Rerun
@@ -21,10 +19,11 @@ from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.dead_letters import DeadLetter, OperatorRequest
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.lifecycle.store import LifecycleStore
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
@@ -117,7 +116,7 @@ class PageSettler:
             is_restart = self._settling is Settling.REPLAY and (self._request.from_start or self._request.from_step)
             before = effects.relatives([letter.event_id for letter in letters], transaction) if is_restart else ()
             settled = settle(transaction, [letter.key for letter in letters], self._request, upto=upto)
-            restarted = [task for task in before if task["_id"] in settled and task["state"] == State.FAILED]
+            restarted = [task for task in before if task.effect_id in settled and task.state == State.FAILED]
             self._cancel_children(restarted, self._request.step_positions, transaction)
             task_ids = [letter.event_id for letter in letters if letter.sub_id == TASKS and letter.letter_id in settled]
             if task_ids:
@@ -126,7 +125,7 @@ class PageSettler:
         return settled
 
     def _cancel_children(
-        self, callers: Sequence[Mapping[str, Any]], positions: Sequence[int], transaction: Transaction
+        self, callers: Sequence[StoredEffect], positions: Sequence[int], transaction: Transaction
     ) -> None:
         """Cancel the tasks of the steps that a restart forgets. Retrying them later would repeat their work."""
         effects = self._store.effects
@@ -134,29 +133,27 @@ class PageSettler:
         for caller in callers:
             seen: set[str] = set()
             running: list[str] = []
-            ids = set(called_tasks(caller, positions))
+            ids = set(_called_tasks(caller, positions))
             while ids:
                 seen |= ids
-                children = [one for one in effects.relatives(sorted(ids), transaction) if one.get("members")]
-                effects.discard(transaction, [one["_id"] for one in children], request)
-                effects.cancel_many(transaction, [one["_id"] for one in children], request)
-                running += [
-                    split_key(one["_id"])[-1] for one in children if one["state"] == State.CLAIMED or is_continued(one)
-                ]
-                ids = {task_id for one in children for task_id in called_tasks(one, ())} - seen
-            if calls := revoking(self._runtime.entropy, caller["tenant_id"], stored_text(caller, "queue"), running):
+                children = [one for one in effects.relatives(sorted(ids), transaction) if one.members]
+                effects.discard(transaction, [one.effect_id for one in children], request)
+                effects.cancel_many(transaction, [one.effect_id for one in children], request)
+                running += [one.task_id for one in children if one.state == State.CLAIMED or one.is_continued]
+                ids = {task_id for one in children for task_id in _called_tasks(one, ())} - seen
+            if calls := revoking(self._runtime.entropy, caller.tenant_id, caller.queue, running):
                 effects.enqueue(calls, transaction)
 
-    def _tell_chords(self, tasks: Sequence[Mapping[str, Any]], transaction: Transaction) -> None:
+    def _tell_chords(self, tasks: Sequence[StoredEffect], transaction: Transaction) -> None:
         """Reopen the chords of replayed tasks, or end those of discarded ones, which may not have told them."""
         entropy = self._runtime.entropy
         if self._settling is Settling.REPLAY:
             rerun = Rerun(self._store, entropy, transaction)
             for task in tasks:
-                if task["state"] in (State.PENDING, State.BLOCKED):  # An earlier, unclear commit may have replayed it.
-                    rerun.reopen(stored_members(task.get("members")), stored_text(task, "queue"))
+                if task.state in (State.PENDING, State.BLOCKED):  # An earlier, unclear commit may have replayed it.
+                    rerun.reopen(task.members, task.queue)
             rerun.finish()
-        elif calls := [call for task in tasks for call in calls_after_operator(entropy, task, DISCARDED)]:
+        elif calls := [call for task in tasks for call in calls_after_operator(entropy, task, task.queue, DISCARDED)]:
             self._store.effects.enqueue(calls, transaction)
 
     def _event(self, letter: DeadLetter) -> SettleReport:
@@ -178,6 +175,14 @@ class PageSettler:
         except DefinitiveError as error:
             return _failed(letter, error)
         return SettleReport(settled=int(settled), taken=int(not settled))
+
+
+def _called_tasks(task: StoredEffect, positions: Sequence[int]) -> list[str]:
+    """Return the ids of a task's replacement and unsuccessful calls: all, or those at these `positions`."""
+    wanted = set(map(str, positions))
+    steps = [step for position, step in task.steps.items() if not wanted or position in wanted]
+    children = [task_id for step in (*steps, *task.set_aside_steps) for task_id in step.children]
+    return [*children, *task.replaced_by]
 
 
 def _failed(letter: DeadLetter, error: Exception) -> SettleReport:
@@ -221,7 +226,8 @@ def _rematch(
     """Make one attempt. `created` accumulates effect ids across attempts, including interrupted ones."""
     found = store.log.read_after(letter.seq - 1, 1) if letter.seq > 0 else []
     entry = found[0] if found else None
-    if store.effects.rows([letter.letter_id]).get(letter.letter_id, {}).get("state") != State.FAILED:
+    dead_event = store.effects.stored([letter.letter_id]).get(letter.letter_id)
+    if dead_event is None or dead_event.state != State.FAILED:
         # Already settled by another operator or by an earlier attempt of this call.
         return Rematched(settled=_settle(store, letter, request, 0))
     if entry is None or isinstance(entry, Tombstone) or _key_of(store, entry) != letter.letter_id:

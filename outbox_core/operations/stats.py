@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.states import LIVE
-from outbox_core.tasks.display import NEVER_DUE
+from outbox_core.effects.stored import NEVER_DUE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

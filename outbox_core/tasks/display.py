@@ -5,19 +5,19 @@ from __future__ import annotations
 import json
 from base64 import b64decode
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.common.redaction import hidden_values, redact, redact_value, without_values
 from outbox_core.effects.chunks import LARGE, without_moved
-from outbox_core.effects.states import State
-from outbox_core.effects.steps import StepKind
+from outbox_core.effects.states import SUSPEND
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
+    from datetime import datetime
+
+    from outbox_core.effects.stored import StoredEffect
 
 ENCODED = "outbox_body"
 """The field of a stored call that holds the content type, encoding and Base64 data from another serializer."""
@@ -28,15 +28,8 @@ EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
 PARAMETERS = "outbox_parameters"
 """The field of a stored call that names the parameters of its positional arguments."""
 
-EVENT_FIELDS = ("type", "action", "subject")
-"""The attributes of an event that are shown as the arguments of its bots."""
-
-NEVER_DUE = timedelta(days=90 * 365)
-"""A wait without a timeout is stored as due in 100 years. A due time further ahead than this is not shown."""
-
 _REPRS = frozenset({"argsrepr", "kwargsrepr"})
 _MAX_LINE_CHARS = 200
-_MAX_RUN_MS = 10**12
 
 
 def read_message(message: object) -> dict[str, Any]:
@@ -86,13 +79,12 @@ def hidden_in(call: Mapping[str, Any]) -> list[str]:
     return hidden_values(args if isinstance(args, list) else [], call.get("kwargs"), parameters_of(call))
 
 
-def hidden_in_task(effect: Mapping[str, Any]) -> list[str]:
+def hidden_in_task(effect: StoredEffect) -> list[str]:
     """Return the values of a stored task's secret arguments and steps."""
-    hidden = hidden_in(read_message(effect.get("message")))
-    steps = effect.get("steps")
-    for step in steps.values() if isinstance(steps, dict) else ():
-        if isinstance(step, dict) and "value" in step:
-            hidden += hidden_in_step(step.get("name"), step["value"])
+    hidden = hidden_in(read_message(effect.message))
+    for step in effect.steps.values():
+        if step.value:
+            hidden += hidden_in_step(step.name, step.value)
     return hidden
 
 
@@ -134,40 +126,14 @@ def similar_names(name: str, names: Collection[str]) -> list[str]:
     return near_functions or get_close_matches(name, names, cutoff=0.8)
 
 
-def hides_arguments(effect: Mapping[str, Any]) -> bool:
+def hides_arguments(effect: StoredEffect) -> bool:
     """Return whether a stored call has `argsrepr` or `kwargsrepr`."""
-    return not read_message(effect.get("message")).keys().isdisjoint(_REPRS)
+    return not read_message(effect.message).keys().isdisjoint(_REPRS)
 
 
-def run_period(stored: Mapping[str, Any]) -> tuple[datetime, timedelta] | None:
-    """Return the start and duration of the function in a task's latest claim, or in an entry of its history."""
-    claimed_at = stored_time(stored, "claimed_at")
-    match stored.get("ran"):
-        case [datetime() as started_at, int(milliseconds)] if claimed_at and started_at >= claimed_at:
-            return started_at, timedelta(milliseconds=min(milliseconds, _MAX_RUN_MS))
-    return None
-
-
-def first_step_time(effect: Mapping[str, Any]) -> datetime | None:
+def first_step_time(effect: StoredEffect) -> datetime | None:
     """Return when the earliest of a task's steps began, or None if it has none."""
-    steps = effect.get("steps")
-    readable = [step for step in steps.values() if isinstance(step, dict)] if isinstance(steps, dict) else []
-    times = [stored_time(step, "began") or stored_time(step, "at") for step in readable]
-    if not times and isinstance(history := effect.get("history"), list):  # A wait that has failed is not kept.
-        times = [stored_time(one, "at") for one in history if isinstance(one, dict) and one.get("edge") == "suspend"]
+    times = [step.began or step.at for step in effect.steps.values()]
+    if not times:  # A wait that has failed is not kept as a step.
+        times = [entry.at for entry in effect.history if entry.edge == SUSPEND.name]
     return min(filter(None, times), default=None)
-
-
-def is_suspended(effect: Mapping[str, Any]) -> bool:
-    """Return whether a stored task's last run ended in a sleep, wait or call, and it has not been claimed since."""
-    return effect.get("state") == State.PENDING and bool(stored_text(effect, "waits_for"))
-
-
-def waits_forever(effect: Mapping[str, Any]) -> bool:
-    """Return whether a stored task's `not_before` only stands for a wait without a timeout."""
-    kind = stored_text(effect, "waits_for").partition(":")[0]
-    due = effect.get("not_before")
-    since = effect.get("updated_at")
-    if kind in {"", StepKind.SLEEP} or not isinstance(due, datetime):
-        return False
-    return due - (since if isinstance(since, datetime) else datetime.now(UTC)) > NEVER_DUE

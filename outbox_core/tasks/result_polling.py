@@ -16,9 +16,9 @@ from outbox_core.common.process import PerProcess
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.store import ResultStore, StoredValue
 
-    Row = Mapping[str, Any]
 
 _ROUND_S = 0.05
 _SPARE_ROUNDS = 4
@@ -41,20 +41,20 @@ class Fetched:
 
     def __init__(self, store: ResultStore) -> None:
         self._store = store
-        self._rows: dict[str, list[Row]] = {}
+        self._rows: dict[str, list[StoredEffect]] = {}
         self._values: dict[str, StoredValue | None] = {}
         self.used = Needs()
 
-    def tasks(self, task_ids: Iterable[str], tenant_id: str | None = None) -> Sequence[Row]:
+    def tasks(self, task_ids: Iterable[str], tenant_id: str | None = None) -> Sequence[StoredEffect]:
         """Return the tasks with these ids, in one tenant or in all."""
         wanted = set(task_ids)
         self.used.task_ids |= wanted
         for part in _parts(wanted.difference(self._rows)):
             found = defaultdict(list)
             for row in self._store.tasks(part):
-                found[row["event_id"]].append(row)
+                found[row.task_id].append(row)
             self._rows |= {task_id: found[task_id] for task_id in part}
-        return [row for task_id in wanted for row in self._rows[task_id] if tenant_id in {None, row["tenant_id"]}]
+        return [row for task_id in wanted for row in self._rows[task_id] if tenant_id in {None, row.tenant_id}]
 
     def values(self, keys: Iterable[str]) -> Mapping[str, StoredValue]:
         """Return the values that exist."""

@@ -37,14 +37,14 @@ from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.sql.merged import read_receipts
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
     from concurrent.futures import Future
 
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.store import ResultStore, StoredValue
     from outbox_core.tasks.current import CurrentAttempt
 
     Meta = dict[str, Any]
-    Row = Mapping[str, Any]
 
 _logger = logging.getLogger("outbox.results")
 _BASE64 = "base64:"
@@ -179,7 +179,7 @@ class OutboxBackend(KeyValueHooks):
         """Also remove the result from its task."""
         task_id = as_id(task_id)
         if row := self._rows([task_id]).get(task_id):
-            self._store.forget(row["tenant_id"], task_id)
+            self._store.forget(row.tenant_id, task_id)
         super().remove_result(task_id)
 
     # Reading
@@ -200,8 +200,8 @@ class OutboxBackend(KeyValueHooks):
         attempt = current_attempt.get()
         if attempt is not None and attempt.stored_result and attempt.is_ending:
             own = rows.get(attempt.run.effect.task_id)
-            if own and own.get("claim_id") == attempt.run.claim_id:  # Its handlers run before its outcome is stored.
-                metas[own["event_id"]] = self._decoded(attempt.stored_result)
+            if own and own.claim_id == attempt.run.claim_id:  # Its handlers run before its outcome is stored.
+                metas[own.task_id] = self._decoded(attempt.stored_result)
         keys = {task_id: self.get_key_for_task(task_id) for task_id in task_ids if task_id not in metas}
         unknown = [task_id for task_id in keys if task_id not in rows]
         values = store.values([*keys.values(), *map(receipt_key, unknown)]) if keys else {}
@@ -212,11 +212,11 @@ class OutboxBackend(KeyValueHooks):
             metas |= {call_id: shared[task.task_id] for call_id, task in merged.items()}
         return {task_id: {**meta, "task_id": task_id} for task_id, meta in metas.items()}
 
-    def _rows(self, task_ids: Sequence[str], fetched: Fetched | None = None) -> dict[str, Row]:
+    def _rows(self, task_ids: Sequence[str], fetched: Fetched | None = None) -> dict[str, StoredEffect]:
         """Return the effect of each id that has one: that of the current tenant, or else the only one."""
-        by_id: dict[str, dict[str, Row]] = defaultdict(dict)
+        by_id: dict[str, dict[str, StoredEffect]] = defaultdict(dict)
         for row in (fetched or self._store).tasks(task_ids, self.tenant):
-            by_id[row["event_id"]][row["tenant_id"]] = row
+            by_id[row.task_id][row.tenant_id] = row
         rows = {}
         for task_id, by_tenant in by_id.items():
             own = by_tenant.get(current_tenant.get())
@@ -227,51 +227,51 @@ class OutboxBackend(KeyValueHooks):
             rows[task_id] = own or next(iter(by_tenant.values()))
         return rows
 
-    def _final(self, row: Row) -> Meta:
+    def _final(self, row: StoredEffect) -> Meta:
         """Return the result of a task that has ended. One that was not stored is derived from its outcome."""
-        if row.get("result") == "":
+        if row.result == "":
             return _meta(states.PENDING)
-        outcome = row.get("outcome") if row["state"] == State.DONE else DISCARDED
-        done = {"date_done": row["updated_at"].isoformat()}
+        outcome = row.outcome if row.state == State.DONE else DISCARDED
+        done = {"date_done": row.updated_at.isoformat() if row.updated_at else None}
         if outcome in _REVOKED:
             return _meta(states.REVOKED, TaskRevokedError(outcome), **done)
-        stored = self._decoded(row.get("result"))
+        stored = self._decoded(row.result)
         if outcome == DELIVERED:
             return stored if stored["status"] in states.READY_STATES else _meta(states.SUCCESS, **done)
         if stored["status"] == states.FAILURE:
             return stored
-        return _meta(states.FAILURE, DefinitiveError(row.get("last_error")), traceback=row.get("traceback"), **done)
+        return _meta(states.FAILURE, DefinitiveError(row.last_error), traceback=row.traceback or None, **done)
 
-    def _current(self, row: Row | None, value: StoredValue | None) -> Meta:
+    def _current(self, row: StoredEffect | None, value: StoredValue | None) -> Meta:
         """Return the state of an ordinary task, of one that has not ended, or of one that left its result to others."""
-        claimed = row is not None and row["state"] == State.CLAIMED
-        if row and value and claimed and value.run == join_key(row["tenant_id"], row["claim_id"]):
+        claimed = row is not None and row.state == State.CLAIMED
+        if row and value and claimed and value.run == join_key(row.tenant_id, row.claim_id):
             return self._decoded(value.text)
         outside = self._decoded(value.text) if value and not value.run else None
         if row is None:
             return outside or _meta(states.PENDING)
-        if row["state"] == State.DONE:
+        if row.state == State.DONE:
             return outside or self._left_by_run(row)
         if outside and outside["status"] not in states.READY_STATES:
             return outside
         if claimed:
-            return _meta(states.STARTED, {"hostname": row.get("claimed_by")})
+            return _meta(states.STARTED, {"hostname": row.claimed_by})
         return self._waiting(row)
 
-    def _waiting(self, row: Row) -> Meta:
-        if row.get("revoked"):
+    def _waiting(self, row: StoredEffect) -> Meta:
+        if row.is_revoked:
             return _meta(states.REVOKED, TaskRevokedError(DropReason.REVOKED.value))
-        stored = self._decoded(row.get("result"))
-        if row.get("waits_for"):
+        stored = self._decoded(row.result)
+        if row.waits_for:
             return _meta(states.STARTED) if stored["status"] in {states.PENDING, states.RETRY} else stored
         return stored if stored["status"] == states.RETRY else _meta(states.PENDING)
 
-    def _left_by_run(self, row: Row) -> Meta:
-        if row["outcome"] == DropReason.REPLACED and self._has_expired(row.get("done_at")):
+    def _left_by_run(self, row: StoredEffect) -> Meta:
+        if row.outcome == DropReason.REPLACED and self._has_expired(row.done_at):
             return _meta(states.PENDING)
-        stored = self._decoded(row.get("result"))
-        if row.get("result") is None or stored["status"] == states.RETRY:
-            return _meta(_WITHOUT_RESULT[row["outcome"]])
+        stored = self._decoded(row.result)
+        if row.result is None or stored["status"] == states.RETRY:
+            return _meta(_WITHOUT_RESULT[row.outcome])
         return stored
 
     def _has_expired(self, stored_at: datetime | None) -> bool:
@@ -375,8 +375,8 @@ class _Wait:
             return {}
 
 
-def _is_final(row: Row) -> bool:
-    return row["state"] == State.FAILED or (row["state"] == State.DONE and row.get("outcome") not in _WITHOUT_RESULT)
+def _is_final(row: StoredEffect) -> bool:
+    return row.state == State.FAILED or (row.state == State.DONE and row.outcome not in _WITHOUT_RESULT)
 
 
 def _meta(status: str, result: object = None, **fields: Any) -> Meta:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, RAISED, DropReason
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from datetime import datetime
+
+    from outbox_core.effects.stored import StoredEffect
 
 
 class TaskState(StrEnum):
@@ -38,9 +39,6 @@ class TaskState(StrEnum):
     """It was cancelled, terminated, revoked or discarded, or it expired."""
 
 
-RESERVED = "reserved"
-"""The key that a reader adds to a claimed task which waits for a free process, or whose lease has expired."""
-
 _DROPPED = {reason.value for reason in DropReason} - {DropReason.IGNORED.value, DropReason.REPLACED.value}
 NEVER_FINISHED = sorted({*CANCELLED_OUTCOMES, *_DROPPED})
 """The outcomes that count as cancelled. They include a launch whose subscription or card has gone."""
@@ -66,18 +64,17 @@ _BY_STORED_STATE = {
 }
 
 
-def task_state(effect: Mapping[str, Any], now: datetime) -> TaskState:
+def task_state(effect: StoredEffect, now: datetime) -> TaskState:
     """Return the state of a stored task."""
-    stored = effect.get("state")
+    stored = effect.state
     if stored == State.DONE:
-        if effect.get("outcome") == RAISED:
+        if effect.outcome == RAISED:
             return TaskState.RAISED
-        return TaskState.CANCELLED if effect.get("outcome") in NEVER_FINISHED else TaskState.SUCCEEDED
+        return TaskState.CANCELLED if effect.outcome in NEVER_FINISHED else TaskState.SUCCEEDED
     if stored != State.PENDING:
-        return TaskState.WAITING if effect.get(RESERVED) else _BY_STORED_STATE.get(str(stored), TaskState.WAITING)
-    if effect.get("waits_for"):
+        return TaskState.WAITING if effect.is_reserved else _BY_STORED_STATE.get(stored, TaskState.WAITING)
+    if effect.waits_for:
         return TaskState.SUSPENDED
-    if effect.get("attempts") or effect.get("retries"):
+    if effect.attempts or effect.retries:
         return TaskState.RETRYING
-    due = effect.get("not_before")
-    return TaskState.SCHEDULED if isinstance(due, datetime) and due > now else TaskState.WAITING
+    return TaskState.SCHEDULED if effect.is_later_than(now) else TaskState.WAITING

@@ -46,7 +46,7 @@ def _exempt_expired(admission: Admission, runtime: Runtime, queue: str, tenant_i
     effects = admission.store.tenant(tenant_id).effects
     limiter = limiters.read(admission.key(tenant_id))
     for size in _PAGES:
-        waiting = effects.rows(row["_id"] for row in limiters.waiting([limiter], queue, size, [tenant_id]))
+        waiting = effects.stored(row["_id"] for row in limiters.waiting([limiter], queue, size, [tenant_id]))
         expired = [effect_id for effect_id, row in waiting.items() if is_stored_call_expired(row, limiter.now)]
         if expired:
             limiters.exempt(queue, tenant_id, expired)

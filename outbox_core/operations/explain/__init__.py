@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from outbox_core.boards.model import Card
     from outbox_core.common.limits import Limits
     from outbox_core.effects.pauses import Pause
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
     from outbox_core.events.subscriptions import Subscription
@@ -106,12 +107,12 @@ def explain(  # noqa: PLR0913 - one keyword per target
     if subscription is not None:
         return _explain_subscription(context, subscription, limit=limit or 100)
     effect_id = str(effect) if task is None else task_key(store.tenant_id, str(task))
-    document = store.effects.rows([effect_id]).get(effect_id)
-    if task is not None and document is None:
+    stored = store.effects.stored([effect_id]).get(effect_id)
+    if task is not None and stored is None:
         raise EffectNotFoundError(
             f"tenant {store.tenant_id} has no task {task!r:.200}; a chain's step is stored when the previous one ends"
         )
-    return explain_stored(context, effect_id, document, data=data)
+    return explain_stored(context, effect_id, stored, data=data)
 
 
 def _explain_card(
@@ -151,7 +152,7 @@ def _card_verdict(card: Card | None, verdicts: Sequence[str]) -> str:
 
 
 def explain_stored(
-    context: ExplainContext, effect_id: str, document: Mapping[str, Any] | None, *, data: bool = False
+    context: ExplainContext, effect_id: str, stored: StoredEffect | None, *, data: bool = False
 ) -> EffectExplanation:
     """Explain an effect, or only its run record if the effect has expired.
 
@@ -159,44 +160,37 @@ def explain_stored(
     """
     store = context.store
     run = store.effects.runs([effect_id]).get(effect_id)
-    if document is None and run is None:
+    if stored is None and run is None:
         raise EffectNotFoundError(
             f"tenant {store.tenant_id} has no effect or run {effect_id[:200]!r};"
             " find the id with `outbox effects list` and quote it in the shell"
         )
-    event = _event(context, effect_id, document, data=data)
+    event = _event(context, effect_id, stored, data=data)
+    sub_id = _subscription_in(effect_id)
     effect = None
     match = None
     card = None
     if event is not None:
-        parts = split_key(effect_id)
-        sub_id = parts[2] if len(parts) == _LAUNCH_PARTS else ""
-        effect = next((item for item in event.rows if item.effect_id == effect_id), None)
-        task = next((item for item in event.rows if item.kind == TASK and item.sub_id == sub_id), None)
-        if effect is not None and task is not None:
-            effect = replace(effect, text=f"{effect.text}; task {split_key(task.effect_id)[-1]}: {task.text}")
+        effect = _summary_in(event, effect_id)
         match = next((item for item in event.rules if item.sub_id == sub_id), None)
-        attributes = event.event.attributes
-        if attributes is not None and attributes.concerns_card:
-            card = _card(store, attributes.subject)
+        card = _card_of(store, event)
         event = replace(event, rules=(), rows=(), left=())
     status = ""
     reasons: tuple[str, ...] = ()
-    if document is not None and document.get("kind") == TASK:
-        outside = obstacles(context, document)
-        effect = describe_effect({**document, "run": run}, context.now, outside)
-        status = task_status(context, document)
-        reasons = (*own_reasons(context, document), *outside)
-    elif effect is None and document is not None:
-        paused = context.paused(str(document.get("sub_id")), str(document.get("bot_id")))
-        waits = filter(None, (context.flow_wait(document), context.tenant_paused(), paused))
-        effect = describe_effect({**document, "run": run}, context.now, waits)
+    if stored is not None and stored.is_task:
+        outside = obstacles(context, stored)
+        effect = describe_effect(stored, context.now, outside, run)
+        status = task_status(context, stored)
+        reasons = (*own_reasons(context, stored), *outside)
+    elif effect is None and stored is not None:
+        paused = context.paused(stored.sub_id, stored.name)
+        waits = filter(None, (context.flow_wait(stored), context.tenant_paused(), paused))
+        effect = describe_effect(stored, context.now, waits, run)
     run_summary = None if run is None else describe_run(run)
     records = store.audit.rows(subject=effect_id, limit=_MAX_AUDIT_RECORDS)
     asked = tuple(map(_operator_action, reversed(records)))
     if effect is not None:
-        restarts = {action.operation: action for action in asked if action.what.startswith(_RESTARTED)}
-        effect = replace(effect, asked=tuple(restarts.get(action.operation, action) for action in effect.asked))
+        effect = _with_restarts(effect, asked)
     return EffectExplanation(
         tenant_id=store.tenant_id,
         effect_id=effect_id,
@@ -207,12 +201,41 @@ def explain_stored(
         event=event,
         card=card,
         asked=asked,
-        steps=describe_steps(document or {}, context.now),
-        signals=describe_signals(document or {}),
-        wait=describe_wait(document or {}),
+        steps=describe_steps(stored, context.now) if stored else (),
+        signals=describe_signals(stored) if stored else (),
+        wait=describe_wait(stored) if stored else None,
         status=status,
         reasons=reasons,
     )
+
+
+def _subscription_in(effect_id: str) -> str:
+    """Return the last part of a launch's id."""
+    parts = split_key(effect_id)
+    return parts[-1] if len(parts) == _LAUNCH_PARTS else ""
+
+
+def _summary_in(event: EventExplanation, effect_id: str) -> EffectSummary | None:
+    """Return one of an event's effects. The text of a launch includes that of the task which it has called."""
+    sub_id = _subscription_in(effect_id)
+    effect = next((item for item in event.rows if item.effect_id == effect_id), None)
+    task = next((item for item in event.rows if item.kind == TASK and item.sub_id == sub_id), None)
+    if effect is None or task is None:
+        return effect
+    return replace(effect, text=f"{effect.text}; task {split_key(task.effect_id)[-1]}: {task.text}")
+
+
+def _card_of(store: TenantStore, event: EventExplanation) -> Card | None:
+    attributes = event.event.attributes
+    if attributes is None or not attributes.concerns_card:
+        return None
+    return _card(store, attributes.subject)
+
+
+def _with_restarts(effect: EffectSummary, audited: Sequence[OperatorAction]) -> EffectSummary:
+    """Say from which step each retry began. Only the audit log records that."""
+    restarts = {action.operation: action for action in audited if action.what.startswith(_RESTARTED)}
+    return replace(effect, asked=tuple(restarts.get(action.operation, action) for action in effect.asked))
 
 
 def _operator_action(record: AuditRecord) -> OperatorAction:
@@ -227,7 +250,7 @@ def _operator_action(record: AuditRecord) -> OperatorAction:
 
 
 def _event(
-    context: ExplainContext, effect_id: str, document: Mapping[str, Any] | None, *, data: bool
+    context: ExplainContext, effect_id: str, stored: StoredEffect | None, *, data: bool
 ) -> EventExplanation | None:
     """Explain an effect's event, found by the id in its key or else by sequence number. None if it is missing."""
     # The event id is the last part of a dead event's key and the second part of any other key.
@@ -235,8 +258,10 @@ def _event(
     event_id = parts[1] if len(parts) > 1 else ""
     if len(parts) > _LAUNCH_PARTS:
         event_id = parts[-1]
-    seq = context.store.log.find([event_id]).get(event_id) if is_event_id(event_id) else (document or {}).get("seq")
-    if not isinstance(seq, int) or not 1 <= seq <= context.head:
+    seq = stored.seq if stored else None
+    if is_event_id(event_id):
+        seq = context.store.log.find([event_id]).get(event_id)
+    if seq is None or not 1 <= seq <= context.head:
         return None
     return explain_number(context, seq, data=data)
 
@@ -340,14 +365,12 @@ def _batch_result(
 def _effect_counts(context: ExplainContext, sub_id: str, matched: Sequence[Event]) -> Mapping[str, int]:
     store = context.store
     keys = [launch_key(store.tenant_id, event.event_id, sub_id) for event in matched]
-    found = dict(store.effects.rows(keys))
-    enqueued = [key for key in keys if key not in found or found[key].get("outcome") == ENQUEUED]
+    found = dict(store.effects.stored(keys))
+    enqueued = [key for key in keys if key not in found or found[key].outcome == ENQUEUED]
     found |= context.tasks_of(store.effects.runs(enqueued))
     counted = Counter(
-        f"{document['state']}:{document.get('outcome')}"
-        if document.get("state") == State.DONE
-        else str(document.get("state"))
-        for document in found.values()
+        f"{stored.state}:{stored.outcome}" if stored.state == State.DONE else str(stored.stored_state)
+        for stored in found.values()
     )
     if len(found) < len(keys):
         counted["gone"] = len(keys) - len(found)

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.ending import replacing_tasks
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.quotas import Quota
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.pauses import Pause
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import Worker
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
@@ -75,29 +75,29 @@ class ExplainContext:
         declared = [one for one in self.store.subscriptions.enabled() if one.declared]
         return {subscription.sub_id: subscription for subscription in (*own, *declared)}
 
-    def tasks_of(self, runs: Mapping[str, Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    def tasks_of(self, runs: Mapping[str, Mapping[str, Any]]) -> dict[str, StoredEffect]:
         """Return the stored tasks that these run records of launches have enqueued, by the launch's id."""
         keys = {
             launch_id: task_key(self.store.tenant_id, stored_text(run["result"], "task_id"))
             for launch_id, run in runs.items()
             if isinstance(run.get("result"), dict) and "task_id" in run["result"]
         }
-        tasks = self.store.effects.rows(set(keys.values()))
+        tasks = self.store.effects.stored(set(keys.values()))
         found = {launch_id: tasks[key] for launch_id, key in keys.items() if key in tasks}
         # A bot may also return the id of a task.
         return {
             key: self._current_task(one)
             for key, one in found.items()
-            if "origin" in one or one.get("bot_id") == runs[key].get("bot_id")
+            if one.has_origin or one.name == runs[key].get("bot_id")
         }
 
-    def _current_task(self, task: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _current_task(self, task: StoredEffect) -> StoredEffect:
         """Return a task or, if a canvas has replaced it, a failed or else an unfinished task of that canvas."""
-        if not replacing_tasks(task):
+        if not task.replaced_by:
             return task
-        rows = self.store.effects.rows([task_key(self.store.tenant_id, one) for one in replacing_tasks(task)])
-        unfinished = [row for row in rows.values() if row.get("state") != State.DONE]
-        return min(unfinished, key=lambda row: row.get("state") != State.FAILED, default=task)
+        rows = self.store.effects.stored([task_key(self.store.tenant_id, one) for one in task.replaced_by])
+        unfinished = [row for row in rows.values() if row.state != State.DONE]
+        return min(unfinished, key=lambda row: row.state != State.FAILED, default=task)
 
     def subscription(self, sub_id: str) -> Subscription | str | None:
         """Return a current subscription, its decoding error, or None if it does not exist."""
@@ -147,16 +147,16 @@ class ExplainContext:
             )
         return self._sets[entry.rules]
 
-    def flow_wait(self, document: Mapping[str, Any]) -> str:
+    def flow_wait(self, effect: StoredEffect) -> str:
         """Describe the ordering key or limit that an effect waits for, or return "" if there is none."""
-        if document.get("state") == State.BLOCKED:
-            holder = self.store.effects.key_holder(str(document.get("ordering_key")))
+        if effect.state == State.BLOCKED:
+            holder = self.store.effects.key_holder(effect.ordering_key)
             if holder is None:
                 return "the key is free, so the next sweep will unblock its first effect"
-            if holder.get("state") == State.FAILED:
-                return f"the dead letter {holder['_id']} holds the key until it is replayed or discarded"
-            return f"{holder['_id']} holds the key and is {holder.get('state')}"
-        bot_id = limited_bot(str(document.get("queue"))) if document.get("state") == State.PENDING else ""
+            if holder.state == State.FAILED:
+                return f"the dead letter {holder.effect_id} holds the key until it is replayed or discarded"
+            return f"{holder.effect_id} holds the key and is {holder.state}"
+        bot_id = limited_bot(effect.queue) if effect.state == State.PENDING else ""
         limit = self.limit_of(bot_id) if bot_id else None
         if limit is None:
             return ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from datetime import datetime
 from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import launch_key, projection_key, split_key
@@ -34,6 +33,7 @@ from outbox_core.operations.listing import effects_of, event_id_of, seqs_by_even
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
     from outbox_core.operations.explain.context import ExplainContext
@@ -77,7 +77,7 @@ def explain_number(context: ExplainContext, seq: int, *, data: bool) -> EventExp
 def explain_entries(context: ExplainContext, entries: Sequence[LogEntry], *, data: bool) -> Sequence[EventExplanation]:
     """Explain log entries, reading their effects and runs in bulk."""
     store = context.store
-    documents = effects_of(store, entries)
+    stored = effects_of(store, entries)
     event_ids = list(seqs_by_event_id(store.tenant_id, entries))
     stored_runs = store.effects.runs_of(event_ids) if event_ids else {}
     runs: dict[str, dict[str, Mapping[str, Any]]] = {}
@@ -86,7 +86,7 @@ def explain_entries(context: ExplainContext, entries: Sequence[LogEntry], *, dat
     tasks = context.tasks_of(stored_runs)
     return [
         _EventExplainer(context, entry.seq, entry, data=data, tasks=tasks).explain(
-            documents.get(entry.seq, ()), runs.get(event_id_of(store.tenant_id, entry), {})
+            stored.get(entry.seq, ()), runs.get(event_id_of(store.tenant_id, entry), {})
         )
         for entry in entries
     ]
@@ -100,17 +100,14 @@ class _EventExplainer:
     seq: int
     entry: LogEntry | None
     data: bool
-    tasks: Mapping[str, Mapping[str, Any]]
+    tasks: Mapping[str, StoredEffect]
 
-    def explain(
-        self, documents: Sequence[Mapping[str, Any]], runs: Mapping[str, Mapping[str, Any]]
-    ) -> EventExplanation:
+    def explain(self, stored: Sequence[StoredEffect], runs: Mapping[str, Mapping[str, Any]]) -> EventExplanation:
         """Return the explanation, given the event's stored effects and runs."""
         context = self.context
         entry = self.entry
         effects = [
-            describe_effect({**document, "run": runs.get(document["_id"])}, context.now, self._waits(document))
-            for document in documents
+            describe_effect(effect, context.now, self._waits(effect), runs.get(effect.effect_id)) for effect in stored
         ]
         effects += [self._describe_task(launch_id) for launch_id in sorted(runs) if launch_id in self.tasks]
         explanation = EventExplanation(
@@ -129,23 +126,42 @@ class _EventExplainer:
         finished = [
             _expired_effect(effect_id, run) for effect_id, run in sorted(runs.items()) if effect_id not in present
         ]
+        explanation = replace(explanation, left=tuple(finished))
         if self.seq > context.cursor.seq:
-            text = self._why_waiting()
-            matches = self._current_verdicts()
-            verdict = _waiting_summary(text, matches, effects, finished)
-            return replace(explanation, verdict=verdict, text=text, rules=matches, left=tuple(finished))
+            return self._as_waiting(explanation)
         if self.seq <= context.cursor.floor:
-            text = f"{'its drain record' if entry else 'the event'} was pruned: it is older than OUTBOX_EVENT_RETENTION"
-            verdict = _drained_summary(None, (), effects, finished, "") if effects or finished else text
-            return replace(explanation, stands=DrainStatus.DRAINED, verdict=verdict, text=text, left=tuple(finished))
+            return self._as_pruned(explanation)
+        return self._as_drained(explanation)
+
+    def _as_waiting(self, explanation: EventExplanation) -> EventExplanation:
+        """Complete the explanation of an event that no drain has passed yet."""
+        text = self._why_waiting()
+        matches = self._current_verdicts()
+        verdict = _waiting_summary(text, matches, explanation.rows, explanation.left)
+        return replace(explanation, verdict=verdict, text=text, rules=matches)
+
+    def _as_pruned(self, explanation: EventExplanation) -> EventExplanation:
+        """Complete the explanation of an event whose journal entry has been pruned."""
+        pruned = "its drain record" if self.entry else "the event"
+        text = f"{pruned} was pruned: it is older than OUTBOX_EVENT_RETENTION"
+        verdict = text
+        if explanation.rows or explanation.left:
+            verdict = _drained_summary(None, (), explanation.rows, explanation.left, "")
+        return replace(explanation, stands=DrainStatus.DRAINED, verdict=verdict, text=text)
+
+    def _as_drained(self, explanation: EventExplanation) -> EventExplanation:
+        """Complete the explanation from what the journal says about the event's drain."""
+        context = self.context
+        effects = explanation.rows
+        known_ids = {effect.effect_id for effect in effects} | {expired.effect_id for expired in explanation.left}
         entries = context.entries_of(self.seq)
         drained = self._drained(entries)
         matches = self._drained_verdicts(entries, drained)
-        absent = [*finished, *self._absent(entries, matches, present | {item.effect_id for item in finished})]
+        absent = [*explanation.left, *self._absent(entries, matches, known_ids)]
         notes = {item.sub_id: item.text for item in absent if item.kind == LAUNCH}
         matches = tuple(replace(match, row=notes.get(match.sub_id, "")) for match in matches)
         explanation = replace(explanation, drained=drained, rules=matches, left=tuple(absent))
-        if entry is None:
+        if self.entry is None:
             text = "the cursor has passed this sequence number, but the log has no entry for it; run `outbox audit`"
             return replace(explanation, verdict=text, text=text)
         verdict = _drained_summary(drained, matches, effects, absent, self._skip_reason(drained))
@@ -334,17 +350,17 @@ class _EventExplainer:
 
     # Effects.
 
-    def _waits(self, document: Mapping[str, Any]) -> list[str]:
+    def _waits(self, effect: StoredEffect) -> list[str]:
         """Return the reasons for an effect's delay that its document does not record."""
         context = self.context
-        if document.get("state") not in (State.PENDING, State.PAUSED, State.BLOCKED):
+        if effect.state not in (State.PENDING, State.PAUSED, State.BLOCKED):
             return []
-        sub_id = str(document.get("sub_id") or "")
+        sub_id = effect.sub_id
         subscription = context.subscription(sub_id)
-        bot_id = subscription.bot_id if isinstance(subscription, Subscription) else str(document.get("bot_id") or "")
+        bot_id = subscription.bot_id if isinstance(subscription, Subscription) else effect.name
         paused = context.paused(sub_id, bot_id)
-        waits = [wait for wait in (context.flow_wait(document), context.tenant_paused(), paused) if wait]
-        if document.get("kind") == LAUNCH and document.get("state") == State.PENDING:
+        waits = [wait for wait in (context.flow_wait(effect), context.tenant_paused(), paused) if wait]
+        if effect.kind == LAUNCH and effect.state == State.PENDING:
             if isinstance(subscription, str):
                 waits.append(
                     f"its subscription is unreadable, so every attempt fails until it is fixed: {subscription}"
@@ -356,16 +372,11 @@ class _EventExplainer:
             elif (
                 subscription is not None
                 and subscription.delay
-                and not document.get("claims")
-                and _is_later(document, context)
+                and not effect.claims
+                and effect.is_later_than(context.now)
             ):
                 waits.append(f"its subscription has a delay of {duration_text(subscription.delay)}")
         return waits
-
-
-def _is_later(document: Mapping[str, Any], context: ExplainContext) -> bool:
-    due = document.get("not_before")
-    return isinstance(due, datetime) and due > context.now
 
 
 def _matched(matches: Iterable[SubscriptionMatch]) -> list[SubscriptionMatch]:

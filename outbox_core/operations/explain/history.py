@@ -9,18 +9,19 @@ from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
+from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.staged import staged_key
-from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import AttemptSummary, EffectSummary, OperatorAction, RunSummary
 from outbox_core.operations.explain.steps import describe_wait
-from outbox_core.tasks.display import run_period, waits_forever
-from outbox_core.tasks.states import RESERVED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from datetime import datetime, timedelta
 
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.effects.stored_entries import HistoryEntry
     from outbox_core.operations.explain.model import WaitSummary
 
 _MAX_CHILDREN = 3
@@ -87,31 +88,30 @@ _ENDS = {
 STAGED_WAIT = "its transaction has committed, and it waits for any worker to relay it"
 
 
-def describe_effect(document: Mapping[str, Any], now: datetime, waits: Iterable[str] = ()) -> EffectSummary:
-    """Describe a stored effect, including its run record if the document has a `run` key.
+def describe_effect(
+    effect: StoredEffect, now: datetime, waits: Iterable[str] = (), run: Mapping[str, Any] | None = None
+) -> EffectSummary:
+    """Describe a stored effect, with the record of its `run` if it has one.
 
     `now` is server time. `waits` lists external reasons why an unsettled effect is waiting.
     """
-    stored = document.get("history")
-    history = [entry for entry in stored if isinstance(entry, Mapping)] if isinstance(stored, list) else []
-    run = document.get("run")
-    has_due_time = document.get("state") in UNFINISHED and not waits_forever(document)
+    has_due_time = effect.is_unfinished and not effect.waits_forever
     return EffectSummary(
-        effect_id=str(document.get("_id")),
-        kind=stored_text(document, "kind"),
-        sub_id=stored_text(document, "sub_id"),
-        bot_id=stored_text(document, "bot_id"),
-        state=stored_text(document, "state"),
-        outcome=stored_text(document, "outcome") if document.get("state") == State.DONE else "",
-        attempts=_count(document, "attempts"),
-        claims=_count(document, "claims"),
-        text=_status_text(document, now, list(waits)),
-        created_at=stored_time(document, "created_at"),
-        due_at=stored_time(document, "not_before") if has_due_time else None,
-        tries=tuple(_attempts(document, history, now)),
-        asked=tuple(_operator_action(entry) for entry in history if _is_operator_action(entry)),
-        run=describe_run(run) if isinstance(run, Mapping) else None,
-        traceback=stored_text(document, "traceback"),
+        effect_id=effect.effect_id,
+        kind=effect.kind,
+        sub_id=effect.sub_id,
+        bot_id=effect.name,
+        state=effect.state,
+        outcome=effect.outcome if effect.state == State.DONE else "",
+        attempts=effect.attempts,
+        claims=effect.claims,
+        text=_status_text(effect, now, list(waits)),
+        created_at=effect.created_at,
+        due_at=effect.not_before if has_due_time else None,
+        tries=tuple(_attempts(effect, now)),
+        asked=tuple(_operator_action(entry) for entry in effect.history if _is_operator_action(entry)),
+        run=None if run is None else describe_run(run),
+        traceback=effect.traceback,
     )
 
 
@@ -155,52 +155,52 @@ def span(duration: timedelta) -> str:
     return f"{round(seconds, 3):.2g} s"
 
 
-def _status_text(  # noqa: PLR0911 - one return per state
-    document: Mapping[str, Any], now: datetime, waits: Sequence[str]
-) -> str:
+def _status_text(effect: StoredEffect, now: datetime, waits: Sequence[str]) -> str:  # noqa: PLR0911 - one per state
     """Return one line with an effect's state and what it is waiting for."""
-    error = stored_text(document, "last_error")
-    due = stored_time(document, "not_before")
-    worker = stored_text(document, "claimed_by")
-    match document.get("state"):
+    match effect.state:
         case State.DONE:
-            outcome = _OUTCOMES.get(
-                stored_text(document, "outcome"), f"done: {stored_text(document, 'outcome') or 'no outcome is stored'}"
-            )
-            if document.get("outcome") == "delivered":
-                outcome = _FINISHED.get(stored_text(document, "kind"), outcome)
-            return f"{outcome}, at {moment(stored_time(document, 'done_at'))}"
+            return f"{_outcome_text(effect)}, at {moment(effect.done_at)}"
         case State.FAILED:
-            what = "a dead event" if document.get("kind") == DEAD_EVENT else "a dead letter"
-            return f"{what} since {moment(stored_time(document, 'updated_at'))}: {error or 'no error is stored'}"
-        case State.CLAIMED if due is not None and due > now:
-            return (
-                f"claimed by {worker} at {moment(stored_time(document, 'claimed_at'))}; lease expires at {moment(due)}"
-            )
+            what = "a dead event" if effect.kind == DEAD_EVENT else "a dead letter"
+            return f"{what} since {moment(effect.updated_at)}: {effect.last_error or 'no error is stored'}"
         case State.CLAIMED:
-            return f"the lease of worker {worker} expired at {moment(due)}; waiting to be reclaimed"
+            return _claimed_text(effect, now)
         case State.PAUSED:
             return "paused" + _because(waits or ["no pause is active, so the next sweep will resume it"])
         case State.BLOCKED:
-            return _blocked_text(document, waits)
+            return _blocked_text(effect, waits)
         case State.PENDING:
-            if due is None:
-                return "it has no due time; the next sweep will dead-letter it"
-            wait = describe_wait(document)
-            if wait and due > now:
-                return wait_text(wait) + _because(waits)
-            why = (
-                f"; suspended in step {wait.name!r}"
-                if wait
-                else _retry_reason(error, stored_text(document, "error_class"))
-            )
-            if due > now:
-                return f"waiting until {moment(due)}{why}" + _because(waits)
-            queue = broker_queue(stored_text(document, "queue"))
-            of_queue = f" of queue {queue}" if queue else ""
-            return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
-        case unknown:
-            return f"unknown state: {unknown!r:.80}"
+            return _pending_text(effect, now, waits)
+        case _:
+            return f"unknown state: {effect.stored_state!r:.80}"
+
+
+def _outcome_text(effect: StoredEffect) -> str:
+    if effect.outcome == DELIVERED and effect.kind in _FINISHED:
+        return _FINISHED[effect.kind]
+    return _OUTCOMES.get(effect.outcome, f"done: {effect.outcome or 'no outcome is stored'}")
+
+
+def _claimed_text(effect: StoredEffect, now: datetime) -> str:
+    lease_end = moment(effect.not_before)
+    if effect.is_later_than(now):
+        return f"claimed by {effect.claimed_by} at {moment(effect.claimed_at)}; lease expires at {lease_end}"
+    return f"the lease of worker {effect.claimed_by} expired at {lease_end}; waiting to be reclaimed"
+
+
+def _pending_text(effect: StoredEffect, now: datetime, waits: Sequence[str]) -> str:
+    due = effect.not_before
+    if due is None:
+        return "it has no due time; the next sweep will dead-letter it"
+    wait = describe_wait(effect)
+    if wait and due > now:
+        return wait_text(wait) + _because(waits)
+    why = f"; suspended in step {wait.name!r}" if wait else _retry_reason(effect.last_error, effect.error_class)
+    if due > now:
+        return f"waiting until {moment(due)}{why}" + _because(waits)
+    queue = broker_queue(effect.queue)
+    of_queue = f" of queue {queue}" if queue else ""
+    return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
 
 
 def wait_text(wait: WaitSummary) -> str:
@@ -227,10 +227,10 @@ def _retry_reason(error: str, error_class: str) -> str:
     return f"; {reasons.get(error_class, 'last error')}: {error}"
 
 
-def _blocked_text(document: Mapping[str, Any], waits: Sequence[str]) -> str:
-    if staged_key(document):
+def _blocked_text(effect: StoredEffect, waits: Sequence[str]) -> str:
+    if staged_key(effect):
         return STAGED_WAIT
-    key = stored_text(document, "ordering_key").partition("|")[2]
+    key = effect.given_ordering_key
     return f"waiting for ordering key {key!r}" + _because(waits)
 
 
@@ -238,101 +238,95 @@ def _because(waits: Sequence[str]) -> str:
     return "".join(f"; {why}" for why in waits)
 
 
-def _attempts(document: Mapping[str, Any], history: Sequence[Mapping[str, Any]], now: datetime) -> list[AttemptSummary]:
+def _attempts(effect: StoredEffect, now: datetime) -> list[AttemptSummary]:
     """Return the claims in the effect's history, followed by the latest claim."""
-    attempts = [_attempt(entry) for entry in history if not _is_operator_action(entry) and entry.get("claim_id")]
-    last = stored_text(document, "claim_id")
+    attempts = [_attempt(entry) for entry in effect.history if not _is_operator_action(entry) and entry.claim_id]
+    last = effect.claim_id
     if last and all(attempt.claim_id != last for attempt in attempts):
-        attempts += _last_attempt(document, last, now)
+        attempts += _last_attempt(effect, last, now)
     return attempts
 
 
-def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> list[AttemptSummary]:
+def _last_attempt(effect: StoredEffect, claim_id: str, now: datetime) -> list[AttemptSummary]:
     """Describe the latest claim, which has no history entry."""
     error = ""
-    error_class = stored_text(document, "error_class")
-    due = stored_time(document, "not_before")
-    ended_at = stored_time(document, "updated_at")
-    match document.get("state"):
-        case State.CLAIMED if document.get(RESERVED) and due is not None and due > now:
+    error_class = effect.error_class
+    due = effect.not_before
+    ended_at = effect.updated_at
+    match effect.state:
+        case State.CLAIMED if effect.is_reserved and due is not None and due > now:
             return []
         case State.CLAIMED:
             ended = "in hand"
             ended_at = None
             text = "holds the lease" if due is not None and due > now else "lease expired without an outcome"
-        case state if stored_text(document, "waits_for"):  # The next claim would have removed it.
+        case state if effect.waits_for:  # The next claim would have removed it.
             ended = "suspend"
             ended_at = ended_at if state == State.PENDING else None
             text = "suspended"
-        case State.DONE if document.get("outcome") in {"discarded", "rematched", "cancelled"}:
+        case State.DONE if effect.outcome in {"discarded", "rematched", "cancelled"}:
             return []
         case State.DONE:
-            ended = _DONE_ENDS.get(stored_text(document, "outcome"), "drop")
-            ended_at = stored_time(document, "done_at")
+            ended = _DONE_ENDS.get(effect.outcome, "drop")
+            ended_at = effect.done_at
             text = _ENDS[ended]
         case State.FAILED:
             ended = "fail"
             text = _ENDS[ended]
-            error = stored_text(document, "last_error")
+            error = effect.last_error
         case _:
             # A release writes no history entry, so infer its cause from the due time and error.
             ended = "given back"
             text = "released without running"
-            if error_class in _DEFERRALS and due != document.get("due_at"):
+            if error_class in _DEFERRALS and due != effect.due_at:
                 text = _DEFERRALS[error_class]
-                error = stored_text(document, "last_error")
+                error = effect.last_error
     return [
         AttemptSummary(
-            worker=stored_text(document, "claimed_by"),
+            worker=effect.claimed_by,
             claim_id=claim_id,
-            claimed_at=stored_time(document, "claimed_at"),
+            claimed_at=effect.claimed_at,
             ended_at=ended_at,
             ended=ended,
             text=text,
             error=error,
             error_class=error_class if error else "",
-            run_time=None if ended == "in hand" else _run_time(document),
+            run_time=None if ended == "in hand" else _run_time(effect),
         )
     ]
 
 
-def _attempt(entry: Mapping[str, Any]) -> AttemptSummary:
-    edge = stored_text(entry, "edge")
+def _attempt(entry: HistoryEntry) -> AttemptSummary:
+    edge = entry.edge
     return AttemptSummary(
-        worker=stored_text(entry, "claimed_by"),
-        claim_id=stored_text(entry, "claim_id"),
-        claimed_at=stored_time(entry, "claimed_at"),
-        ended_at=stored_time(entry, "at"),
+        worker=entry.claimed_by,
+        claim_id=entry.claim_id,
+        claimed_at=entry.claimed_at,
+        ended_at=entry.at,
         ended=edge,
         text=_ENDS.get(edge, edge),
-        error=stored_text(entry, "error"),
-        error_class=stored_text(entry, "error_class"),
+        error=entry.error,
+        error_class=entry.error_class,
         run_time=_run_time(entry),
     )
 
 
-def _run_time(stored: Mapping[str, Any]) -> timedelta | None:
-    period = run_period(stored)
-    return None if period is None else period[1]
+def _run_time(stored: StoredEffect | HistoryEntry) -> timedelta | None:
+    times = stored.run_times
+    return None if times is None else times.duration
 
 
-def _is_operator_action(entry: Mapping[str, Any]) -> bool:
+def _is_operator_action(entry: HistoryEntry) -> bool:
     """Return whether a history entry records an operator's replay, discard or repair."""
-    return entry.get("edge") in _OPERATORS or bool(entry.get("by"))
+    return entry.edge in _OPERATORS or bool(entry.by)
 
 
-def _operator_action(entry: Mapping[str, Any]) -> OperatorAction:
-    edge = stored_text(entry, "edge")
+def _operator_action(entry: HistoryEntry) -> OperatorAction:
+    edge = entry.edge
     return OperatorAction(
         what=_OPERATORS.get(edge, "made again"),
-        at=stored_time(entry, "at"),
-        by=stored_text(entry, "by"),
-        why=stored_text(entry, "why"),
-        operation=stored_text(entry, "operation"),
+        at=entry.at,
+        by=entry.by,
+        why=entry.why,
+        operation=entry.operation,
     )
-
-
-def _count(document: Mapping[str, Any], name: str) -> int:
-    value = document.get(name)
-    # The comparison is also false for NaN.
-    return int(value) if isinstance(value, int | float) and abs(value) < 2**53 else 0

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from datetime import timedelta
+from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
-from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.limits import TENANT_LIMIT
-from outbox_core.effects.model import subscription_of
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import capacity_of
 from outbox_core.effects.staged import staged_key
@@ -21,9 +19,10 @@ from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import task_state
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from outbox_core.effects.limits import Limiter
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import Worker
     from outbox_core.operations.explain.context import AppliedLimit, ExplainContext
 
@@ -41,9 +40,9 @@ class Fault(str):
     __slots__ = ()
 
 
-def obstacles(context: ExplainContext, effect: Mapping[str, Any]) -> list[str]:
+def obstacles(context: ExplainContext, effect: StoredEffect) -> list[str]:
     """Return what keeps a task from starting now, or will when it is due."""
-    state = effect.get("state")
+    state = effect.state
     if state not in (State.PENDING, State.PAUSED, State.BLOCKED):
         return []
     found = list(_pauses(context, effect))
@@ -51,8 +50,8 @@ def obstacles(context: ExplainContext, effect: Mapping[str, Any]) -> list[str]:
         found.append(STAGED_WAIT)
     elif state == State.BLOCKED:
         found.append(_ordering(context, effect))
-    due = effect.get("not_before")
-    is_due = state == State.PENDING and isinstance(due, datetime) and due <= context.now
+    due = effect.not_before
+    is_due = state == State.PENDING and due is not None and due <= context.now
     if is_due and not found:
         found += _limits(context, effect)
     if (is_due or context.workers) and (missing := _missing_worker(context, effect)):
@@ -62,35 +61,34 @@ def obstacles(context: ExplainContext, effect: Mapping[str, Any]) -> list[str]:
     return found
 
 
-def _pauses(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[str]:
-    pauses = context.task_pauses(stored_text(effect, "bot_id"), stored_text(effect, "queue"), subscription_of(effect))
-    pauses = [pause for pause in pauses if pause.scope.kind is PauseKind.TENANT or not effect.get("revoked")]
+def _pauses(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
+    pauses = context.task_pauses(effect.name, effect.queue, effect.origin_sub_id or effect.sub_id)
+    pauses = [pause for pause in pauses if pause.scope.kind is PauseKind.TENANT or not effect.is_revoked]
     for pause in pauses:
         text = f"{pause.scope.as_tasks} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
         if pause.until:
             yield f"{text}; that ends at {moment(pause.until)}, or with `{resume_command(pause.scope)}`"
         else:
             yield Fault(f"{text}; lift the pause with `{resume_command(pause.scope)}`")
-    if effect.get("state") == State.PAUSED and not pauses:
+    if effect.state == State.PAUSED and not pauses:
         yield "no pause holds it any more, so a worker will resume it"
 
 
-def _ordering(context: ExplainContext, effect: Mapping[str, Any]) -> str:
-    stored = stored_text(effect, "ordering_key")
-    key = f"its ordering key {stored.partition('|')[2]!r}"
-    holder = context.store.effects.key_holder(stored)
+def _ordering(context: ExplainContext, effect: StoredEffect) -> str:
+    key = f"its ordering key {effect.given_ordering_key!r}"
+    holder = context.store.effects.key_holder(effect.ordering_key)
     if holder is None:
         return f"{key} is free, and a worker will pass it to the first task that waits for it"
-    holder = context.store.effects.rows([holder["_id"]]).get(holder["_id"], holder)
-    task_id = split_key(str(holder["_id"]))[-1]
-    if holder.get("state") == State.FAILED:
+    holder = context.store.effects.stored([holder.effect_id]).get(holder.effect_id, holder)
+    task_id = split_key(holder.effect_id)[-1]
+    if holder.state == State.FAILED:
         return Fault(f"{key} is held by the failed task {task_id}; retry or cancel that task")
     return f"{key} is held by task {task_id}, which is {task_state(holder, context.now)} and must finish first"
 
 
-def _limits(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[str]:
+def _limits(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     effects = context.store.effects
-    name = limited_bot(stored_text(effect, "queue"))
+    name = limited_bot(effect.queue)
     limit = context.limit_of(name) if name else None
     if limit is not None and (use := _use(context, limit)):
         yield _limit_text(context, effect, limit, use)
@@ -99,7 +97,7 @@ def _limits(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[str]
         yield f"all slots of its tenant are in use by {holders}; wait, or raise OUTBOX_TENANT_SLOTS"
 
 
-def _limit_text(context: ExplainContext, effect: Mapping[str, Any], limit: AppliedLimit, use: str) -> str:
+def _limit_text(context: ExplainContext, effect: StoredEffect, limit: AppliedLimit, use: str) -> str:
     limiter = limit.limiter
     count = _count_ahead(context, effect)
     wait_s = limiter.wait_s
@@ -139,11 +137,11 @@ def _holders_if_full(context: ExplainContext, limiter: Limiter) -> str:
     return " and ".join(filter(None, [_listed(names), *others]))
 
 
-def _missing_worker(context: ExplainContext, effect: Mapping[str, Any]) -> str:
+def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:
     """Describe the lack of a live worker that consumes the task's queue and knows its name."""
     if context.workers is None:
         return ""
-    queue = broker_queue(stored_text(effect, "queue"))
+    queue = broker_queue(effect.queue)
     live = [worker for worker in context.workers if worker.alive]
     start = f"start one with `celery worker{f' -Q {queue}' if queue else ''}`"
     if not context.workers:
@@ -158,14 +156,14 @@ def _missing_worker(context: ExplainContext, effect: Mapping[str, Any]) -> str:
         others = f"they consume {consumed}" if consumed else "each is shutting down or has no queue"
         which = f"its queue {queue}" if queue else f"the default queue, {live[0].default_queue}"
         return f"no live worker consumes {which}; {others}; {start}"
-    if effect.get("revoked") or _able(consumers, effect):
+    if effect.is_revoked or _able(consumers, effect):
         return ""
-    return _unknown_name(stored_text(effect, "bot_id"), live)
+    return _unknown_name(effect.name, live)
 
 
-def _able(workers: Iterable[Worker], effect: Mapping[str, Any]) -> list[Worker]:
-    name = stored_text(effect, "bot_id")
-    queue = broker_queue(stored_text(effect, "queue"))
+def _able(workers: Iterable[Worker], effect: StoredEffect) -> list[Worker]:
+    name = effect.name
+    queue = broker_queue(effect.queue)
     consumers = [worker for worker in workers if worker.alive and worker.consumes(queue)]
     return [worker for worker in consumers if name in worker.tasks or name.startswith(_BUILT_IN)]
 
@@ -179,11 +177,11 @@ def _unknown_name(name: str, live: Sequence[Worker]) -> str:
     return f"no live worker has a durable task named {name}{suggestion}; {remedy}"
 
 
-def _turn(context: ExplainContext, effect: Mapping[str, Any]) -> str:
+def _turn(context: ExplainContext, effect: StoredEffect) -> str:
     """Describe the wait of a due task that nothing else holds back."""
     ahead = _ahead_text(_count_ahead(context, effect))
     if context.workers is None:
-        queue = broker_queue(stored_text(effect, "queue"))
+        queue = broker_queue(effect.queue)
         denied = "; to see the workers, run `outbox schema --roles`" if context.deployment else ""
         return f"waiting for a worker{f' of queue {queue}' if queue else ''}; {ahead}{denied}"
     able = _able(context.workers, effect)
@@ -195,10 +193,10 @@ def _turn(context: ExplainContext, effect: Mapping[str, Any]) -> str:
     return f"a worker should take it shortly; {ahead}"
 
 
-def _count_ahead(context: ExplainContext, effect: Mapping[str, Any]) -> int:
+def _count_ahead(context: ExplainContext, effect: StoredEffect) -> int:
     """Count within the tenant, because tenants take turns."""
-    line = context.store.effects.next_in_queue(stored_text(effect, "queue"), _MAX_AHEAD)
-    return line.index(effect["_id"]) if effect["_id"] in line else len(line)
+    line = context.store.effects.next_in_queue(effect.queue, _MAX_AHEAD)
+    return line.index(effect.effect_id) if effect.effect_id in line else len(line)
 
 
 def _ahead_text(count: int) -> str:

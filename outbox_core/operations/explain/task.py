@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from outbox_core.common.payload import stored_count, stored_text
-from outbox_core.effects.ending import is_continued
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
-from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.history import moment, span, wait_text
 from outbox_core.operations.explain.steps import describe_signals, describe_wait
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks.display import one_line, read_message
-from outbox_core.tasks.states import RESERVED, TaskState
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.operations.explain.context import ExplainContext
     from outbox_core.operations.tasks.model import StoredTask
 
@@ -33,17 +32,17 @@ _ENDINGS: Mapping[str, str] = {
 _KILLING_POOLS = ("prefork", "gevent", "eventlet")
 
 
-def task_status(context: ExplainContext, effect: Mapping[str, Any]) -> str:
+def task_status(context: ExplainContext, effect: StoredEffect) -> str:
     """Return one sentence about a task's state."""
     task = stored_task(effect, context.now)
-    merged = stored_count(effect, "merged_calls")
+    merged = effect.merged_calls
     calls = f"; {merged} later {'call was' if merged == 1 else 'calls were'} merged into it" if merged else ""
     return _state_text(context, effect, task) + calls
 
 
-def _state_text(context: ExplainContext, effect: Mapping[str, Any], task: StoredTask) -> str:
+def _state_text(context: ExplainContext, effect: StoredEffect, task: StoredTask) -> str:
     now = context.now
-    if effect.get("state") not in UNFINISHED:
+    if not effect.is_unfinished:
         return _ending_text(effect, task, now)
     if task.state is TaskState.RUNNING:
         worker = context.worker(task.worker)
@@ -57,58 +56,56 @@ def _state_text(context: ExplainContext, effect: Mapping[str, Any], task: Stored
         return f"waiting for retry {task.retries}{when}" + (f", after {task.error}" if task.error else "")
     if wait := describe_wait(effect):
         return f"suspended in step {wait.name!r}"
-    since = task.created_at if effect.get("state") == State.BLOCKED else due
+    since = task.created_at if effect.state == State.BLOCKED else due
     waited = task.state is TaskState.WAITING and since and since <= now
     return f"waiting for {span(now - since)}" if waited and since else task.state.value
 
 
-def _ending_text(effect: Mapping[str, Any], task: StoredTask, now: datetime) -> str:
+def _ending_text(effect: StoredEffect, task: StoredTask, now: datetime) -> str:
     ago = f" {span(now - task.finished_at)} ago" if task.finished_at else ""
     if task.state in {TaskState.FAILED, TaskState.RAISED}:
         ending = "failed" if task.state is TaskState.FAILED else "raised an expected exception"
         return f"{ending}{ago}: {task.error or 'no error is stored'}"
-    outcome = stored_text(effect, "outcome")
-    if outcome == DropReason.REVOKED and effect.get("terminated_claim"):
+    outcome = effect.outcome
+    if outcome == DropReason.REVOKED and effect.terminated_claim:
         return f"terminated{ago}"
-    if is_continued(effect):
+    if effect.is_continued:
         return "replaced by a canvas that has not reached its last task"
     if outcome in _ENDINGS:
         return _ENDINGS[outcome] + ago
-    if effect.get("state") != State.DONE:
-        return f"in an unknown state: {effect.get('state')!r:.80}"
+    if effect.state != State.DONE:
+        return f"in an unknown state: {effect.stored_state!r:.80}"
     return f"succeeded{ago}" + ("" if task.run_time is None else f", in {span(task.run_time)}")
 
 
-def own_reasons(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[str]:
+def own_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     """Yield the reasons for a delay that are stored with the task: its revocation, its due time or its step."""
-    due = effect.get("not_before")
-    is_later = isinstance(due, datetime) and due > context.now
-    if effect.get(RESERVED) and is_later:
+    due = effect.not_before
+    is_later = effect.is_later_than(context.now)
+    if effect.is_reserved and is_later:
         yield "a worker has reserved it, and starts it when a process is free or else gives it back"
-    elif effect.get("state") == State.CLAIMED:
+    elif effect.state == State.CLAIMED:
         yield from _running_reasons(context, effect, has_lease=is_later)
-    elif effect.get("state") not in UNFINISHED:
+    elif not effect.is_unfinished:
         return
-    elif effect.get("revoked"):
+    elif effect.is_revoked:
         yield "it was revoked and will not run; the next worker that takes it discards it"
-    elif is_later:
-        yield _step_reason(effect) or _time_reason(
-            effect, f"{moment(due)}, in {span(effect['not_before'] - context.now)}"
-        )
+    elif due and is_later:
+        yield _step_reason(effect) or _time_reason(effect, f"{moment(due)}, in {span(due - context.now)}")
 
 
-def _running_reasons(context: ExplainContext, effect: Mapping[str, Any], *, has_lease: bool) -> Iterator[str]:
-    worker = context.worker(stored_text(effect, "claimed_by"))
-    then = "discards it" if effect.get("revoked") else "runs it again"
+def _running_reasons(context: ExplainContext, effect: StoredEffect, *, has_lease: bool) -> Iterator[str]:
+    worker = context.worker(effect.claimed_by)
+    then = "discards it" if effect.is_revoked else "runs it again"
     if not has_lease:
         yield f"its worker stopped renewing its lease; the next live worker of its queue {then}"
     elif worker is not None and not worker.alive:
         yield f"its worker was last seen {span(context.now - worker.seen_at)} ago; when its lease ends, another {then}"
-    elif not effect.get("revoked"):
+    elif not effect.is_revoked:
         return
-    elif effect.get("terminated_claim") != effect.get("claim_id"):
+    elif effect.terminated_claim != effect.claim_id:
         yield "it was revoked, so it will not be retried; terminate it to stop this run"
-    elif stored_count(effect, "batch_size") > 1:
+    elif effect.batch_size > 1:
         yield "it runs in a batch with other calls, so this run finishes; it will not be retried"
     elif worker is not None and worker.pool not in _KILLING_POOLS:
         yield (
@@ -119,7 +116,7 @@ def _running_reasons(context: ExplainContext, effect: Mapping[str, Any], *, has_
         yield "it is being terminated; if its worker cannot do that, this run finishes and is not retried"
 
 
-def _step_reason(effect: Mapping[str, Any]) -> str:
+def _step_reason(effect: StoredEffect) -> str:
     wait = describe_wait(effect)
     if wait is None:
         return ""
@@ -130,28 +127,26 @@ def _step_reason(effect: Mapping[str, Any]) -> str:
     return f"it is {wait_text(wait)}{remedies.get(wait.kind, '')}"
 
 
-def _other_signals(effect: Mapping[str, Any]) -> str:
+def _other_signals(effect: StoredEffect) -> str:
     names = list(dict.fromkeys(repr(signal.name) for signal in describe_signals(effect)))
     return f"; it has received {', '.join(names[:3])} instead, which may be misspelt or sent early" if names else ""
 
 
-def _time_reason(effect: Mapping[str, Any], when: str) -> str:
+def _time_reason(effect: StoredEffect, when: str) -> str:
     remedy = "run it now to skip the wait"
-    if effect.get("error_class") == "Unknown":
-        return (
-            f"a worker could not run it ({one_line(stored_text(effect, 'last_error'))}); it is offered again at {when}"
-        )
-    if effect.get("attempts") or effect.get("retries") or effect.get("waiting_since"):
+    if effect.error_class == "Unknown":
+        return f"a worker could not run it ({one_line(effect.last_error)}); it is offered again at {when}"
+    if effect.attempts or effect.retries or effect.waiting_since:
         return f"its retry delay ends at {when}; {remedy}"
-    if effect.get("unique_key") and not _is_at_eta(effect):
+    if effect.unique_key and not _is_at_eta(effect):
         return f"it is debounced until {when}, and a further call can postpone it; {remedy}"
     return f"its ETA is {when}; {remedy}"
 
 
-def _is_at_eta(effect: Mapping[str, Any]) -> bool:
+def _is_at_eta(effect: StoredEffect) -> bool:
     """Return whether the due time is the caller's, whose clock may differ a little from the server's."""
     try:
-        eta = datetime.fromisoformat(read_message(effect.get("message"))["eta"])
-        return bool((effect["not_before"] - eta).total_seconds() < 1)
+        eta = datetime.fromisoformat(read_message(effect.message)["eta"])
+        return effect.not_before is not None and (effect.not_before - eta).total_seconds() < 1
     except (KeyError, TypeError, ValueError):
         return False

@@ -12,7 +12,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
-from outbox_core.operations.tasks.model import arguments_text
+from outbox_core.operations.tasks.model import message_arguments_text
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.saving import readable
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.store import Store
     from outbox_core.tasks.periodic.stored import Record
 
@@ -129,7 +130,7 @@ def describe(store: Store, documents: Sequence[Document]) -> list[TaskSchedule]:
     return [_describe(document, tasks, now) for document in documents]
 
 
-def _describe(document: Document, tasks: Mapping[str, Document], now: datetime) -> TaskSchedule:
+def _describe(document: Document, tasks: Mapping[str, StoredEffect], now: datetime) -> TaskSchedule:
     identity: dict[str, Any] = {
         "schedule_id": str(document["_id"]),
         "name": one_line(stored_text(document, "name")),
@@ -147,14 +148,14 @@ def _describe(document: Document, tasks: Mapping[str, Document], now: datetime) 
         return TaskSchedule(**identity, state="broken", note=one_line(f"{reason}; set it again, or remove it"))
     rows = [(one, tasks.get(task_key(definition.tenant, one.task_id))) for one in reversed(schedule.recent)]
     occurrences = [_occurrence(record, task, now) for record, task in rows]
-    blocked = len(list(takewhile(lambda row: row[1] and row[1].get("state") == State.BLOCKED, rows)))
+    blocked = len(list(takewhile(lambda row: row[1] and row[1].state == State.BLOCKED, rows)))
     state, note = _state(schedule, stored_text(document, "error"), now) or _results_state(occurrences, blocked)
     return TaskSchedule(
         **identity,
         state=state,
         note=one_line(redact_text(note)),
         task=call.bot_id,
-        arguments=one_line(arguments_text({"message": call.message})),
+        arguments=one_line(message_arguments_text(call.message)),
         when=when,
         catch_up=definition.catch_up,
         next_times=next_times,
@@ -172,10 +173,11 @@ def _next_times(schedule: StoredSchedule, now: datetime) -> list[datetime]:
     return [schedule.next_at, *islice(schedule.definition.timing.times(schedule.next_at), _NEXT_TIMES - 1)]
 
 
-def _occurrence(record: Record, task: Document | None, now: datetime) -> Occurrence:
-    state = task_state(task, now) if task else ""
-    has_error = task is not None and state in {TaskState.FAILED, TaskState.RETRYING}
-    error_class = one_line(stored_text(task or {}, "error_class")) if has_error else ""
+def _occurrence(record: Record, task: StoredEffect | None, now: datetime) -> Occurrence:
+    if task is None:
+        return Occurrence(**record._asdict(), state="", error_class="")
+    state = task_state(task, now)
+    error_class = one_line(task.error_class) if state in {TaskState.FAILED, TaskState.RETRYING} else ""
     return Occurrence(**record._asdict(), state=str(state), error_class=error_class)
 
 

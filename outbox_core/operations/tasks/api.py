@@ -53,24 +53,21 @@ class TaskOperatorMethods(OperatorMethods):
         from outbox_core.operations.tasks.lookup import find_task
         from outbox_core.operations.tasks.query import TaskQuery
         from outbox_core.operations.tasks.searching import ArgumentSearch
-        from outbox_core.tasks.scan import KINDS, TaskScan
+        from outbox_core.tasks.scan import TaskScan
 
         lines = {"name": name, "error": error, "error_at": error_at}
         lines |= {"subscription": as_id(subscription), "event": as_id(event)}
         if task_ids and any(term is not None for term in (queue, since, until, search, *lines.values())):
             raise InvalidInputError("give either task ids or a filter, not both")
-        kinds = str(kind or ("all" if task_ids or subscription or event else "task")).split(",")
-        if not KINDS.keys() >= set(kinds):
-            raise InvalidInputError(f"kind: {kind!r:.40} must be one of {', '.join(map(repr, KINDS))}")
+        default_kind = "all" if task_ids or subscription or event else "task"
+        kinds = _stored_kinds(kind or default_kind)
         for term, text in {**lines, "queue": queue or None}.items():
             require_line(term, text)
         times = dead_filter(since=since, until=until)
         tenant_id = self._tenant_id(tenant)
         words = None if search is None else ArgumentSearch(search)
-        ids = [find_task(self.store, as_id(task_id), tenant_id)["_id"] for task_id in task_ids]
-        queues: tuple[str, ...] = () if queue is None else (queue,)
-        if queue and queue == self.default_queue():
-            queues = ("", queue)
+        ids = [find_task(self.store, as_id(task_id), tenant_id).effect_id for task_id in task_ids]
+        queues = self._stored_queues(queue)
         scan = TaskScan(
             now=self.store.maintenance.now(),
             states=_states(state, with_error=error is not None or error_at is not None),
@@ -83,11 +80,19 @@ class TaskOperatorMethods(OperatorMethods):
             patterns=words.patterns if words else (),
             error=error,
             error_at=error_at,
-            kinds=tuple(stored for one in kinds for stored in KINDS[one]),
+            kinds=kinds,
             subscription=as_id(subscription),
             among=None if event is None else tuple(self._work_of(as_id(event), tenant_id)),
         )
         return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)))
+
+    def _stored_queues(self, queue: str | None) -> tuple[str, ...]:
+        """Return the names under which a queue's tasks are stored. Those of the default queue usually have none."""
+        if queue is None:
+            return ()
+        if queue and queue == self.default_queue():
+            return ("", queue)
+        return (queue,)
 
     def _work_of(self, event_id: str, tenant_id: str | None) -> Iterator[str]:
         """Yield the effect ids of an event's work, including a task into which its call was merged."""
@@ -179,3 +184,13 @@ def _states(state: str | None, *, with_error: bool) -> tuple[TaskState, ...]:
         condition = " to select by error" if with_error else ""
         raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(allowed)}{condition}")
     return tuple(map(TaskState, dict.fromkeys(names)))
+
+
+def _stored_kinds(kind: str) -> tuple[str, ...]:
+    """Return the stored kinds that a filter names, separated by commas. Raises InvalidInputError."""
+    from outbox_core.tasks.scan import KINDS
+
+    names = str(kind).split(",")
+    if not set(names) <= KINDS.keys():
+        raise InvalidInputError(f"kind: {kind!r:.40} must be one of {', '.join(map(repr, KINDS))}")
+    return tuple(stored for name in names for stored in KINDS[name])

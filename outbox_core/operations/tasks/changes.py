@@ -5,21 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from enum import StrEnum
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import SettleReport, Settling, letter_of_effect
 from outbox_core.effects.ending import (
     calls_after_operator,
-    dependent_tasks,
-    is_continued,
-    replacing_tasks,
     revoking,
     storing_revoked,
 )
 from outbox_core.effects.flow import broker_queue, large_queue
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import CANCELLED
 from outbox_core.effects.states import State
 from outbox_core.effects.unread import report_unread_signals
@@ -33,16 +29,15 @@ from outbox_core.tasks.running.stopping import revoke_tasks
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewTask
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import Worker
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
-
-    Row = Mapping[str, Any]
 
 
 class TaskAction(StrEnum):
@@ -80,16 +75,16 @@ def states_for(action: TaskAction, *, discard: bool) -> tuple[TaskState, ...]:
     return (*_STATES[action], TaskState.FAILED) if discard and action is TaskAction.CANCEL else _STATES[action]
 
 
-def count_with_step(rows: Sequence[Row], label: str) -> SettleReport:
+def count_with_step(rows: Sequence[StoredEffect], label: str) -> SettleReport:
     """Count the tasks that have finished a step as `settled`, and say of the others which steps they have."""
     report = SettleReport()
     for row in rows:
         if positions_from(row, label):
             report += SettleReport(settled=1)
             continue
-        finished = ", ".join(repr(step.label) for step in describe_steps(row, row.get("updated_at"))[-_LISTED_STEPS:])
+        finished = ", ".join(repr(step.label) for step in describe_steps(row, row.updated_at)[-_LISTED_STEPS:])
         others = f"it has finished {finished}, and a plain retry continues after them" if finished else "it has none"
-        report += SettleReport(failed=1, failures={str(row["_id"]): f"it has no finished step {label!r}; {others}"})
+        report += SettleReport(failed=1, failures={row.effect_id: f"it has no finished step {label!r}; {others}"})
     return report
 
 
@@ -112,56 +107,56 @@ class TaskChanger:
         self._request = request
         self._terminated: set[str] = set()
 
-    def change(self, rows: Sequence[Row]) -> SettleReport:
+    def change(self, rows: Sequence[StoredEffect]) -> SettleReport:
         """Change the tasks that are still in a state that allows it."""
         report = SettleReport()
         # A scan finds a terminated task again until its worker has stopped it.
-        for tenant_id, of_tenant in by_tenant(row for row in rows if row["_id"] not in self._terminated).items():
+        for tenant_id, of_tenant in by_tenant(row for row in rows if row.effect_id not in self._terminated).items():
             tenant = self._store.tenant(tenant_id)
-            report += self._settle(tenant, [row for row in of_tenant if row["state"] == State.FAILED])
-            report += self.change_unfinished(tenant, [row for row in of_tenant if row["state"] != State.FAILED])
+            report += self._settle(tenant, [row for row in of_tenant if row.state == State.FAILED])
+            report += self.change_unfinished(tenant, [row for row in of_tenant if row.state != State.FAILED])
         return report
 
-    def _settle(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
+    def _settle(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
         if self._request.from_step:
             return sum((self._retry_from_step(tenant, row) for row in rows), SettleReport())
         return self._settle_with(tenant, rows, self._request)
 
-    def _retry_from_step(self, tenant: TenantStore, row: Row) -> SettleReport:
+    def _retry_from_step(self, tenant: TenantStore, row: StoredEffect) -> SettleReport:
         positions = positions_from(row, self._request.from_step)
         if not positions:
             return count_with_step([row], self._request.from_step)
         return self._settle_with(tenant, [row], replace(self._request, step_positions=positions))
 
-    def _settle_with(self, tenant: TenantStore, rows: Sequence[Row], request: OperatorRequest) -> SettleReport:
+    def _settle_with(self, tenant: TenantStore, rows: Sequence[StoredEffect], request: OperatorRequest) -> SettleReport:
         settling = Settling.REPLAY if self._action is TaskAction.RETRY else Settling.DISCARD
         settler = PageSettler(tenant, self._runtime, settling, request)
         return settler.settle([letter_of_effect(tenant.tenant_id, row) for row in rows])
 
-    def change_unfinished(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
+    def change_unfinished(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
         """Run, cancel or terminate effects of one tenant."""
         if not rows:
             return SettleReport()
         count = self._run_now(tenant, rows) if self._action is TaskAction.RUN else self._cancel(tenant, rows)
         return SettleReport(settled=count, taken=len(rows) - count)
 
-    def _run_now(self, tenant: TenantStore, rows: Sequence[Row]) -> int:
-        ids = [row["_id"] for row in rows]
+    def _run_now(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
+        ids = [row.effect_id for row in rows]
 
         def write(opened: OutboxTransaction) -> frozenset[str]:
             return tenant.effects.run_many_now(opened.transaction, ids, self._request)
 
         changed = retry_transaction(tenant, self._runtime, write)
-        for queue in {stored_text(row, "queue") for row in rows if row["_id"] in changed}:
+        for queue in {row.queue for row in rows if row.effect_id in changed}:
             hint_queue(self._runtime.hints, tenant.tenant_id, queue)
         return len(changed)
 
-    def _cancel(self, tenant: TenantStore, rows: Sequence[Row]) -> int:
+    def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
         """Cancel the effects and, when terminating, stop those that are running."""
         effects = tenant.effects
-        effect_ids = [row["_id"] for row in rows]
-        task_ids = [stored_text(row, "event_id") for row in rows if row.get("kind") == TASK]
-        replaced = [row["_id"] for row in rows if is_continued(row)]
+        effect_ids = [row.effect_id for row in rows]
+        task_ids = [row.task_id for row in rows if row.is_task]
+        replaced = [row.effect_id for row in rows if row.is_continued]
         queue = self._consumed_queue(rows[0])
         entropy = self._runtime.entropy
 
@@ -175,14 +170,14 @@ class TaskChanger:
             stopped = _Stopped(cancelled, terminated, [], [])
             # Read again, because a task may have made a call since it was listed.
             for task in effects.relatives(task_ids, transaction) if task_ids else ():
-                if task["_id"] in cancelled:
+                if task.effect_id in cancelled:
                     stopped.calls.extend(self._calls_after(task))
-                elif task["_id"] in terminated:
-                    stopped.calls.extend(revoking(entropy, tenant.tenant_id, queue, dependent_tasks(task)))
+                elif task.effect_id in terminated:
+                    stopped.calls.extend(revoking(entropy, tenant.tenant_id, queue, task.dependent_tasks))
                 else:
                     continue
-                stopped.dependents.extend(dependent_tasks(task))
-            if results := [_result_of(row) for row in rows if row["_id"] in cancelled and _has_result(row)]:
+                stopped.dependents.extend(task.dependent_tasks)
+            if results := [_result_of(row) for row in rows if row.effect_id in cancelled and _has_result(row)]:
                 stopped.calls.append(storing_revoked(entropy, tenant.tenant_id, queue, results))
             if stopped.calls:
                 effects.enqueue(stopped.calls, transaction)
@@ -191,14 +186,14 @@ class TaskChanger:
         stopped = retry_transaction(tenant, self._runtime, write)
         self._terminated |= stopped.terminated
         if self._action is TaskAction.TERMINATE:
-            ended = [row for row in rows if row["_id"] in stopped.cancelled]
-            self._revoke(tenant, [task_id for row in ended for task_id in replacing_tasks(row)], terminate=True)
+            ended = [row for row in rows if row.effect_id in stopped.cancelled]
+            self._revoke(tenant, [task_id for row in ended for task_id in row.replaced_by], terminate=True)
         self._revoke(tenant, stopped.dependents, terminate=False)
         for name in {call.queue for call in stopped.calls}:
             hint_queue(self._runtime.hints, tenant.tenant_id, name)
-        signalled = [row for row in rows if row["_id"] in stopped.cancelled and row.get("received")]
+        signalled = [row for row in rows if row.effect_id in stopped.cancelled and row.has_received]
         if signalled:
-            report_unread_signals(tenant, [stored_text(row, "event_id") for row in signalled])
+            report_unread_signals(tenant, [row.task_id for row in signalled])
         return len(stopped.cancelled | stopped.terminated)
 
     def _revoke(self, tenant: TenantStore, task_ids: Sequence[str], *, terminate: bool) -> None:
@@ -207,15 +202,15 @@ class TaskChanger:
             revoke = partial(revoke_tasks, self._store, self._runtime, task_ids, tenant.tenant_id, terminate=terminate)
             with_retries(self._runtime, revoke)
 
-    def _calls_after(self, row: Row) -> list[NewTask]:
+    def _calls_after(self, row: StoredEffect) -> list[NewTask]:
         queue = self._consumed_queue(row)
-        if large_queue(stored_text(row, "queue")) == row.get("queue"):
+        if large_queue(row.queue) == row.queue:
             queue = large_queue(queue)
-        return calls_after_operator(self._runtime.entropy, {**row, "queue": queue}, CANCELLED)
+        return calls_after_operator(self._runtime.entropy, row, queue, CANCELLED)
 
-    def _consumed_queue(self, row: Row) -> str:
+    def _consumed_queue(self, row: StoredEffect) -> str:
         """Return the task's queue, or another if it has no worker, which is a common reason to cancel."""
-        own = broker_queue(stored_text(row, "queue"))
+        own = broker_queue(row.queue)
         workers = [worker for worker in self._workers if worker.alive]
         if any(worker.consumes(own) for worker in workers):
             return own
@@ -229,11 +224,11 @@ class TaskChanger:
         return with_retries(self._runtime, self._store.workers.all)
 
 
-def _has_result(row: Row) -> bool:
-    return row.get("kind") == TASK and not read_message(row.get("message")).get("ignore_result")
+def _has_result(row: StoredEffect) -> bool:
+    return row.is_task and not read_message(row.message).get("ignore_result")
 
 
-def _result_of(row: Row) -> list[str]:
+def _result_of(row: StoredEffect) -> list[str]:
     """Return what a result backend needs: the task's id and name, and the caller's queue for `rpc`."""
-    reply_to = stored_text(read_message(row.get("message")), "reply_to")
-    return [stored_text(row, "event_id"), stored_text(row, "bot_id"), reply_to]
+    reply_to = stored_text(read_message(row.message), "reply_to")
+    return [row.task_id, row.name, reply_to]

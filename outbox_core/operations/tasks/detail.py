@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import as_id
-from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact, redact_value, without_values
 from outbox_core.effects.states import State
 from outbox_core.operations.explain import explain_stored
@@ -15,7 +14,6 @@ from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.model import arguments_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.display import hidden_in_task, hides_arguments, json_text, read_message
-from outbox_core.tasks.started import marked
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -24,6 +22,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.effects.quotas import Quota
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.operations.explain.model import EffectExplanation
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.store import Store
@@ -54,12 +53,12 @@ def task_detail(
 ) -> TaskDetail:
     """Describe a task, given its task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
     effect = find_task(store, as_id(any_id), tenant_id)
-    context = ExplainContext(store.tenant(effect["tenant_id"]), limits, store.pauses.all(), store)
+    context = ExplainContext(store.tenant(effect.tenant_id), limits, store.pauses.all(), store)
     context.own_quotas = own_quotas or {}
-    if effect.get("state") == State.CLAIMED:
-        effect = marked(effect, store.search.started(context.now))
-    explanation = explain_stored(context, effect["_id"], effect, data=True)
-    task = stored_task(effect, context.now, progress_of(store, [effect]).get(effect["_id"], ""))
+    if effect.state == State.CLAIMED:
+        effect = effect.with_started(store.search.started(context.now))
+    explanation = explain_stored(context, effect.effect_id, effect, data=True)
+    task = stored_task(effect, context.now, progress_of(store, [effect]).get(effect.effect_id, ""))
     return TaskDetail(
         task=task,
         now=context.now,
@@ -67,14 +66,14 @@ def task_detail(
         reasons=explanation.reasons,
         arguments=_printable(arguments_text(effect)),
         result=_printable(_result_text(effect)) if task.state is TaskState.SUCCEEDED else "",
-        traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, "traceback")),
-        log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, "log")),
+        traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.traceback)),
+        log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.log)),
         explanation=explanation,
     )
 
 
-def _result_text(effect: Mapping[str, Any]) -> str:
-    stored = stored_text(effect, "result")
+def _result_text(effect: StoredEffect) -> str:
+    stored = effect.result
     if not stored:
         return ""
     if hides_arguments(effect):

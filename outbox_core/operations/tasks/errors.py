@@ -58,7 +58,7 @@ def error_groups(store: Store, scan: TaskScan, limit: int) -> ErrorGroups:
     examples = {
         cause: max(by_cause[cause], key=lambda count: (count.failed, count.last_at)).example for cause in causes
     }
-    tasks = {row["_id"]: stored_task(row, scan.now) for row in rows_by_id(store, examples.values())}
+    tasks = {row.effect_id: stored_task(row, scan.now) for row in rows_by_id(store, examples.values())}
     groups = [_group(by_cause[cause], tasks.get(examples[cause])) for cause in causes]
     return ErrorGroups(groups, len(by_cause) - len(groups), scan.now)
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import TASKS, is_event_id, is_id, is_text, split_key
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.sql.merged import followed
 
@@ -18,44 +19,55 @@ if TYPE_CHECKING:
 _MAX_TENANTS_NAMED = 5
 
 
-def find_task(store: Store, any_id: object, tenant_id: str | None) -> Mapping[str, Any]:
+def find_task(store: Store, any_id: object, tenant_id: str | None) -> StoredEffect:
     """Return the effect with this task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
-    match split_key(any_id) if isinstance(any_id, str) and is_text(any_id) else None:
+    parts = split_key(any_id) if isinstance(any_id, str) and is_text(any_id) else ()
+    match parts:
         case [task_id] if is_event_id(task_id):
-            owner = ""
+            return _find_in(store, task_id, tenant_id)
         case [owner, kind, task_id] if kind == TASKS and is_id(owner) and is_event_id(task_id):
-            pass
+            if tenant_id not in {None, owner}:
+                raise _not_found(task_id, tenant_id)
+            return _find_in(store, task_id, owner)
         case [owner, kind, _, *_] if kind != TASKS and is_id(owner):
-            return store.tenant(tenant_id or owner).effects.get(str(any_id))
+            return StoredEffect(store.tenant(tenant_id or owner).effects.get(str(any_id)))
         case _:
             raise InvalidInputError(f"{any_id!r:.80} is not a task id")
-    found = store.results.tasks([task_id], owner or tenant_id)
-    if not found and (merged := followed(store.results, task_id, owner or tenant_id)):
+
+
+def _find_in(store: Store, task_id: str, tenant_id: str | None) -> StoredEffect:
+    """Return the task with an id, or the one into which that call was merged, in one tenant or in any."""
+    found = store.results.tasks([task_id], tenant_id)
+    if not found and (merged := followed(store.results, task_id, tenant_id)):
         found = store.results.tasks([merged.task_id], merged.tenant_id)
-    found = [one for one in found if is_id(one.get("tenant_id")) and tenant_id in {None, one["tenant_id"]}]
+    found = [task for task in found if is_id(task.tenant_id)]
     if len(found) > 1:
-        tenants = ", ".join(sorted(one["tenant_id"] for one in found)[:_MAX_TENANTS_NAMED])
+        tenants = ", ".join(sorted(task.tenant_id for task in found)[:_MAX_TENANTS_NAMED])
         raise InvalidInputError(f"{len(found)} tenants have a task {task_id!r}; name the tenant, such as {tenants}")
-    for one in found:
-        for effect in store.tenant(one["tenant_id"]).effects.rows([one["_id"]]).values():
-            return effect
-    where = f"tenant {tenant_id or owner} has" if tenant_id or owner else "there is"
-    raise EffectNotFoundError(
+    for task in found:  # That read has only the fields of a result.
+        if whole := store.tenant(task.tenant_id).effects.stored([task.effect_id]).get(task.effect_id):
+            return whole
+    raise _not_found(task_id, tenant_id)
+
+
+def _not_found(task_id: str, tenant_id: str | None) -> EffectNotFoundError:
+    where = f"tenant {tenant_id} has" if tenant_id else "there is"
+    return EffectNotFoundError(
         f"{where} no task {task_id!r:.200}; a chain's step is stored when the previous one ends, "
         "a finished task expires, and an ordinary task is never stored"
     )
 
 
-def rows_by_id(store: Store, effect_ids: Iterable[str]) -> list[Mapping[str, Any]]:
+def rows_by_id(store: Store, effect_ids: Iterable[str]) -> list[StoredEffect]:
     """Return the stored effects with these ids, with one read for each tenant."""
     groups = groupby(sorted(effect_ids), lambda one: split_key(one)[0])
-    found = (store.tenant(tenant).effects.rows(list(ids)) for tenant, ids in groups if is_id(tenant))
+    found = (store.tenant(tenant).effects.stored(list(ids)) for tenant, ids in groups if is_id(tenant))
     return [row for rows in found for row in rows.values()]
 
 
-def by_tenant(rows: Iterable[Mapping[str, Any]]) -> Mapping[str, list[Mapping[str, Any]]]:
+def by_tenant(rows: Iterable[StoredEffect]) -> Mapping[str, list[StoredEffect]]:
     """Group stored effects by the tenant in their ids."""
     found = defaultdict(list)
     for row in rows:
-        found[split_key(row["_id"])[0]].append(row)
+        found[split_key(row.effect_id)[0]].append(row)
     return found

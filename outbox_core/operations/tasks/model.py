@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.payload import stored_count, stored_text, stored_time
+from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import LAUNCH, TASK
-from outbox_core.effects.states import UNFINISHED
 from outbox_core.effects.steps import StepKind
-from outbox_core.operations.masking import call_for_display
+from outbox_core.operations.masking import call_for_display, without_secrets
 from outbox_core.tasks.display import (
     first_step_time,
     hidden_in,
@@ -20,15 +19,15 @@ from outbox_core.tasks.display import (
     one_line,
     parameters_of,
     read_message,
-    run_period,
-    waits_forever,
 )
 from outbox_core.tasks.scan import UNKNOWN_PLACE
-from outbox_core.tasks.states import RESERVED, TaskState, task_state
+from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime, timedelta
+
+    from outbox_core.effects.stored import StoredEffect
 
 _WAITS: Mapping[str, str] = {
     StepKind.SLEEP: "sleeps in the step",
@@ -97,77 +96,110 @@ class TaskPage:
     now: datetime
 
 
-def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") -> StoredTask:
+def stored_task(effect: StoredEffect, now: datetime, progress: str = "") -> StoredTask:
     """Describe a task from its stored effect, which may be malformed."""
     state = task_state(effect, now)
-    unfinished = effect.get("state") in UNFINISHED
-    running = state is TaskState.RUNNING
-    started_at = None if effect.get(RESERVED) else stored_time(effect, "claimed_at")
-    finished_at = None if unfinished else stored_time(effect, "done_at") or stored_time(effect, "updated_at")
-    ran_to_end = state in {TaskState.SUCCEEDED, TaskState.RAISED, TaskState.FAILED}
-    ended_at = now if running else finished_at if ran_to_end else None
-    run_time = ended_at - started_at if started_at and ended_at else None
-    if ran_to_end and (period := run_period(effect)):
-        started_at, run_time = period
-    if began := first_step_time(effect):
-        started_at = min(began, started_at or began)
-        run_time = finished_at - started_at if finished_at else run_time
-    kind = stored_text(effect, "kind") or TASK
-    origin = effect.get("origin") if kind == TASK else effect
-    origin = origin if isinstance(origin, dict) else {}
-    due_at = stored_time(effect, "due_at" if effect.get(RESERVED) else "not_before")
+    times = _times(effect, state, now)
+    kind = effect.kind or TASK
+    # The attempt that made a task fail was not followed by a retry.
+    retried_attempts = effect.attempts - 1 if state is TaskState.FAILED else effect.attempts
     call = call_for_display(effect)
     has_error = state in {TaskState.FAILED, TaskState.RAISED, TaskState.RETRYING}
     return StoredTask(
-        task_id=stored_text(effect, "event_id"),
-        tenant_id=stored_text(effect, "tenant_id"),
-        effect_id=str(effect.get("_id")),
-        name=stored_text(effect, "bot_id") or kind,
-        queue=broker_queue(stored_text(effect, "queue")),
+        task_id=effect.task_id,
+        tenant_id=effect.tenant_id,
+        effect_id=effect.effect_id,
+        name=effect.name or kind,
+        queue=broker_queue(effect.queue),
         state=state,
         arguments=one_line(call_text(call)),
-        retries=stored_count(effect, "retries")
-        + max(0, stored_count(effect, "attempts") - (state is TaskState.FAILED)),
-        error=one_line(error_text(effect, "last_error")) if has_error else "",
-        worker=stored_text(effect, "claimed_by"),
+        retries=effect.retries + max(0, retried_attempts),
+        error=one_line(error_text(effect, effect.last_error)) if has_error else "",
+        worker=effect.claimed_by,
         progress=progress,
-        created_at=stored_time(effect, "created_at"),
-        due_at=due_at if unfinished and not running and not waits_forever(effect) else None,
-        started_at=started_at,
-        finished_at=finished_at,
-        run_time=run_time,
-        error_class=one_line(stored_text(effect, "error_class")) if has_error else "",
-        error_at=one_line(stored_text(effect, "error_at") or UNKNOWN_PLACE) if has_error else "",
+        created_at=effect.created_at,
+        due_at=_due_time(effect, state),
+        started_at=times.started_at,
+        finished_at=times.finished_at,
+        run_time=times.run_time,
+        error_class=one_line(effect.error_class) if has_error else "",
+        error_at=one_line(effect.error_at or UNKNOWN_PLACE) if has_error else "",
         waits_for=_wait_text(effect) if state is TaskState.SUSPENDED else "",
         root_id=_root_id(effect, call),
-        batch_id=stored_text(effect, "claim_id") if effect.get("batch_size") else "",
-        batch_size=stored_count(effect, "batch_size"),
+        batch_id=effect.claim_id if effect.batch_size else "",
+        batch_size=effect.batch_size,
         kind="bot" if kind == LAUNCH else kind,
-        subscription=stored_text(origin, "sub_id"),
-        event_id=stored_text(origin, "event_id"),
+        subscription=effect.origin_sub_id,
+        event_id=effect.origin_event_id,
     )
 
 
-def _wait_text(effect: Mapping[str, Any]) -> str:
-    kind, _, name = stored_text(effect, "waits_for").partition(":")
+class _Times(NamedTuple):
+    started_at: datetime | None
+    finished_at: datetime | None
+    run_time: timedelta | None
+
+
+def _times(effect: StoredEffect, state: TaskState, now: datetime) -> _Times:
+    """Return the times of the latest run or, for a task with steps, those from its first step on."""
+    latest = _latest_run(effect, state, now)
+    first_step_at = first_step_time(effect)
+    if first_step_at is None:
+        return latest
+    started_at = min(first_step_at, latest.started_at or first_step_at)
+    run_time = latest.finished_at - started_at if latest.finished_at else latest.run_time
+    return _Times(started_at, latest.finished_at, run_time)
+
+
+def _latest_run(effect: StoredEffect, state: TaskState, now: datetime) -> _Times:
+    """Use the function's own times if they are stored, and otherwise those of the claim."""
+    finished_at = None if effect.is_unfinished else effect.done_at or effect.updated_at
+    ran_to_end = state in {TaskState.SUCCEEDED, TaskState.RAISED, TaskState.FAILED}
+    if ran_to_end and (measured := effect.run_times):
+        return _Times(measured.started_at, finished_at, measured.duration)
+    started_at = None if effect.is_reserved else effect.claimed_at
+    run_time = None
+    if started_at and state is TaskState.RUNNING:
+        run_time = now - started_at
+    elif started_at and finished_at and ran_to_end:
+        run_time = finished_at - started_at
+    return _Times(started_at, finished_at, run_time)
+
+
+def _due_time(effect: StoredEffect, state: TaskState) -> datetime | None:
+    if not effect.is_unfinished or state is TaskState.RUNNING or effect.waits_forever:
+        return None
+    return effect.due_at if effect.is_reserved else effect.not_before
+
+
+def _wait_text(effect: StoredEffect) -> str:
+    kind, _, name = effect.waits_for.partition(":")
     return one_line(f"{_WAITS.get(kind, 'waits in')} {name!r}")
 
 
-def _root_id(effect: Mapping[str, Any], call: Mapping[str, Any]) -> str:
+def _root_id(effect: StoredEffect, call: Mapping[str, Any]) -> str:
     """The members of a group that no task has called are their own roots."""
-    task_id = stored_text(effect, "event_id")
+    task_id = effect.task_id
     root_id = stored_text(call, "root_id") or task_id
-    return one_line((root_id == task_id and stored_text(call, "group")) or root_id)
+    group_id = stored_text(call, "group")
+    if root_id == task_id and group_id:
+        return one_line(group_id)
+    return one_line(root_id)
 
 
-def error_text(effect: Mapping[str, Any], field: str) -> str:
-    """Return a stored error, traceback or log without secrets. An earlier release may have stored them."""
-    return redact_text(stored_text(effect, field), hidden_in(read_message(effect.get("message"))))
+def error_text(effect: StoredEffect, text: str) -> str:
+    """Return an effect's error, traceback or log without secrets. An earlier release may have stored them."""
+    return redact_text(text, hidden_in(read_message(effect.message)))
 
 
-def arguments_text(effect: Mapping[str, Any]) -> str:
+def arguments_text(effect: StoredEffect) -> str:
     """Return a call's arguments as they would stand between its parentheses, with their names and without secrets."""
     return call_text(call_for_display(effect))
+
+
+def message_arguments_text(message: str) -> str:
+    """Like `arguments_text`, for a call that is not stored as a task yet."""
+    return call_text(without_secrets(read_message(message)))
 
 
 def call_text(call: Mapping[str, Any], *, named: bool = True) -> str:

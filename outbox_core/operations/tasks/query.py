@@ -6,14 +6,12 @@ import re
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_text
 from outbox_core.common.limits import DEFAULT_RATE
-from outbox_core.common.payload import stored_time
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
-from outbox_core.effects.ending import is_continued
 from outbox_core.effects.model import TASK
 from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.effects.states import State
@@ -29,19 +27,18 @@ from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.model import TaskPage, stored_task
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition, TaskScan
-from outbox_core.tasks.started import marked
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from datetime import datetime
 
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.searching import ArgumentSearch
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
-    Row = Mapping[str, Any]
 
 SEARCH_S = 0.25
 """A page ends early once it has taken this long."""
@@ -59,7 +56,7 @@ _CURSOR = re.compile(r"(-?[0-9]{1,15})@(.*)", re.DOTALL)
 class _Read(NamedTuple):
     """What one command found. `after` is where the next one starts, or None at the end."""
 
-    rows: Sequence[Row]
+    rows: Sequence[StoredEffect]
     looked: int
     after: TaskPosition | None
 
@@ -96,7 +93,7 @@ class TaskQuery:
         require_limit(limit)
         scan = replace(self._scan_now(), after=_parse_cursor(after))
         deadline = self._runtime.clock.monotonic() + SEARCH_S
-        rows: list[Row] = []
+        rows: list[StoredEffect] = []
         looked = 0
         position = None
         for read in self._reads(scan, limit + 1):
@@ -109,9 +106,9 @@ class TaskQuery:
         if full:
             del rows[limit:]
             position = _position(rows[-1])
-        rows = [marked(row, scan.started) for row in (*self._with_searched_id(scan), *rows)]
+        rows = [row.with_started(scan.started) for row in (*self._with_searched_id(scan), *rows)]
         progress = progress_of(self._store, rows)
-        tasks = [stored_task(row, scan.now, progress.get(row["_id"], "")) for row in rows]
+        tasks = [stored_task(row, scan.now, progress.get(row.effect_id, "")) for row in rows]
         cursor = "" if position is None else f"{in_ms(position.at)}@{position.effect_id}"
         return TaskPage(tasks, cursor, looked, bool(cursor) and not full, scan.now)
 
@@ -131,7 +128,7 @@ class TaskQuery:
         has_claimed = TaskState.RUNNING in self._scan.states or TaskState.WAITING in self._scan.states
         return replace(self._scan, now=now, started=self._store.search.started(now) if has_claimed else None)
 
-    def _with_searched_id(self, scan: TaskScan) -> Sequence[Row]:
+    def _with_searched_id(self, scan: TaskScan) -> Sequence[StoredEffect]:
         """Return the tasks whose id was searched for. They precede the first page, and the scan leaves them out."""
         if self._search is None or not self._search.task_id or scan.after is not None or not scan.states:
             return ()
@@ -245,7 +242,7 @@ class TaskQuery:
             scan = replace(scan, after=TaskPosition(last))
         return count
 
-    def _pages(self, scan: TaskScan, size: int) -> Iterator[Sequence[Row]]:
+    def _pages(self, scan: TaskScan, size: int) -> Iterator[Sequence[StoredEffect]]:
         """Yield the matches, and an empty page after each command that found none."""
         if with_id := self._with_searched_id(scan):
             yield with_id
@@ -275,34 +272,36 @@ class TaskQuery:
         rows = search.tasks(_ending_at(scan, stretch.last), most)
         found = rows
         if words := self._search:
-            found = [
-                row
-                for row in rows
-                if words.matches(row) and (row["kind"], row.get("event_id")) != (TASK, words.task_id)
-            ]
+            found = [row for row in rows if words.matches(row) and (row.kind, row.task_id) != (TASK, words.task_id)]
         if len(rows) == most:
             return _Read(found, len(rows), _position(rows[-1]))
         return _Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
 
     def _by_id(self, scan: TaskScan) -> _Read:
-        rows = [
-            marked(row, scan.started) for row in rows_by_id(self._store, self._ids) if row.get("kind") in scan.kinds
-        ]
-        found = [row for row in rows if task_state(row, scan.now) in scan.states or _stops_replacement(scan, row)]
-        found = [row for row in found if scan.with_erased or not row.get("erased")]
-        found = [row for row in found if row["state"] == State.BLOCKED or not scan.blocked]
-        if last := scan.called_before - _MILLISECOND if scan.called_before else scan.until:
-            found = [
-                row for row in found if row["state"] != State.FAILED or (stored_time(row, "updated_at") or last) <= last
-            ]
-        if scan.delayed:
-            found = [row for row in found if (stored_task(row, scan.now).due_at or scan.now) > scan.now]
+        stored = rows_by_id(self._store, self._ids)
+        rows = [row.with_started(scan.started) for row in stored if row.kind in scan.kinds]
+        found = [row for row in rows if _is_selected(scan, row)]
         return _Read(found, len(rows), None)
 
 
-def _stops_replacement(scan: TaskScan, row: Row) -> bool:
-    """A task that a canvas continues can be cancelled by its id, like one that waits for a call."""
-    return TaskState.SUSPENDED in scan.states and is_continued(row)
+def _is_selected(scan: TaskScan, task: StoredEffect) -> bool:
+    """Apply the terms of a scan that also hold for a task which was asked for by its id."""
+    # A task that a canvas continues can be cancelled by its id, like one that waits for a call.
+    counts_as_suspended = task.is_continued and TaskState.SUSPENDED in scan.states
+    if task_state(task, scan.now) not in scan.states and not counts_as_suspended:
+        return False
+    if task.is_erased and not scan.with_erased:
+        return False
+    if scan.blocked and task.state != State.BLOCKED:
+        return False
+    latest_failure = scan.called_before - _MILLISECOND if scan.called_before else scan.until
+    failed_at = task.updated_at if task.state == State.FAILED else None
+    if latest_failure and failed_at and failed_at > latest_failure:
+        return False
+    if scan.delayed:
+        due_at = stored_task(task, scan.now).due_at
+        return due_at is not None and due_at > scan.now
+    return True
 
 
 def _ending_at(scan: TaskScan, last: datetime | None) -> TaskScan:
@@ -311,8 +310,8 @@ def _ending_at(scan: TaskScan, last: datetime | None) -> TaskScan:
     return replace(scan, until=last) if scan.oldest_first else replace(scan, since=last)
 
 
-def _position(row: Row) -> TaskPosition:
-    return TaskPosition(row["updated_at"], str(row["_id"]))
+def _position(row: StoredEffect) -> TaskPosition:
+    return TaskPosition(row.updated_at or EPOCH, row.effect_id)
 
 
 def _parse_cursor(after: object) -> TaskPosition | None:

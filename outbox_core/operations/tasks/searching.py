@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from uuid import UUID
 
 from outbox_core.common.ids import is_event_id
@@ -12,7 +12,8 @@ from outbox_core.operations.masking import call_for_display
 from outbox_core.operations.tasks.model import call_text
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from outbox_core.effects.stored import StoredEffect
+
 
 _MAX_CHARS = 200
 _TERM = re.compile(r'(?:"[^"]*"|\S)+')
@@ -48,7 +49,7 @@ class ArgumentSearch:
         )
         """What the store looks for. It finds more than `matches` accepts."""
 
-    def matches(self, effect: Mapping[str, Any]) -> bool:
+    def matches(self, effect: StoredEffect) -> bool:
         """Return whether a stored task has these arguments."""
         call = call_for_display(effect)
         values = call_text(call, named=False) if self._terms else ""

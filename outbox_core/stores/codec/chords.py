@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
 from outbox_core.common.limits import RUN_TTL
-from outbox_core.common.payload import stored_text
+from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.effects.chords import (
     Chord,
     ChordEnded,
@@ -20,7 +20,6 @@ from outbox_core.effects.chords import (
     task_ids,
 )
 from outbox_core.effects.chunks import is_large
-from outbox_core.effects.ending import stored_ids
 from outbox_core.errors import DefinitiveError
 from outbox_core.stores.codec.base import chunk_fields
 

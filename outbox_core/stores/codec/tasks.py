@@ -10,9 +10,10 @@ from outbox_core.effects.flow import queue_prefixes
 from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
 from outbox_core.effects.outcomes import ENQUEUED, RAISED
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import EVENT_FIELDS
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
-from outbox_core.tasks.display import ENCODED, EVENT_FIELDS
+from outbox_core.tasks.display import ENCODED
 from outbox_core.tasks.scan import UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
 

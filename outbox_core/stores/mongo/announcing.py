@@ -16,6 +16,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import queue_prefixes
 from outbox_core.effects.staged import EVENTS_KEY, StagedKey, staged_key
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.steps import WOKEN
 from outbox_core.stores.codec.transitions import DUE
 from outbox_core.stores.mongo.errors import translated
@@ -159,5 +160,5 @@ def _inserted(change: Mapping[str, Any]) -> Inserted:
         blocked=change.get("state") == State.BLOCKED,
         effect_id=key,
         is_unique=bool(change.get("unique_key")),
-        staged=staged_key(change),
+        staged=staged_key(StoredEffect(change)),
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.workers import WORKERS, decode_workers
@@ -42,7 +43,7 @@ def read_claimed(database: Database[dict[str, Any]], now: datetime) -> Claimed:
         rows = list(found.limit(MAX_CLAIMED).batch_size(MAX_CLAIMED))
     if len(rows) == MAX_CLAIMED:
         return Claimed(rows, None)
-    return Claimed(rows, started_ids(rows, _workers(database, now) if rows else (), now))
+    return Claimed(rows, started_ids(map(StoredEffect, rows), _workers(database, now) if rows else (), now))
 
 
 def _workers(database: Database[dict[str, Any]], now: datetime) -> Sequence[Worker]:

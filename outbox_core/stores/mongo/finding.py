@@ -9,6 +9,7 @@ from outbox_core.effects.flow import limited_queue, unlimited_queue
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import PAUSE_DUE, State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.transitions import DUE, LAST_DATE, edge_update
 from outbox_core.stores.mongo.announcing import Announcing
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
@@ -86,11 +87,12 @@ class WorkFinder:
             found = self._effects.find(query, ["terminated_claim"], hint=BY_ID)
             return {one["_id"]: one["terminated_claim"] for one in found}
 
-    def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
+    def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[StoredEffect]:
         """Return up to `limit` pending tasks in these queues that are not due yet."""
         later = {"$gt": estimated_now(self._database), "$lte": LAST_DATE}
         stored = [queue or None for queue in queues]
         query = {"queue": {"$in": stored}, "state": _PENDING, "not_before": later, "kind": TASK}
         fields = ["event_id", "bot_id", "queue", "message", "not_before"]
         with translated():
-            return list(self._effects.find(query, fields).hint("queued").limit(limit).batch_size(limit + 1))
+            found = self._effects.find(query, fields).hint("queued").limit(limit).batch_size(limit + 1)
+            return list(map(StoredEffect, found))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.results import FORGET, RESULTS, TASK_FIELDS, forget_filter, tasks_filter, value_document
@@ -25,10 +26,11 @@ class MongoResults:
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
 
-    def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[Mapping[str, Any]]:
+    def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[StoredEffect]:
         query = tasks_filter(task_ids, tenant_id)
         with translated():
-            return list(self._database[EFFECTS].find(query, TASK_FIELDS, batch_size=len(task_ids) + 1))
+            found = self._database[EFFECTS].find(query, TASK_FIELDS, batch_size=len(task_ids) + 1)
+            return list(map(StoredEffect, found))
 
     def forget(self, tenant_id: str, task_id: str) -> None:
         with translated():

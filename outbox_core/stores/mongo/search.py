@@ -9,6 +9,7 @@ from outbox_core.common.ids import TASKS, is_id, join_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.model import PROJECTION, TASK
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.tasks import (
@@ -57,7 +58,7 @@ class MongoSearch:
                 return Stretch(size, last["updated_at"])
             return Stretch(effects.count_documents(query, hint=scan_index(scan)), None)
 
-    def tasks(self, scan: TaskScan, limit: int) -> Sequence[Mapping[str, Any]]:
+    def tasks(self, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
         effects = raw(self._database[EFFECTS])
         rows: list[Mapping[str, Any]] = []
         with translated():
@@ -65,17 +66,17 @@ class MongoSearch:
                 found = effects.find(scan_filter(part), sort=scan_order(part), hint=scan_index(part))
                 rows += map(readable, found.limit(limit).batch_size(limit))
         rows.sort(key=lambda row: (row["updated_at"], str(row["_id"])), reverse=not scan.oldest_first)
-        return rows[:limit]
+        return list(map(StoredEffect, rows[:limit]))
 
     def count_tasks(self, scan: TaskScan) -> int:
         count = self._database[EFFECTS].count_documents
         with translated():
             return sum(count(scan_filter(part), hint=scan_index(part)) for part in scan.parts())
 
-    def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[Mapping[str, Any]]:
+    def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
         with translated():
             found = raw(self._database[EFFECTS]).find({**scan_filter(scan), "event_id": task_id}, hint="by_task_id")
-            return [readable(document) for document in found] if TASK in scan.kinds else []
+            return [StoredEffect(readable(document)) for document in found] if TASK in scan.kinds else []
 
     def started(self, now: datetime) -> frozenset[str] | None:
         return read_claimed(self._database, now).started

@@ -10,8 +10,8 @@ from outbox_core.common.payload import stored_text
 from outbox_core.common.system import SystemClock
 from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.mongo.claimed import Claimed, read_claimed
-from outbox_core.tasks.started import marked
 from outbox_core.tasks.states import TaskState, task_state
 from outbox_core.telemetry.task_runs import TaskCount, TaskCounts
 
@@ -84,7 +84,8 @@ class TaskCounter:
         counted: Counter[tuple[str, str, str, str]] = Counter()
         for row in claimed.rows:
             if row.get("kind") in self._kinds and self._tenant_id in {None, stored_text(row, "tenant_id")}:
-                state = task_state(marked({**row, "state": State.CLAIMED}, claimed.started), self._now)
+                effect = StoredEffect({**row, "state": State.CLAIMED})
+                state = task_state(effect.with_started(claimed.started), self._now)
                 tenant_id = stored_text(row, "tenant_id") if self._all_work else ""
                 counted[stored_text(row, "bot_id"), stored_text(row, "queue"), state.value, tenant_id] += 1
         return [
@@ -115,7 +116,7 @@ class TaskCounter:
         if state is State.PENDING:
             group["state"] = self._pending_state()
         pipeline.append({"$group": {"_id": group, "tasks": {"$sum": 1}}})
-        default = task_state({"state": state.value}, self._now).value
+        default = task_state(StoredEffect({"state": state.value}), self._now).value
         counts = []
         for found in self._effects.aggregate(pipeline, hint=index, batchSize=_ONE_BATCH):
             key = found["_id"]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import is_id
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.transitions import FIRST_DATE
@@ -88,13 +89,13 @@ class MongoTaskSchedules:
     def marked_as_failed(self, limit: int) -> Sequence[Document]:
         return self._find({"has_failed": True}, "has_failed", limit, "tasks_failed")
 
-    def outcomes(self, effect_ids: Collection[str]) -> Mapping[str, Document]:
+    def outcomes(self, effect_ids: Collection[str]) -> Mapping[str, StoredEffect]:
         if not effect_ids:
             return {}
         effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)
         with translated():
             found = effects.find({"_id": {"$in": list(effect_ids)}}, _OUTCOME, hint=BY_ID)
-            return {one["_id"]: one for one in found.batch_size(len(effect_ids) + 1)}
+            return {one["_id"]: StoredEffect(one) for one in found.batch_size(len(effect_ids) + 1)}
 
     def add(self, key: str, values: Document, transaction: Transaction | None = None) -> bool:
         rejections = insert_all(self._in(transaction), [{"_id": key, **values}], session_of(transaction))

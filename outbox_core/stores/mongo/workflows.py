@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.model import TASK
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.chords import CHORDS, chord_key
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.mongo.client import TOLERANT
@@ -36,19 +37,17 @@ class MongoWorkflows:
             found = self._database[EFFECTS].find(query, _only(fields), hint="related", limit=limit)
             return list(found.sort("created_at", -1))
 
-    def tasks(
-        self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]
-    ) -> Sequence[Mapping[str, Any]]:
+    def tasks(self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]) -> Sequence[StoredEffect]:
         query = {"event_id": {"$in": list(task_ids)}, "kind": TASK, **_of(tenant_id)}
-        return self._find(EFFECTS, query, fields, "by_task_id")
+        return list(map(StoredEffect, self._find(EFFECTS, query, fields, "by_task_id")))
 
     def related_tasks(
         self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
-    ) -> Sequence[Mapping[str, Any]]:
+    ) -> Sequence[StoredEffect]:
         query = {"related": {"$in": list(keys)}, **_of(tenant_id)}
         if len(keys) <= _MAX_MERGED_KEYS:
-            return self._newest(query, fields, limit)
-        return self._find(EFFECTS, query, fields, "related", limit)
+            return list(map(StoredEffect, self._newest(query, fields, limit)))
+        return list(map(StoredEffect, self._find(EFFECTS, query, fields, "related", limit)))
 
     def chords(self, tenant_id: str, chord_ids: Sequence[str], fields: Sequence[str]) -> Sequence[Mapping[str, Any]]:
         keys = [chord_key(tenant_id, chord_id) for chord_id in chord_ids]

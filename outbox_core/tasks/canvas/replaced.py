@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import split_key
-from outbox_core.effects.ending import continuing, is_continued, replacing_tasks, was_stopped
+from outbox_core.effects.ending import continuing
 from outbox_core.effects.states import State
 from outbox_core.effects.unread import report_unread_signals
 from outbox_core.tasks.canvas.signatures import walk
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from outbox_core.effects.chords import ChordHead
     from outbox_core.effects.model import NewTask
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.store import TenantStore
 
 
 def replaces_stopped_task(store: TenantStore, body: Any) -> bool:
     """Return whether a chord's body leads to the id of a replaced task that was revoked or cancelled."""
     ids = [task_id for one in walk(body) if (task_id := one["options"].get("task_id"))]
-    return any(replacing_tasks(row) and was_stopped(row) for row in store.effects.relatives(ids))
+    return any(row.replaced_by and row.was_stopped for row in store.effects.relatives(ids))
 
 
 def continuing_body(store: TenantStore, calls: Sequence[NewTask]) -> list[NewTask]:
@@ -47,11 +47,11 @@ def close_abandoned(store: TenantStore, head: ChordHead) -> None:
             close_abandoned(store, outer)
 
 
-def _can_continue(store: TenantStore, row: Mapping[str, Any]) -> bool:
-    tasks = store.effects.relatives(replacing_tasks(row))
-    return any(task["state"] != State.DONE or is_continued(task) for task in tasks)
+def _can_continue(store: TenantStore, row: StoredEffect) -> bool:
+    tasks = store.effects.relatives(row.replaced_by)
+    return any(task.state != State.DONE or task.is_continued for task in tasks)
 
 
-def _open_tasks(store: TenantStore, task_ids: Sequence[str]) -> dict[str, Mapping[str, Any]]:
+def _open_tasks(store: TenantStore, task_ids: Sequence[str]) -> dict[str, StoredEffect]:
     rows = store.effects.relatives(task_ids) if task_ids else ()
-    return {split_key(row["_id"])[-1]: row for row in rows if is_continued(row)}
+    return {row.task_id: row for row in rows if row.is_continued}

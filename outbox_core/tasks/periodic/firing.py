@@ -235,7 +235,7 @@ class Firing:
             for task_id in (*ids[:1], *ids[-2:]):
                 sampled[task_key(plan.schedule.definition.tenant, task_id)] = plan.read["_id"]
         outcomes = self._store.task_schedules.outcomes(sampled)
-        return {sampled[key] for key, task in outcomes.items() if task.get("state") in (State.FAILED, State.BLOCKED)}
+        return {sampled[key] for key, task in outcomes.items() if task.state in (State.FAILED, State.BLOCKED)}
 
 
 def _log_missed(plan: _Plan) -> None:

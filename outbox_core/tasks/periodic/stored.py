@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.stored import StoredEffect
 
     Document = Mapping[str, Any]
 
@@ -215,7 +216,7 @@ class TaskScheduleStore(Protocol):
     def marked_as_failed(self, limit: int) -> Sequence[Document]:
         """Return the schedules that have `has_failed`."""
 
-    def outcomes(self, effect_ids: Collection[str]) -> Mapping[str, Document]:
+    def outcomes(self, effect_ids: Collection[str]) -> Mapping[str, StoredEffect]:
         """Return the fields from which the states of these tasks are derived."""
 
     def add(self, key: str, values: Document, transaction: Transaction | None = None) -> bool:

@@ -5,8 +5,9 @@ A task has no run record, so one write settles it and its id has one deduplicati
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue
 from outbox_core.effects.hints import hint_queue
@@ -25,7 +26,7 @@ from outbox_core.events.transaction import claim_transaction, commit_outcome, ex
 from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
     from datetime import datetime, timedelta
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
     from outbox_core.effects.steps import FailedSteps
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
     from outbox_core.tasks.registry import TaskHandler
@@ -114,13 +116,14 @@ def has_expired(call: StoredCall, expires: datetime | None, now: datetime) -> bo
     return expires is not None and expires <= now and not (call.workflow and call.workflow.steps)
 
 
-def is_stored_call_expired(document: Mapping[str, Any], now: datetime) -> bool:
+def is_stored_call_expired(effect: StoredEffect, now: datetime) -> bool:
     """Return `has_expired` for a stored effect, which may be damaged or not be a task."""
-    try:
-        expires = expiry(document["created_at"], read_message(document.get("message")).get("expires"))
-        return expires is not None and expires <= now and not document.get("steps")
-    except (KeyError, TypeError, ValueError, OverflowError):
+    if effect.created_at is None or effect.steps:
         return False
+    with suppress(TypeError, ValueError, OverflowError):
+        expires = expiry(effect.created_at, read_message(effect.message).get("expires"))
+        return expires is not None and expires <= now
+    return False
 
 
 def _unknown(name: str) -> PassedOver:

@@ -10,20 +10,18 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import task_key
 from outbox_core.effects.chords import task_ids
 from outbox_core.effects.outcomes import DropReason, TransitionValues
-from outbox_core.effects.places import stored_place
-from outbox_core.effects.reruns import Rerun, has_failed
+from outbox_core.effects.reruns import Rerun
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.steps.calls import digests_of
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from outbox_core.effects.chords import Chord
     from outbox_core.effects.steps import StoredStep
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
-
-    Row = Mapping[str, Any]
 
 
 def restart_call(
@@ -39,10 +37,10 @@ def restart_call(
         raise InvalidInputError(f"step {step.label!r}: the results of its tasks have expired; retry with --from-start")
     ids = [*step.children, *task_ids(chord.shape)]
     rows = run.store.effects.relatives(ids, opened.transaction)
-    if any(row.get("erased") and has_failed(row) for row in rows):
+    if any(row.is_erased and row.has_failed for row in rows):
         raise InvalidInputError(f"step {step.label!r}: its failed task has been erased; retry with --from-start")
     is_changed = _is_changed(step, chord, digests_of(signature))
-    has_expired = any(row.get("outcome") == DropReason.EXPIRED for row in rows)
+    has_expired = any(row.outcome == DropReason.EXPIRED for row in rows)
     if (is_changed or has_expired or not rows) and not _has_finished_work(step, chord, rows):
         return None
     if is_changed:
@@ -79,19 +77,20 @@ def _is_changed(step: StoredStep, chord: Chord, digests: Sequence[str]) -> bool:
     return not Counter(needed) <= Counter(digests) <= Counter(step.digests)
 
 
-def _has_finished_work(step: StoredStep, chord: Chord, rows: Sequence[Row]) -> bool:
+def _has_finished_work(step: StoredStep, chord: Chord, rows: Sequence[StoredEffect]) -> bool:
     """The rows of the tasks that have succeeded may have expired."""
     if any(part.succeeded for part in chord.parts.values()):
         return True
     if not rows:
         return not _has_only_members(step, chord)
-    return any(not has_failed(row) or _has_progressed(row) for row in rows)
+    return any(not row.has_failed or _has_progressed(row) for row in rows)
 
 
-def _has_progressed(row: Row) -> bool:
-    place = stored_place(row.get("place"))
+def _has_progressed(row: StoredEffect) -> bool:
+    place = row.place
     follows_another = place is not None and bool(place.after)
-    return follows_another or any(row.get(name) for name in ("steps", "set_aside", "replacement", "replaced_by"))
+    has_steps = bool(row.steps or row.set_aside_steps)
+    return follows_another or has_steps or row.is_replacement or bool(row.replaced_by)
 
 
 def _has_only_members(step: StoredStep, chord: Chord) -> bool:

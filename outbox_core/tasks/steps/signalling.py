@@ -165,7 +165,7 @@ def _find(store: Store, tenant_id: str | None, task_id: str, signal_id: str, wit
         with tenant.transactions.adopt(within) as transaction:
             recipient = read(transaction)
     if recipient is None and tenant_id is None:
-        owners = [task["tenant_id"] for task in store.results.tasks([task_id])]
+        owners = [task.tenant_id for task in store.results.tasks([task_id])]
         if len(owners) > 1:
             raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
         recipient = store.tenant(owners[0]).effects.recipient(task_id, signal_id=signal_id) if owners else None

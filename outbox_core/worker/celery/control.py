@@ -14,6 +14,7 @@ from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.quotas import is_no_rate
 from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
@@ -25,6 +26,7 @@ from outbox_core.worker.celery.internals import wrap_command
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.outbox import Outbox
 
 _logger = logging.getLogger("outbox.run")
@@ -95,29 +97,29 @@ def _scheduled(original: Callable[..., Any], state: Any, **options: Any) -> Any:
     consumer = state.consumer
     queues = service.pool.duties().queues
     try:
-        documents = _in_thread(partial(_read_scheduled, service.outbox, queues)).result(_REPLY_WAIT_S)
+        tasks = _in_thread(partial(_read_scheduled, service.outbox, queues)).result(_REPLY_WAIT_S)
     except (TimeoutError, OutboxError) as error:
         _logger.warning("the scheduled durable tasks could not be listed: %r", error)
         return scheduled
-    return [*scheduled, *(_entry(consumer, document) for document in documents)]
+    return [*scheduled, *(_entry(consumer, task) for task in tasks)]
 
 
-def _read_scheduled(outbox: Outbox, queues: Sequence[str]) -> Sequence[Mapping[str, Any]]:
+def _read_scheduled(outbox: Outbox, queues: Sequence[str]) -> Sequence[StoredEffect]:
     finder = outbox.finder
     if finder is None:
         return []
     stored = [queue for queue in ("", *finder.queues()) if broker_queue(queue) in queues]
-    return sorted(finder.scheduled(stored, MAX_SCHEDULED), key=lambda document: document["not_before"])
+    return sorted(finder.scheduled(stored, MAX_SCHEDULED), key=lambda task: task.not_before or EPOCH)
 
 
-def _entry(consumer: Any, document: Mapping[str, Any]) -> dict[str, Any]:
-    call = read_message(document.get("message"))
-    handler = consumer.app.outbox.tasks.get(str(document.get("bot_id")))
-    name = handler.task.name if handler else str(document.get("bot_id"))
-    queue = broker_queue(document.get("queue") or "") or consumer.app.conf.task_default_queue
+def _entry(consumer: Any, task: StoredEffect) -> dict[str, Any]:
+    call = read_message(task.message)
+    handler = consumer.app.outbox.tasks.get(task.name)
+    name = handler.task.name if handler else task.name
+    queue = broker_queue(task.queue) or consumer.app.conf.task_default_queue
     priority = call.get("delivery_info", {}).get("priority", 0)
     request = {
-        "id": str(document.get("event_id")),
+        "id": task.task_id,
         "name": call.get("shadow") or name,
         "type": name,
         "args": call.get("args"),
@@ -128,7 +130,7 @@ def _entry(consumer: Any, document: Mapping[str, Any]) -> dict[str, Any]:
         "delivery_info": {"exchange": "", "routing_key": queue, "priority": priority, "redelivered": False},
         "worker_pid": None,
     }
-    return {"eta": _eta(call, document["not_before"]), "priority": 6, "request": request}
+    return {"eta": _eta(call, task.not_before or EPOCH), "priority": 6, "request": request}
 
 
 def _eta(call: Mapping[str, Any], due: datetime) -> str:

@@ -31,7 +31,7 @@ def view_workflow(store: Store, limits: Limits, any_id: str, tenant_id: str | No
     if records is None:
         return None
     now = store.maintenance.now()
-    if any(task.get("state") == State.CLAIMED for task in records.tasks.values()):
+    if any(task.state == State.CLAIMED for task in records.tasks.values()):
         records.note_started(store.search.started(now))
     items = outline(build_graph(records, now), records)
     if len(items) <= 1:

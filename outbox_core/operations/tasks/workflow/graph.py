@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordState, end_task_id
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.operations.tasks.workflow.model import MAX_NODES, NOT_STORED
 from outbox_core.tasks.canvas.plans import endings, id_in, inside, listed, options_of
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from outbox_core.effects.places import Place
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.operations.tasks.workflow.model import Kind
     from outbox_core.operations.tasks.workflow.reading import Records
     from outbox_core.tasks.canvas.plans import Signature
@@ -79,20 +81,20 @@ class Graph:
             found = self.items[item_id] = Item(item_id)
         return found
 
-    def add_task(self, task_id: str, task: Mapping[str, Any], now: datetime) -> None:
+    def add_task(self, task_id: str, task: StoredEffect, now: datetime) -> None:
         """Add a stored task. A call of `outbox.publish` stands for its ordinary task."""
         place = self._records.places[task_id]
-        name = stored_text(task, "bot_id")
+        name = task.name
         state = task_state(task, now)
         item = self.item(place.publishes[0] if place.publishes else task_id)
-        self._put(item, place, placed="place" in task)
+        self._put(item, place, placed=task.place is not None)
         if place.publishes:
             item.name = place.publishes[-1]
             item.ordinary = True
             item.started = state is TaskState.SUCCEEDED
             if not item.started or task_id == self._records.asked_id:
                 self.items[task_id] = Item(task_id, name=name, state=state, stored=True, started=True, parent=item.id)
-        elif task.get("outcome") == DropReason.REPLACED:
+        elif task.outcome == DropReason.REPLACED:
             item.name = name
             item.placed = item.started = False
             item.note = f"takes over the id of the replaced {name}"
@@ -100,7 +102,7 @@ class Graph:
             item.name = name
             item.state = state
             item.stored = True
-            item.ignored = task.get("outcome") == DropReason.IGNORED
+            item.ignored = task.outcome == DropReason.IGNORED
 
     def add_chord(self, chord_id: str, chord: Mapping[str, Any]) -> None:
         """Add a stored chord, with the task that ends it."""
@@ -247,12 +249,15 @@ def build_graph(records: Records, now: datetime) -> dict[str, Item]:
         publishes = records.places[own_id].publishes
         return graph.item(publishes[0] if publishes else own_id)
 
-    def age(own_id: str) -> tuple[bool, str]:
+    def age(own_id: str) -> tuple[bool, datetime]:
         """Later plans win, because a task may have been replaced."""
-        return item_of(own_id).state != TaskState.SUCCEEDED, str(records.tasks.get(own_id, {}).get("created_at", ""))
+        task = records.tasks.get(own_id)
+        created_at = task.created_at if task else None
+        return item_of(own_id).state != TaskState.SUCCEEDED, created_at or EPOCH
 
     for own_id in sorted(records.plans, key=age):
-        if records.tasks.get(own_id, {}).get("outcome") != DropReason.REPLACED:
+        is_replaced = own_id in records.tasks and records.tasks[own_id].outcome == DropReason.REPLACED
+        if not is_replaced:
             with suppress(RecursionError):
                 graph.add_plan(item_of(own_id), records.plans[own_id])
     graph.add_missing()

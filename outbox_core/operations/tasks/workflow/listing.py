@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_event_id
-from outbox_core.common.payload import stored_text
 from outbox_core.operations.dead_letters import require_limit
 from outbox_core.operations.tasks.model import arguments_text
 from outbox_core.operations.tasks.query import TaskQuery
@@ -74,12 +73,12 @@ def workflow_page(
         by_root[task.tenant_id, task.root_id].append(task)
     root_ids = [root_id for _tenant_id, root_id in by_root if is_event_id(root_id)]
     rows = store.workflows.tasks(tenant_id, root_ids, ("tenant_id", "event_id", "bot_id", "message"))
-    roots = {(stored_text(row, "tenant_id"), stored_text(row, "event_id")): row for row in rows}
+    roots = {(row.tenant_id, row.task_id): row for row in rows}
     workflows = []
     for key, tasks in by_root.items():
         task = min(tasks, key=lambda one: states.index(one.state) if one.state in states else len(states))
         root = roots.get(key)
-        name = stored_text(root, "bot_id") if root else task.name
+        name = root.name if root else task.name
         arguments = one_line(arguments_text(root)) if root else task.arguments
         workflows.append(ListedWorkflow(root_id=key[1], name=name, arguments=arguments, task=task, tasks=len(tasks)))
     return WorkflowPage(workflows, page.next_after)

@@ -8,25 +8,23 @@ from __future__ import annotations
 import re
 from heapq import nsmallest
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.ids import task_key
-from outbox_core.common.payload import stored_text
+from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.effects.chords import ChordState, end_task_id
 from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES
 from outbox_core.effects.places import Place, root_key, stored_place
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.tasks.workflow.model import MAX_NODES
 from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership, options_of, unfold
 from outbox_core.tasks.display import read_message
-from outbox_core.tasks.started import marked
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.effects.places import WorkflowReads
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.effects.workflow_reads import WorkflowReads
 
 MAX_TASKS = 15_000
 _MAX_CHORDS = 1_000
@@ -35,9 +33,9 @@ _MAX_MESSAGE_CHARS = 3_000_000
 _FIRST_MATCHES = 20
 _SMALL_MESSAGE_CHARS = 10_000
 
-_OUTLINE = ("event_id", "bot_id", "state", "outcome", "waits_for", "attempts", "retries", "not_before", "place")
+_OUTLINE = ("_id", "event_id", "bot_id", "state", "outcome", "waits_for", "attempts", "retries", "not_before", "place")
 _DETAIL = (
-    *_OUTLINE, "_id", "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
+    *_OUTLINE, "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
     "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at",
 )  # fmt: skip
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
@@ -52,7 +50,7 @@ def read_workflow(reads: WorkflowReads, any_id: str, tenant_id: str | None) -> R
     chords = reads.related_chords(tenant_id, keys, _CHORD, _FIRST_MATCHES)
     if not (tasks or naming or chords):  # An earlier release's chord can be found only by its key.
         chords = reads.chords(tenant_id or DEFAULT_TENANT, [any_id], _CHORD)
-    tenants = sorted({stored_text(one, "tenant_id") for one in (*tasks, *naming, *chords)})
+    tenants = sorted({task.tenant_id for task in (*tasks, *naming)} | {stored_text(one, "tenant_id") for one in chords})
     if not tenants:
         return None
     if len(tenants) > 1:
@@ -60,6 +58,17 @@ def read_workflow(reads: WorkflowReads, any_id: str, tenant_id: str | None) -> R
     records = Records(reads, tenants[0], any_id)
     records.collect([*tasks, *naming], chords)
     return records
+
+
+class _Urgency(NamedTuple):
+    """Sorts first the tasks and chords whose messages are most likely to name steps that are not stored."""
+
+    is_passed: bool
+    """Whether the steps after it are stored, and have their own places."""
+    was_found_later: bool
+    """Whether it is not among the first two that the requested id has led to."""
+    is_task: bool
+    has_not_failed: bool
 
 
 class Records:
@@ -72,7 +81,7 @@ class Records:
     def __init__(self, reads: WorkflowReads, tenant_id: str, asked_id: str) -> None:
         self.tenant_id = tenant_id
         self.asked_id = asked_id
-        self.tasks: dict[str, Mapping[str, Any]] = {}
+        self.tasks: dict[str, StoredEffect] = {}
         self.chords: dict[str, Mapping[str, Any]] = {}
         self.places: dict[str, Place] = {}
         self.members: dict[str, list[str]] = {}
@@ -86,13 +95,14 @@ class Records:
         self._keys: dict[str, None] = {}
         self._done_ids: set[str] = set()
         self._done_keys: set[str] = set()
+        self._detailed: set[str] = set()
         self._listed: set[str] = set()
         self._reported: set[str] = set()
         self._chars_left = _MAX_MESSAGE_CHARS
         self._plans_left = MAX_NODES
         self._started: frozenset[str] | None = None
 
-    def collect(self, tasks: Sequence[Mapping[str, Any]], chords: Sequence[Mapping[str, Any]]) -> None:
+    def collect(self, tasks: Sequence[StoredEffect], chords: Sequence[Mapping[str, Any]]) -> None:
         """Follow the ids in these documents until no new ones appear."""
         self._add_tasks(tasks)
         self._add_chords(chords)
@@ -105,23 +115,22 @@ class Records:
     def note_started(self, started: frozenset[str] | None) -> None:
         """Mark the claimed tasks that are not among these effects as reserved."""
         self._started = started
-        for task in list(self.tasks.values()):
-            self._update(task)
+        self.tasks = {task_id: task.with_started(started) for task_id, task in self.tasks.items()}
 
     def read_details(self, task_ids: Iterable[str]) -> None:
         """Read what a StoredTask needs. Messages are left out once too much has been read."""
         self._chars_left = _MAX_MESSAGE_CHARS
-        missing = [task_id for task_id in task_ids if "_id" not in self.tasks[task_id]]
+        missing = [task_id for task_id in task_ids if task_id not in self._detailed]
         rest = self._read_messages(missing)
         for task in self._reads.tasks(self.tenant_id, rest, _DETAIL) if rest else ():
-            self._update(task)
+            self._keep_details(task)
 
-    def _add_tasks(self, tasks: Iterable[Mapping[str, Any]]) -> None:
+    def _add_tasks(self, tasks: Iterable[StoredEffect]) -> None:
         for task in tasks:
-            task_id = stored_text(task, "event_id")
+            task_id = task.task_id
             if task_id and task_id not in self.tasks:
                 self.tasks[task_id] = task
-                self._add_place(task_id, stored_place(task.get("place")) or Place())
+                self._add_place(task_id, task.place or Place())
 
     def _add_chords(self, chords: Iterable[Mapping[str, Any]]) -> None:
         for chord in chords:
@@ -185,7 +194,7 @@ class Records:
         unread = [one for one in self.places if one not in self.plans]
         ranked = nsmallest(self._plans_left, unread, key=self._urgency)
         if len(self.places) > MAX_NODES:
-            ranked = [one for one in ranked if not self._urgency(one)[0]]
+            ranked = [one for one in ranked if not self._urgency(one).is_passed]
         self._plans_left -= len(ranked)
         for chord_id in (one for one in ranked if one in self.chords and self._chars_left > 0):
             self._read_body(chord_id)
@@ -195,22 +204,29 @@ class Records:
             self._add_plan(task_id)
         return bool(ranked)
 
-    def _urgency(self, own_id: str) -> tuple[bool, bool, bool, bool]:
-        """Return a sort key. Its first item is whether the later steps are stored, and have their own places."""
-        task = self.tasks.get(own_id, {})
+    def _urgency(self, own_id: str) -> _Urgency:
+        task = self.tasks.get(own_id)
         chord = self.chords.get(own_id, {})
-        succeeded = task.get("state") == State.DONE and task.get("outcome") not in UNSUCCESSFUL_OUTCOMES
-        passed = succeeded and ("place" in task or own_id in self._listed) and not self.places[own_id].publishes
-        is_first = own_id in self.first[:2]
-        passed = (passed or bool(chord.get("succeeded"))) and not is_first
-        return passed, not is_first, not chord, task.get("state") != State.FAILED
+        was_found_later = own_id not in self.first[:2]
+        has_successors = bool(chord.get("succeeded")) or (task is not None and self._has_stored_successors(task))
+        return _Urgency(
+            is_passed=has_successors and was_found_later,
+            was_found_later=was_found_later,
+            is_task=not chord,
+            has_not_failed=task is None or task.state != State.FAILED,
+        )
+
+    def _has_stored_successors(self, task: StoredEffect) -> bool:
+        has_succeeded = task.state == State.DONE and not task.has_failed
+        has_known_place = task.place is not None or task.task_id in self._listed
+        return has_succeeded and has_known_place and not self.places[task.task_id].publishes
 
     def _read_body(self, chord_id: str) -> None:
         self.plans[chord_id] = {}
         for chord in self._reads.chords(self.tenant_id, [chord_id], ("body", "related")):
             self._chars_left -= len(stored_text(chord, "body"))
             body = listed(read_message(chord.get("body")).get("args"))
-            self._set_plan(chord_id, {"chain": body}, chord, decoded=bool(body))
+            self._set_plan(chord_id, {"chain": body}, stored_ids(chord.get("related")), decoded=bool(body))
 
     def _read_messages(self, task_ids: Sequence[str]) -> Sequence[str]:
         """Read whole calls while there is room for them, and return the ids of the others."""
@@ -218,20 +234,21 @@ class Records:
         while task_ids and self._chars_left > 0:
             tasks = self._reads.tasks(self.tenant_id, task_ids[:size], (*_DETAIL, "message", "related"))
             task_ids = task_ids[size:]
-            chars = [len(stored_text(task, "message")) for task in tasks]
+            chars = [len(task.message) for task in tasks]
             self._chars_left -= sum(chars)
             size = 25 if max(chars, default=0) < _SMALL_MESSAGE_CHARS else 2
             for task in tasks:
-                self._update(task)
+                self._keep_details(task)
         return task_ids
 
-    def _update(self, task: Mapping[str, Any]) -> None:
-        if stored_text(task, "event_id") in self.tasks:
-            self.tasks[task["event_id"]] = marked(task, self._started, task_key(self.tenant_id, task["event_id"]))
+    def _keep_details(self, task: StoredEffect) -> None:
+        if task.task_id in self.tasks:
+            self.tasks[task.task_id] = task.with_started(self._started)
+            self._detailed.add(task.task_id)
 
     def _add_plan(self, task_id: str) -> None:
         task = self.tasks[task_id]
-        call = read_message(task.get("message"))
+        call = read_message(task.message)
         options: Mapping[str, Any] = {
             **call,
             "link": call.get("callbacks"),
@@ -240,16 +257,15 @@ class Records:
         }
         if self.places[task_id].publishes:
             options = options_of(call.get("kwargs"))
-        elif "place" not in task:
+        elif task.place is None:
             self._add_place(task_id, _place_in(task_id, options))
-        self._set_plan(task_id, options, task, decoded=bool(follow_ons(options)))
+        self._set_plan(task_id, options, task.related, decoded=bool(follow_ons(options)))
 
-    def _set_plan(self, own_id: str, options: Mapping[str, Any], stored: Mapping[str, Any], *, decoded: bool) -> None:
+    def _set_plan(self, own_id: str, options: Mapping[str, Any], related: Sequence[str], *, decoded: bool) -> None:
         self.plans[own_id] = options
         self._want(id_in(options_of(signature)) for signature in unfold(follow_ons(options)))
-        related = stored.get("related")
-        if not decoded and isinstance(related, list):
-            self.undecoded[own_id] = [one for one in related if isinstance(one, str) and not one.startswith("#")]
+        if not decoded and related:
+            self.undecoded[own_id] = [one for one in related if not one.startswith("#")]
 
     def _read_reports(self) -> bool:
         chord_ids = [one for one in self.chords if one not in self._reported]
@@ -273,4 +289,6 @@ def _place_in(task_id: str, options: Mapping[str, Any]) -> Place:
     parent = id_in(options, "parent_id")
     if not group and id_in(options, "group_id"):  # A chord's body.
         return Place(root=id_in(options, "root_id"), after=id_in(options, "group_id"))
-    return Place(root=id_in(options, "root_id"), parent=parent * (parent != task_id), group=group, position=position)
+    if parent == task_id:
+        parent = ""
+    return Place(root=id_in(options, "root_id"), parent=parent, group=group, position=position)

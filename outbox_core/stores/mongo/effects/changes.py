@@ -15,9 +15,9 @@ from outbox_core.effects.dead_letters import (
     AUDIT_REMATCHED,
     AUDIT_REPLAYED,
     AUDIT_TERMINATED,
+    MAX_DETAIL_CHARS,
     REPAIRED,
     repaired_detail,
-    settled_detail,
 )
 from outbox_core.effects.model import DEAD_EVENT, TASK
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
@@ -80,7 +80,7 @@ class AuditedChange:
         restart: dict[str, str | int] = {"from_start": 1} if self.request.from_start else {}
         if self.request.from_step:
             restart["from_step"] = self.request.from_step
-        return {**settled_detail(effect), **self.extra_detail, **restart, "operation": self.request.operation}
+        return {**_settled_detail(effect), **self.extra_detail, **restart, "operation": self.request.operation}
 
 
 def _dead_lettered_by(upto: datetime | None) -> dict[str, Any]:
@@ -120,9 +120,6 @@ class Changes(EffectCollections):
         )
         return effect_id in self._audited(transaction, [effect_id], change)
 
-    def cancel(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
-        return bool(self.cancel_many(transaction, [effect_id], request))
-
     def cancel_many(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
@@ -133,9 +130,6 @@ class Changes(EffectCollections):
     ) -> frozenset[str]:
         change = AuditedChange(states.CANCEL_REPLACED, AUDIT_CANCELLED, request, CANCELLED, only=CONTINUED)
         return self._audited(transaction, effect_ids, change)
-
-    def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
-        return bool(self.run_many_now(transaction, [effect_id], request))
 
     def run_many_now(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
@@ -215,3 +209,13 @@ class Changes(EffectCollections):
         return audit_document(
             self._tenant, key=key, code=code, subject=effect_id, at=at, by=request.by, why=request.why, detail=detail
         )
+
+
+def _settled_detail(effect: Mapping[str, Any]) -> dict[str, str | int]:
+    """Return the audit details that identify a settled effect after it has expired."""
+    counts = {name: effect.get(name) for name in ("seq", "attempts")}
+    strings = {name: effect.get(name) for name in ("event_id", "kind", "error_class")}
+    return {
+        **{name: value for name, value in counts.items() if isinstance(value, int) and not isinstance(value, bool)},
+        **{name: value[:MAX_DETAIL_CHARS] for name, value in strings.items() if isinstance(value, str) and value},
+    }

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, join_key
-from outbox_core.effects.model import subscription_of
 from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
 from outbox_core.effects.states import State
 from outbox_core.effects.store import MAX_SCANNED, EffectPage
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.store import FINISHED_AT
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
@@ -63,6 +63,9 @@ class Listing(EffectCollections):
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         return self._by_ids(EFFECTS, effect_ids)
 
+    def stored(self, effect_ids: Iterable[str]) -> Mapping[str, StoredEffect]:
+        return {effect_id: StoredEffect(document) for effect_id, document in self.rows(effect_ids).items()}
+
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         return self._by_ids(RUNS, effect_ids)
 
@@ -107,7 +110,7 @@ class Listing(EffectCollections):
         scanned = found[:scan_limit]
         effects = []
         for position, effect in enumerate(scanned, 1):
-            if not filtered or sub_id in (effect.get("sub_id"), subscription_of(effect)):
+            if not filtered or sub_id in (effect.get("sub_id"), StoredEffect(effect).origin_sub_id):
                 effects.append(effect)
             if len(effects) == limit:
                 scanned = scanned[:position]

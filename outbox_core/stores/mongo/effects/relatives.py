@@ -6,26 +6,25 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key, task_key
-from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
-from outbox_core.effects.ending import dependent_tasks, is_continued, replacing_tasks
 from outbox_core.effects.flow import broker_queue, unlimited_queue
 from outbox_core.effects.model import Revoked
 from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
 from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.steps import CONTINUED
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
 from outbox_core.stores.mongo.effects.base import EffectCollections
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from outbox_core.common.transactions import Transaction
 
-    Row = Mapping[str, Any]
 
 _FIELDS = [
     "tenant_id",
+    "event_id",
     "state",
     "outcome",
     "done_at",
@@ -48,51 +47,51 @@ _REVOKE_ROUNDS = 3
 class RelativeWrites(EffectCollections):
     """The methods of `EffectStore` for a task and the tasks that it waits for or was replaced by."""
 
-    def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[Row]:
+    def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[StoredEffect]:
         keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
-        return self._read({"_id": {"$in": keys}, "tenant_id": self._tenants}, _FIELDS, transaction)
+        return list(map(StoredEffect, self._read(self._with_ids(keys), _FIELDS, transaction)))
 
     def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
         rows = self.relatives(task_ids)
         written: set[str] = set()
         for _ in range(_REVOKE_ROUNDS):
-            remaining = [row for row in rows if _is_open(row) and not (row.get("revoked") and row["_id"] in written)]
+            remaining = [row for row in rows if _is_open(row) and not (row.is_revoked and row.effect_id in written)]
             if not remaining:
                 break
             self._mark_revoked(remaining, terminate=terminate)
-            written.update(row["_id"] for row in remaining)
+            written.update(row.effect_id for row in remaining)
             rows = self.relatives(task_ids)  # A revoked task starts no others, so this shows all of them.
         # An earlier call may have been interrupted before it reached a replaced task's canvas.
-        return [_revoked(row) for row in rows if row.get("revoked") and (row["_id"] in written or "replaced_by" in row)]
+        return [_revoked(row) for row in rows if row.is_revoked and (row.effect_id in written or bool(row.replaced_by))]
 
-    def _mark_revoked(self, rows: Sequence[Row], *, terminate: bool) -> None:
+    def _mark_revoked(self, rows: Sequence[StoredEffect], *, terminate: bool) -> None:
         by_queue: dict[str, list[str]] = defaultdict(list)
         for row in rows:
-            if not is_continued(row):
-                by_queue[unlimited_queue(stored_text(row, "queue"))].append(row["_id"])
+            if not row.is_continued:
+                by_queue[unlimited_queue(row.queue)].append(row.effect_id)
         for queue, ids in by_queue.items():
             self._update_all({**self._with_ids(ids), **_UNFINISHED}, revoke_update(queue, terminate=terminate))
-        if continued := [row["_id"] for row in rows if is_continued(row)]:
+        if continued := [row.effect_id for row in rows if row.is_continued]:
             ended = {"revoked": True, "outcome": DropReason.REVOKED.value, "done_at": NOW, "updated_at": NOW}
             self._update_all({**self._with_ids(continued), **CONTINUED}, [{"$set": ended}])
 
     def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
         rows = self.relatives(task_ids)
         # A retry of their caller may have started the chain again.
-        stopped = [row for row in rows if is_continued(row) and not self._has_unfinished(row)]
+        stopped = [row for row in rows if row.is_continued and not self._has_unfinished(row)]
         self._mark_revoked(stopped, terminate=False)
-        return [split_key(row["_id"])[-1] for row in stopped]
+        return [split_key(row.effect_id)[-1] for row in stopped]
 
     def close_replaced(self, task_ids: Sequence[str]) -> None:
         keys = [task_key(self._tenant, task_id) for task_id in task_ids]
         self._update_all({**self._with_ids(keys), **CONTINUED}, [{"$set": {"done_at": NOW, "updated_at": NOW}}])
 
-    def _has_unfinished(self, task: Row, transaction: Transaction | None = None) -> bool:
+    def _has_unfinished(self, task: StoredEffect, transaction: Transaction | None = None) -> bool:
         """Return whether a task is unfinished, or one of those that have replaced it."""
-        level: Sequence[Row] = [task]
+        level: Sequence[StoredEffect] = [task]
         seen: set[str] = set()
-        while level and not any(one.get("state") in UNFINISHED for one in level):
-            ids = {task_id for one in level if is_continued(one) for task_id in replacing_tasks(one)} - seen
+        while level and not any(one.is_unfinished for one in level):
+            ids = {task_id for one in level if one.is_continued for task_id in one.replaced_by} - seen
             seen |= ids
             level = self.relatives(sorted(ids), transaction) if ids else ()
         return bool(level)
@@ -116,12 +115,12 @@ class RelativeWrites(EffectCollections):
         return {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants}
 
 
-def _is_open(row: Row) -> bool:
-    return row.get("state") in UNFINISHED or is_continued(row)
+def _is_open(row: StoredEffect) -> bool:
+    return row.is_unfinished or row.is_continued
 
 
-def _revoked(row: Row) -> Revoked:
-    queue = broker_queue(stored_text(row, "queue"))
-    claimed = row["state"] == State.CLAIMED
-    task_id = split_key(row["_id"])[-1]
-    return Revoked(row["tenant_id"], task_id, queue, claimed, tuple(dependent_tasks(row)), "replaced_by" in row)
+def _revoked(row: StoredEffect) -> Revoked:
+    queue = broker_queue(row.queue)
+    claimed = row.state == State.CLAIMED
+    task_id = split_key(row.effect_id)[-1]
+    return Revoked(row.tenant_id, task_id, queue, claimed, tuple(row.dependent_tasks), bool(row.replaced_by))

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
-from outbox_core.effects.ending import is_continued
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import MAX_SIGNALS, Caller, Recipient, RevokedError, Workflow
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import ClaimLostError, InvalidInputError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.base import why_invalid
@@ -82,7 +82,7 @@ class StepWrites(EffectCollections):
             task_id=task_id,
             state=stored_text(task, "state"),
             queue=stored_text(task, "queue"),
-            open=task.get("state") != State.DONE or is_continued(task),
+            open=task.get("state") != State.DONE or StoredEffect(task).is_continued,
             received=received,
             signals=task["signal_count"],
             size=task["signal_bytes"],
@@ -133,7 +133,7 @@ class StepWrites(EffectCollections):
         query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants, "received": {"$gt": 0}}
         unread = {}
         for task in self._read(query, ["event_id", "state", "outcome", "done_at", *WORKFLOW_FIELDS]):
-            if task.get("state") != State.DONE or is_continued(task):
+            if task.get("state") != State.DONE or StoredEffect(task).is_continued:
                 continue
             with suppress(ValueError):
                 workflow = decode_workflow(task) or Workflow()

@@ -11,6 +11,7 @@ from outbox_core.effects.chords import without_needless_checks
 from outbox_core.effects.model import Effect, Enqueued, Holder
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
 from outbox_core.stores.codec.effects import claimed_fields, decode_effect, effect_document, task_document
 from outbox_core.stores.codec.steps import WORKFLOW_FIELDS
@@ -133,7 +134,7 @@ class MongoEffectStore(
                     blocked = {**own, "ordering_key": old.get("ordering_key"), "state": State.BLOCKED.value}
                     effects.update_one(blocked, {"$set": {"key_changed": True}}, session=session, hint="ordered")
                 task, position = by_id[old["_id"]]
-                document = task_document(task.continuing(old), now, revocations, position)
+                document = task_document(task.continuing(StoredEffect(old).claimed_at), now, revocations, position)
                 successor = self._continued(old, document, transaction)
                 if old.get("origin"):
                     successor["origin"] = {**old["origin"], "dependent": False, "provisional": False}

@@ -10,6 +10,7 @@ from pymongo import UpdateOne
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.effects.staged import UNMERGED, StagedKey, staged_key, unmerged
 from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.effects.unique import STARTED
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.transitions import own_entry
@@ -134,7 +135,7 @@ class UniqueKeys(RelativeWrites):
             state_of_task = by_key.get(StagedKey(task["tenant_id"], task["unique_key"].removeprefix(UNMERGED)))
             if state_of_task is None:  # Another tenant's call has this key.
                 continue
-            if staged_key(task):
+            if staged_key(StoredEffect(task)):
                 state_of_task.staged_id = task["event_id"]
             else:
                 state_of_task.tasks.append(task)
@@ -154,7 +155,11 @@ class UniqueKeys(RelativeWrites):
                 state.staged_id = ""
 
     def _takes_calls(self, task: Document, transaction: Transaction | None) -> bool:
-        return bool(task.get("unique_key")) and not task.get("revoked") and self._has_unfinished(task, transaction)
+        return (
+            bool(task.get("unique_key"))
+            and not task.get("revoked")
+            and self._has_unfinished(StoredEffect(task), transaction)
+        )
 
     def _unfinished(
         self, unique_keys: Sequence[str], transaction: Transaction, *, limit: int = 0, only: Document | None = None

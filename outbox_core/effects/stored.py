@@ -1,0 +1,447 @@
+"""The typed reader of an effect's document. Code outside the stores uses it instead of the document's keys."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
+from outbox_core.effects.chords import ChordMember, stored_members
+from outbox_core.effects.model import SUSPECT_ATTEMPTS, TASK
+from outbox_core.effects.outcomes import CANCELLED, DISCARDED, UNSUCCESSFUL_OUTCOMES, DropReason
+from outbox_core.effects.places import Place, stored_place
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.steps import StepKind
+from outbox_core.effects.stored_entries import HistoryEntry, RunTimes, SignalEntry, StepEntry, read_run_times
+
+NEVER_DUE = timedelta(days=90 * 365)
+"""A wait without a timeout is stored as due in 100 years. A due time further ahead than this is not shown."""
+
+EVENT_FIELDS = ("type", "action", "subject")
+"""The attributes of an event that are shown as the arguments of its bots."""
+
+_MAX_EXACT_FLOAT = 2**53
+
+
+@dataclass(frozen=True, slots=True)
+class StoredEffect:
+    """An effect in any state. Its document may be damaged or partly read.
+
+    A field that is missing, has the wrong type or was not read is "", 0, False, None or empty. Only the id is required.
+    """
+
+    document: Mapping[str, Any]
+    """The document as the store has read it. Use it only to show or return all fields."""
+
+    is_reserved: bool = False
+    """Whether it is claimed, but waits for a free process or has lost its lease. `with_started` sets this."""
+
+    def with_started(self, started_ids: Container[str] | None) -> StoredEffect:
+        """Return the effect with `is_reserved` set, given the ids of those that have started, if they are known."""
+        if started_ids is None or self.state != State.CLAIMED or self.effect_id in started_ids:
+            return self
+        return replace(self, is_reserved=True)
+
+    # What it is
+
+    @property
+    def stored_id(self) -> object:
+        """The id as it is stored, which in a damaged document may not be text. Raises KeyError if it was not read."""
+        return self.document["_id"]
+
+    @property
+    def effect_id(self) -> str:
+        """The id as text. Raises KeyError if it was not read."""
+        return str(self.stored_id)
+
+    @property
+    def tenant_id(self) -> str:
+        """The tenant that it belongs to."""
+        return stored_text(self.document, "tenant_id")
+
+    @property
+    def kind(self) -> str:
+        """One of TASK, LAUNCH, PROJECTION and DEAD_EVENT."""
+        return stored_text(self.document, "kind")
+
+    @property
+    def is_task(self) -> bool:
+        """Whether it is the call of a durable task."""
+        return self.kind == TASK
+
+    @property
+    def task_id(self) -> str:
+        """The id of a task, as Celery knows it."""
+        return stored_text(self.document, "event_id")
+
+    @property
+    def name(self) -> str:
+        """The name of its task or bot. A projection has none."""
+        return stored_text(self.document, "bot_id")
+
+    @property
+    def event_id(self) -> str:
+        """The event that a launch, projection or dead event was made for. For a task, see `origin_event_id`."""
+        return stored_text(self.document, "event_id")
+
+    @property
+    def seq(self) -> int:
+        """That event's number in the tenant's log. A task has 0."""
+        return stored_count(self.document, "seq")
+
+    @property
+    def sub_id(self) -> str:
+        """The subscription of a launch. Every task has TASKS; see `origin_sub_id`."""
+        return stored_text(self.document, "sub_id")
+
+    @property
+    def event_fields(self) -> dict[str, object] | None:
+        """Those of its event's EVENT_FIELDS that are not empty, or None if they cannot be read."""
+        attributes = self.document.get("attributes")
+        if not isinstance(attributes, dict):
+            return None
+        return {name: attributes[name] for name in EVENT_FIELDS if attributes.get(name)}
+
+    @property
+    def has_origin(self) -> bool:
+        """Whether it is a task that a subscription has called."""
+        return "origin" in self.document
+
+    @property
+    def origin_sub_id(self) -> str:
+        """The subscription that has caused it, whatever its kind. A task that was called directly has none."""
+        return stored_text(self._origin(), "sub_id")
+
+    @property
+    def origin_event_id(self) -> str:
+        """The event that has caused it, whatever its kind. A task that was called directly has none."""
+        return stored_text(self._origin(), "event_id")
+
+    @property
+    def has_message(self) -> bool:
+        """Whether it holds a call, even a damaged one."""
+        return "message" in self.document
+
+    @property
+    def message(self) -> str:
+        """A task's arguments and options, as JSON."""
+        return stored_text(self.document, "message")
+
+    @property
+    def is_erased(self) -> bool:
+        """Whether an operator has removed its data."""
+        return bool(self.document.get("erased"))
+
+    # Its state
+
+    @property
+    def state(self) -> str:
+        """A value of `State`, unless the document is damaged."""
+        return stored_text(self.document, "state")
+
+    @property
+    def stored_state(self) -> object:
+        """The state as it is stored, to report one that is unknown."""
+        return self.document.get("state")
+
+    @property
+    def outcome(self) -> str:
+        """Why it is done."""
+        return stored_text(self.document, "outcome")
+
+    @property
+    def created_at(self) -> datetime | None:
+        """When it was stored."""
+        return stored_time(self.document, "created_at")
+
+    @property
+    def updated_at(self) -> datetime | None:
+        """When it last changed. For a failed effect, that is when it failed."""
+        return stored_time(self.document, "updated_at")
+
+    @property
+    def done_at(self) -> datetime | None:
+        """When it was done. A replaced task has none until its replacement ends."""
+        return stored_time(self.document, "done_at")
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether it has been revoked. It may still be waiting or running."""
+        return bool(self.document.get("revoked"))
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether it waits or runs."""
+        return self.state in UNFINISHED
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it has ended without succeeding."""
+        if self.state == State.DONE:
+            return self.outcome in UNSUCCESSFUL_OUTCOMES
+        return self.state == State.FAILED
+
+    @property
+    def was_stopped(self) -> bool:
+        """Whether it was revoked, cancelled or discarded."""
+        return self.is_revoked or self.outcome in (DropReason.REVOKED, CANCELLED, DISCARDED)
+
+    # Where and until when it waits
+
+    @property
+    def queue(self) -> str:
+        """Its stored queue, which is "" for the default queue and can have a suffix, such as that of a limit."""
+        return stored_text(self.document, "queue")
+
+    @property
+    def rank(self) -> int:
+        """Its priority within the tenant and queue. The lowest runs first."""
+        return stored_count(self.document, "rank")
+
+    @property
+    def not_before(self) -> datetime | None:
+        """When it is due or, if it is claimed, when its lease ends."""
+        return stored_time(self.document, "not_before")
+
+    @property
+    def due_at(self) -> datetime | None:
+        """When it was due before its latest claim."""
+        return stored_time(self.document, "due_at")
+
+    def is_later_than(self, now: datetime) -> bool:
+        """Return whether `not_before` is still ahead."""
+        return self.not_before is not None and self.not_before > now
+
+    @property
+    def waiting_since(self) -> datetime | None:
+        """When its task or bot first raised RetryLater."""
+        return stored_time(self.document, "waiting_since")
+
+    @property
+    def ordering_key(self) -> str:
+        """Its ordering key, after a prefix that says which work shares the key."""
+        return stored_text(self.document, "ordering_key")
+
+    @property
+    def given_ordering_key(self) -> str:
+        """Its ordering key as the application gave it."""
+        return self.ordering_key.partition("|")[2]
+
+    @property
+    def unique_key(self) -> str:
+        """The hash by which further calls are merged into it."""
+        return stored_text(self.document, "unique_key")
+
+    @property
+    def merged_calls(self) -> int:
+        """How many calls were merged into it."""
+        return stored_count(self.document, "merged_calls")
+
+    # Its runs
+
+    @property
+    def claim_id(self) -> str:
+        """The id of its latest claim, unless that claim's lease has expired and it was made pending again."""
+        return stored_text(self.document, "claim_id")
+
+    @property
+    def claimed_by(self) -> str:
+        """The id of its latest claim's worker."""
+        return stored_text(self.document, "claimed_by")
+
+    @property
+    def claimed_at(self) -> datetime | None:
+        """When its latest claim began."""
+        return stored_time(self.document, "claimed_at")
+
+    @property
+    def batch_size(self) -> int:
+        """The number of calls in the batch of its latest claim, or 0 if that was not for a batch."""
+        return stored_count(self.document, "batch_size")
+
+    @property
+    def terminated_claim(self) -> str:
+        """The claim whose run was asked to terminate."""
+        return stored_text(self.document, "terminated_claim")
+
+    @property
+    def run_times(self) -> RunTimes | None:
+        """When a task's function ran in its latest claim."""
+        return read_run_times(self.document)
+
+    @property
+    def claims(self) -> int:
+        """How often it was claimed."""
+        return self._number("claims")
+
+    @property
+    def attempts(self) -> int:
+        """How many attempts its failures and expired leases have used."""
+        return self._number("attempts")
+
+    @property
+    def retries(self) -> int:
+        """How many retries the task has asked for. They use no attempts."""
+        return self._number("retries")
+
+    @property
+    def expired_twice(self) -> bool:
+        """Whether its leases have expired so often that it may be what ends its workers."""
+        return self.document.get("runs_alone") is True and self.attempts >= SUSPECT_ATTEMPTS
+
+    @property
+    def result(self) -> str | None:
+        """What the result backend "outbox" has stored. It is None if there is nothing, and "" after `forget()`."""
+        result = self.document.get("result")
+        return result if isinstance(result, str) else None
+
+    @property
+    def last_error(self) -> str:
+        """The message of its last failure."""
+        return stored_text(self.document, "last_error")
+
+    @property
+    def error_class(self) -> str:
+        """The name of that failure's class."""
+        return stored_text(self.document, "error_class")
+
+    @property
+    def error_at(self) -> str:
+        """The place of that failure in the application's code."""
+        return stored_text(self.document, "error_at")
+
+    @property
+    def traceback(self) -> str:
+        """That failure's traceback."""
+        return stored_text(self.document, "traceback")
+
+    @property
+    def log(self) -> str:
+        """The last lines that the failed run has logged."""
+        return stored_text(self.document, "log")
+
+    @property
+    def history(self) -> list[HistoryEntry]:
+        """Its latest failures, suspensions and operators' actions, oldest first."""
+        return [HistoryEntry(entry) for entry in self._listed("history")]
+
+    # Its steps
+
+    @property
+    def steps(self) -> dict[str, StepEntry]:
+        """A task's steps by position, in the order in which they were first stored."""
+        return {position: StepEntry(entry) for position, entry in self._by_position("steps")}
+
+    @property
+    def set_aside_steps(self) -> list[StepEntry]:
+        """The failed steps that a retry does not simply repeat."""
+        return [StepEntry(entry) for entry in self._listed("set_aside")]
+
+    @property
+    def signals(self) -> dict[str, SignalEntry]:
+        """The signals that a task has received by position, oldest first."""
+        return {position: SignalEntry(entry) for position, entry in self._by_position("signals")}
+
+    @property
+    def has_received(self) -> bool:
+        """Whether a task has received a signal, or the result of a `step.call`."""
+        return bool(self.document.get("received"))
+
+    @property
+    def waits_for(self) -> str:
+        """The step that its last run ended in, as "KIND:NAME". The next claim removes it."""
+        return stored_text(self.document, "waits_for")
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether it waits in a sleep, for a signal or for a call."""
+        return self.state == State.PENDING and bool(self.waits_for)
+
+    @property
+    def waits_forever(self) -> bool:
+        """Whether `not_before` only stands for a wait without a timeout."""
+        step_kind = self.waits_for.partition(":")[0]
+        if step_kind in {"", StepKind.SLEEP} or self.not_before is None:
+            return False
+        since = self.updated_at or datetime.now(UTC)  # noqa: TID251 - any clock can tell 90 years from 100
+        return self.not_before - since > NEVER_DUE
+
+    @property
+    def waiting_calls(self) -> list[StepEntry]:
+        """The steps that wait for the tasks which they have called."""
+        return [step for step in self.steps.values() if step.children and not step.error]
+
+    # Its canvas
+
+    @property
+    def place(self) -> Place | None:
+        """Its place in a workflow. A chord's member stores none, nor does a call of an earlier release."""
+        return stored_place(self.document.get("place"))
+
+    @property
+    def related(self) -> list[str]:
+        """The ids by which the other tasks of its workflow find it."""
+        return stored_ids(self.document.get("related"))
+
+    @property
+    def members(self) -> tuple[ChordMember, ...]:
+        """The members of chords that cannot succeed unless it does."""
+        return stored_members(self.document.get("members"))
+
+    @property
+    def replaced_by(self) -> list[str]:
+        """The ids of the tasks in the canvas that has replaced it."""
+        return stored_ids(self.document.get("replaced_by"))
+
+    @property
+    def continues(self) -> list[str]:
+        """The ids of the replaced tasks that wait for the rest of its chain."""
+        return stored_ids(self.document.get("continues"))
+
+    @property
+    def is_replacement(self) -> bool:
+        """Whether it has taken over the id of a task that called `replace`."""
+        return bool(self.document.get("replacement"))
+
+    @property
+    def is_continued(self) -> bool:
+        """Whether it was replaced by a canvas that has not reached its last task."""
+        is_replaced = self.state == State.DONE and self.outcome == DropReason.REPLACED
+        return is_replaced and self.document.get("done_at") is None
+
+    @property
+    def dependent_tasks(self) -> list[str]:
+        """The ids of the tasks that it waits for, or that have replaced it."""
+        children = [task_id for call in self.waiting_calls for task_id in call.children]
+        return [*children, *self.replaced_by]
+
+    def _origin(self) -> Mapping[str, Any]:
+        """Return the part of the document that names its subscription and event."""
+        if self.kind not in {"", TASK}:
+            return self.document
+        origin = self.document.get("origin")
+        return origin if isinstance(origin, dict) else {}
+
+    def _number(self, field: str) -> int:
+        """Read a count. A MongoDB shell can write a whole number as a float."""
+        value = self.document.get(field)
+        if isinstance(value, float) and abs(value) < _MAX_EXACT_FLOAT:  # The comparison is also false for NaN.
+            return int(value)
+        return stored_count(self.document, field)
+
+    def _listed(self, field: str) -> list[Mapping[str, Any]]:
+        entries = self.document.get(field)
+        if not isinstance(entries, list):
+            return []
+        return [entry for entry in entries if isinstance(entry, Mapping)]
+
+    def _by_position(self, field: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+        """Yield the readable entries. Their keys are numbers as text, so shorter ones come first."""
+        entries = self.document.get(field)
+        if not isinstance(entries, Mapping):
+            return
+        for position in sorted(entries, key=lambda text: (len(text), text)):
+            if isinstance(entries[position], Mapping):
+                yield position, entries[position]
