@@ -16,9 +16,10 @@ from outbox_core.effects.limits import (
     Survey,
     WaitingQueue,
 )
-from outbox_core.effects.model import Reservation, expired_twice
+from outbox_core.effects.model import Reservation
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import Quota
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.effects.turns import QueueLimit
 from outbox_core.errors import TransientError
 
@@ -268,7 +269,7 @@ class Admission:
         offers = {}
         for tenant_id, rows in waiting.items():
             needing = [max(rows, key=lambda row: str(row["_id"]))] if self._batch else rows
-            offers[tenant_id] = [row for row in needing if suspects or not expired_twice(row)]
+            offers[tenant_id] = [row for row in needing if suspects or not StoredEffect(row).expired_twice]
         for limit in self.limits:
             own = offers.values() if self.across_tenants else [offers.get(limit.tenant_id, [])]
             limit.offers = [row for rows in zip_longest(*own) for row in rows if row]

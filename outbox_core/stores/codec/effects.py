@@ -15,7 +15,6 @@ from outbox_core.effects.model import LAUNCH, TASK, Effect, Holder, Origin, Stor
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
-from outbox_core.effects.unique import key_fields
 from outbox_core.stores.codec.base import (
     StoredAttributes,
     StoredDocument,
@@ -25,6 +24,7 @@ from outbox_core.stores.codec.base import (
     document_id,
 )
 from outbox_core.stores.codec.steps import decode_workflow
+from outbox_core.stores.codec.unique import key_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

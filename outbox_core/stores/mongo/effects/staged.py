@@ -17,12 +17,13 @@ from outbox_core.effects.model import DueEffect, MergedCalls
 from outbox_core.effects.staged import StagedKey, is_staging_key, staged_key, unmerged
 from outbox_core.effects.states import RELAY_STAGED, State
 from outbox_core.effects.stored import StoredEffect
-from outbox_core.effects.unique import merged_fields, unique_of, waits
+from outbox_core.effects.unique import unique_of
 from outbox_core.stores.codec.effects import RUNS
 from outbox_core.stores.codec.results import RESULTS
 from outbox_core.stores.codec.staged import StagedBatch, decode_staged_call, first_batch, relayed_update, unstage_update
 from outbox_core.stores.codec.steps import WOKEN, woken_value
 from outbox_core.stores.codec.transitions import NOW, edge_filter
+from outbox_core.stores.codec.unique import merged_fields, waits
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.effects.base import first_of_tenant
 from outbox_core.stores.mongo.effects.unique import UniqueWrites, launch_results, receipt_document

@@ -25,11 +25,12 @@ from outbox_core.common.system import retry_transient
 from outbox_core.effects.model import Enqueued, Origin
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.staged import StagedKey, key_of_calls
-from outbox_core.effects.unique import expires_of, merged_fields, receipt_key, unique_of, waits
+from outbox_core.effects.unique import receipt_key, unique_of
 from outbox_core.errors import InvariantError, TransientError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
+from outbox_core.stores.codec.unique import expires_of, merged_fields, waits
 from outbox_core.stores.mongo.effects.chunks import ChunkWrites
 from outbox_core.stores.mongo.effects.unique_keys import (
     RECEIPTS,

@@ -11,9 +11,9 @@ from outbox_core.common.ids import join_key, task_key
 from outbox_core.effects.staged import UNMERGED, StagedKey, staged_key, unmerged
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored import StoredEffect
-from outbox_core.effects.unique import STARTED
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.transitions import own_entry
+from outbox_core.stores.codec.unique import STARTED
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.effects.base import first_of_tenant
 from outbox_core.stores.mongo.effects.relatives import RelativeWrites
@@ -40,7 +40,7 @@ TASK_FIELDS = [
     *STARTED,
 ]  # fmt: skip
 
-_FEW = 10
+_SPARE_ROWS = 10
 
 
 @dataclass
@@ -121,7 +121,7 @@ class UniqueKeys(RelativeWrites):
         One command usually finds both. A key can have any number of staged calls, so they are not all read.
         """
         keys = [state.key.unique_key for state in states]
-        limit = 2 * len(keys) + _FEW
+        limit = 2 * len(keys) + _SPARE_ROWS
         found = self._unfinished([*keys, *map(unmerged, keys)], transaction, limit=limit)
         if len(found) == limit:
             found = self._unfinished(keys, transaction)

@@ -1,0 +1,101 @@
+"""The stored fields of a unique task, and how a further call changes them.
+
+The store applies `merged_fields` in a write that conflicts with the task's claim, so a call is merged only into a run
+that starts afterwards.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+from outbox_core.effects.chunks import chunk_ids, is_large
+from outbox_core.effects.flow import large_queue
+from outbox_core.effects.staged import unmerged
+from outbox_core.effects.states import State
+from outbox_core.effects.unique import expiry, unique_fields, unique_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+    from outbox_core.effects.model import NewTask, Unique
+
+STARTED = ("attempts", "retries", "waiting_since", "waits_for", "steps", "replacement")
+"""A waiting task that has none of these will run from its beginning, for the first time or after a release."""
+
+
+def waits(task: Mapping[str, Any]) -> bool:
+    """Return whether a stored task has not started."""
+    return task["state"] not in (State.CLAIMED, State.DONE) and not any(task.get(name) for name in STARTED)
+
+
+def key_fields(call: NewTask, now: datetime) -> dict[str, Any]:
+    """Return the fields that a unique call has when it is stored. A staged one keeps what its merge will need."""
+    unique = unique_of(call)
+    fields: dict[str, Any] = {"unique_key": unique.key}
+    if unique.debounce is not None:
+        fields["debounce_key"] = unique.key
+    if unique.is_staged:
+        requested = now + replace(call, unique=None).delay(now)
+        fields["unique_key"] = unmerged(unique.key)
+        found = {"expected": unique.expected, "calls_seen": unique.calls_seen}
+        fields["merge"] = {**unique_fields(unique), **found, "due": requested}
+    return fields
+
+
+def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> dict[str, Any]:
+    """Return the fields of a waiting task that a further call changes. The count makes it always a write."""
+    fields: dict[str, Any] = {"merged_calls": waiting.get("merged_calls", 0) + 1, "updated_at": now}
+    own = expires_of(call, now)
+    earlier = expiry(waiting["created_at"], json.loads(waiting["message"]).get("expires"))
+    expires = max(own, earlier) if own and earlier else None
+    origin = waiting.get("origin") or {}
+    if origin.get("shared") or origin.get("sub_id") != (call.origin and call.origin.sub_id):
+        fields |= _shared(waiting, call)
+    if unique.debounce is not None:
+        if call.origin:
+            if call.origin.seq < origin.get("seq", 0):  # The newest event wins.
+                return fields
+            fields["origin"] = call.origin._replace(shared="origin" in fields)._asdict()
+        fields["not_before"] = _debounced_start(waiting, call, unique, now)
+        fields["message"] = _expiring(call.message, expires) if own else call.message
+        if is_large(call.message):
+            fields["chunks"] = chunk_ids(call.message)
+            fields["queue"] = large_queue(waiting.get("queue") or "")
+        return fields
+    if expires != earlier:
+        fields["message"] = _expiring(waiting["message"], expires)
+    requested = now + call.delay(now)
+    if requested < waiting["not_before"]:
+        fields["not_before"] = requested
+    return fields
+
+
+def _shared(waiting: Mapping[str, Any], call: NewTask) -> dict[str, Any]:
+    """Free a task from the pause of one of its callers. If another pause applies, its claim finds that."""
+    origin = waiting.get("origin") or cast("Origin", call.origin)._asdict()
+    resumed = {"state": State.PENDING.value} if waiting.get("state") == State.PAUSED else {}
+    return {"origin": {**origin, "shared": True}, **resumed}
+
+
+def expires_of(call: NewTask, now: datetime) -> datetime | None:
+    """Return when a new call expires."""
+    return expiry(now, json.loads(call.message).get("expires"))
+
+
+def _debounced_start(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> datetime:
+    requested = now + replace(call, unique=None).delay(now)
+    if not unique.debounce:
+        return requested
+    quiet = now + unique.debounce
+    if unique.debounce_max:
+        quiet = min(quiet, waiting["created_at"] + unique.debounce_max)
+    start: datetime = max(waiting["not_before"], quiet, requested)
+    return start
+
+
+def _expiring(message: str, expires: datetime | None) -> str:
+    fields = {**json.loads(message), "expires": expires.isoformat() if expires else None}
+    return json.dumps(fields, separators=(",", ":"))
