@@ -224,7 +224,7 @@ def load_bots(modules: Iterable[str]) -> None:
             raise ConfigurationError(
                 f"OUTBOX_BOTS: there is no module {module} on the import path (run from its folder, or set PYTHONPATH)"
             ) from error
-        except Exception as error:
+        except Exception as error:  # Importing the module runs user code.
             summary = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
             raise ConfigurationError(f"OUTBOX_BOTS: {module} does not import: {summary}") from error
 

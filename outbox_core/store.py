@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from outbox_core.effects.states import State
 from outbox_core.lifecycle.store import CardEntities, LifecycleMaintenance
@@ -19,9 +19,10 @@ if TYPE_CHECKING:
     from outbox_core.effects.leases import LeaseStore
     from outbox_core.effects.limits import LimiterStore
     from outbox_core.effects.pauses import PauseStore, Scope
-    from outbox_core.effects.places import WorkflowReads
     from outbox_core.effects.store import EffectStore, EffectWriter
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import WorkerStore
+    from outbox_core.effects.workflow_reads import WorkflowReads
     from outbox_core.events.model import Event, LogEntry, Undecodable
     from outbox_core.events.schedules import ScheduleStore
     from outbox_core.events.store import (
@@ -235,7 +236,7 @@ class Maintenance(LifecycleMaintenance, Protocol):
 class RetentionStore(Protocol):
     """The retention of all tenants' tasks and events. Every call can be repeated, and may raise TransientError."""
 
-    def to_review(self, now: datetime, limit: int) -> Sequence[Mapping[str, Any]]:
+    def to_review(self, now: datetime, limit: int) -> Sequence[StoredEffect]:
         """Return the done tasks whose retention may have ended, without their arguments and results."""
 
     def event_tenants(self, after: str, limit: int) -> Sequence[str]:
@@ -321,13 +322,13 @@ class Search(Protocol):
     def stretch(self, scan: TaskScan, size: int) -> Stretch:
         """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""
 
-    def tasks(self, scan: TaskScan, limit: int) -> Sequence[Mapping[str, Any]]:
+    def tasks(self, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
         """Return the first tasks that match."""
 
     def count_tasks(self, scan: TaskScan) -> int:
         """Count the tasks that match."""
 
-    def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[Mapping[str, Any]]:
+    def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
         """Return the tasks that match and have this id."""
 
     def started(self, now: datetime) -> frozenset[str] | None:
@@ -359,7 +360,7 @@ class StoredValue(NamedTuple):
 class ResultStore(Protocol):
     """As in Celery, a task's id is enough to find its result. Every call may raise TransientError."""
 
-    def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[Mapping[str, Any]]:
+    def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[StoredEffect]:
         """Return the state and result of the durable tasks with these ids, in one tenant or in all."""
 
     def forget(self, tenant_id: str, task_id: str) -> None:

@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
     from outbox_core.stores.listening import SharedListener
     from outbox_core.stores.mongo.finding import WorkFinder
-    from outbox_core.stores.mongo.retention import EventRetention
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.registry import Tasks
     from outbox_core.tasks.sql.rows import SqlCalls, TestCalls
@@ -55,7 +54,6 @@ class ProcessResources:
     meters: StoredMeters
     disconnect: Callable[[], None]
     postgres: PostgresStore | None = None
-    retention: EventRetention | None = None
     finder: WorkFinder | None = None
     card_listener: SharedListener | None = None
 
@@ -371,7 +369,6 @@ class Wiring(OutboxBase):
         from outbox_core.stores.mongo.client import POOL_SIZE, connect, may_interrupt
         from outbox_core.stores.mongo.finding import WorkFinder
         from outbox_core.stores.mongo.lifecycle.listening import CardListener
-        from outbox_core.stores.mongo.retention import EventRetention
         from outbox_core.stores.mongo.store import MongoStore
         from outbox_core.telemetry.stored_meters import StoredMeters
 
@@ -380,7 +377,7 @@ class Wiring(OutboxBase):
         entropy = SystemEntropy()
         spans = _spans(settings.traces)
         postgres = open_postgres(settings)
-        store = retention = finder = card_listener = None
+        store = finder = card_listener = None
         disconnect: Callable[[], None] = lambda: None  # noqa: E731 - replaced below
         if postgres is None or settings.uses_mongo:
             url = settings.mongo_url.get_secret_value()
@@ -392,8 +389,6 @@ class Wiring(OutboxBase):
             meters = StoredMeters(store.metrics, clock)
             finder = WorkFinder(database, settings.limits.op_timeout)
             card_listener = CardListener(database, settings.limits.op_timeout) if settings.hints else None
-            if settings.event_retention:
-                retention = EventRetention(database, settings.event_retention, settings.limits.prune_batch)
         else:
             meters = StoredMeters(postgres.metrics, clock)
         runtime = Runtime(
@@ -414,7 +409,7 @@ class Wiring(OutboxBase):
             scope=self._scope,
             tasks=self.tasks,
         )
-        return ProcessResources(store, runtime, meters, disconnect, postgres, retention, finder, card_listener)
+        return ProcessResources(store, runtime, meters, disconnect, postgres, finder, card_listener)
 
 
 def open_postgres(settings: Settings) -> PostgresStore | None:

@@ -156,7 +156,7 @@ def import_app(name: str) -> Any:  # noqa: ANN401 - Celery has no type annotatio
         app.loader.import_default_modules()
         app.amqp.flush_routes()
         app.finalize()
-    except Exception as error:
+    except Exception as error:  # Importing the application runs user code.
         # If a module has no app, `find_app` raises the error of its last guess.
         if isinstance(error, AttributeError) and error.name == "celery" and error.obj is sys.modules.get(name):
             raise NoAppError(f"--app {name} does not load: the module has no Celery app") from None

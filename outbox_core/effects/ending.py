@@ -106,9 +106,14 @@ def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence
 def calls_after_operator(entropy: Entropy, task: StoredEffect, queue: str, reason: str) -> list[NewTask]:
     """Return the calls, in a stored queue, for a task that an operator cancels or discards."""
     parts = failed_parts(entropy, task.tenant_id, queue, task.members, reason)
+    return [*parts, *ending_relatives(entropy, task, queue)]
+
+
+def ending_relatives(entropy: Entropy, task: StoredEffect, queue: str) -> list[NewTask]:
+    """Return the calls that end the tasks which a stopped task continues, waits for or was replaced by."""
     replaced = _own_call(END_REPLACED, entropy, task.tenant_id, queue, task.continues)
     revoked = revoking(entropy, task.tenant_id, queue, task.dependent_tasks)
-    return [*parts, *replaced, *revoked]
+    return [*replaced, *revoked]
 
 
 def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str]]) -> NewTask:

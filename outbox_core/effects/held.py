@@ -47,7 +47,7 @@ _SLOWDOWN_AGE_S = 0.05
 """How long a decision about slowing claims is reused, because it reads every unwritten outcome."""
 
 
-class Standing(Enum):
+class ClaimStatus(Enum):
     """What a worker knows of an effect that is claimed in its name."""
 
     HELD = auto()
@@ -157,7 +157,7 @@ class HeldJobs:
                 waiting[0].others = waiting[1:]
         return waiting[:1]
 
-    def compare(self, claimed: Iterable[Held]) -> dict[Held, Standing]:
+    def compare(self, claimed: Iterable[Held]) -> dict[Held, ClaimStatus]:
         """Return the standing of effects that are claimed in this worker's name.
 
         The unstarted ones can then be released: if their claim is still on its way to `add`, they will not start.
@@ -165,13 +165,13 @@ class HeldJobs:
         now = self._runtime.clock.monotonic()
         with self._lock:
             self._prune(now)
-            known = {_held(job): Standing.HELD if one else Standing.RAN for job, one in self._ended.items()}
+            known = {_held(job): ClaimStatus.HELD if one else ClaimStatus.RAN for job, one in self._ended.items()}
             releasing = [write.item for write in self.releases.writes()]
             unfinished = _members((*self._waiting, *self._running, *releasing))
-            known |= dict.fromkeys(map(_held, unfinished), Standing.HELD)
-            standings = {one: known.get(one, Standing.UNSTARTED) for one in claimed}
-            self._abandoned |= {one: now for one in standings if one not in known}
-        return standings
+            known |= dict.fromkeys(map(_held, unfinished), ClaimStatus.HELD)
+            statuses = {one: known.get(one, ClaimStatus.UNSTARTED) for one in claimed}
+            self._abandoned |= {one: now for one in statuses if one not in known}
+        return statuses
 
     def _prune(self, now: float) -> None:
         """Forget the written outcomes, the oldest runs without one, and the claims that `start` would refuse anyway."""

@@ -60,6 +60,9 @@ RESTORED = "Restored"
 TASK = "task"
 DEFAULT_TENANT = "default"
 
+ACCUMULATE = "outbox.accumulate"
+"""The task that takes over the id of one that a group has replaced. Its result is the list of the members' results."""
+
 FAIL_CANVAS = "outbox.fail_canvas"
 """The task that is stored in place of a follow-on call whose id is taken."""
 

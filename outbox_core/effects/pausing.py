@@ -124,8 +124,8 @@ def resume_work(
         case PauseKind.SUBSCRIPTION if is_id(scope.tenant_id):
             subscriptions = [(scope.tenant_id, TASKS), (scope.tenant_id, scope.name)]
         case PauseKind.SUBSCRIPTION | PauseKind.BOT | PauseKind.PATTERN | PauseKind.QUEUE:
-            subscriptions = resumable_subscriptions(store, runtime, [scope], patience=timeout)
-    released = release_paused(store, runtime, subscriptions, patience=timeout, tell=tell)
+            subscriptions = resumable_subscriptions(store, runtime, [scope], retry_for=timeout)
+    released = release_paused(store, runtime, subscriptions, retry_for=timeout, tell=tell)
     return Resumed(changed=True, rows=released.rows)
 
 
@@ -160,14 +160,14 @@ def release_paused(
     runtime: Runtime,
     subscriptions: Iterable[tuple[str, str]],
     *,
-    patience: timedelta = _NO_RETRY,
+    retry_for: timedelta = _NO_RETRY,
     within: timedelta | None = None,
     tell: Callable[[int], object] | None = None,
 ) -> Released:
     """Resume the effects of these (tenant id, subscription id) pairs, unless another pause applies.
 
     Stops after `within` or at shutdown; call again to continue. Raises TransientError if a store call keeps failing for
-    `patience`.
+    `retry_for`.
     """
     deadline = None if within is None else runtime.clock.monotonic() + within.total_seconds()
     total = 0
@@ -175,7 +175,7 @@ def release_paused(
         handle = store.tenant(tenant_id)
         resumed = 0
         for _, sub_id in group:
-            while moved := _with_retries(runtime, patience, partial(_release_some, store, handle, sub_id)):
+            while moved := _with_retries(runtime, retry_for, partial(_release_some, store, handle, sub_id)):
                 resumed += moved
                 if tell is not None:
                     tell(total + resumed)
@@ -227,12 +227,12 @@ def sweep_lifted(store: Store, runtime: Runtime) -> int:
 
 
 def resumable_subscriptions(
-    store: Store, runtime: Runtime, scopes: Collection[Scope] = (), *, patience: timedelta = _NO_RETRY
+    store: Store, runtime: Runtime, scopes: Collection[Scope] = (), *, retry_for: timedelta = _NO_RETRY
 ) -> Iterator[tuple[str, str]]:
     """Yield (tenant id, subscription id) for each unpaused subscription with paused effects; see `PauseStore.free`."""
     after = ""
-    while page := _with_retries(runtime, patience, partial(store.pauses.holding, after, _TENANT_PAGE)):
-        yield from _with_retries(runtime, patience, partial(store.pauses.free, list(filter(is_id, page)), scopes))
+    while page := _with_retries(runtime, retry_for, partial(store.pauses.holding, after, _TENANT_PAGE)):
+        yield from _with_retries(runtime, retry_for, partial(store.pauses.free, list(filter(is_id, page)), scopes))
         after = page[-1]
 
 

@@ -134,6 +134,11 @@ class StoredEffect:
         """Whether an operator has removed its data."""
         return bool(self.document.get("erased"))
 
+    @property
+    def keeps_id(self) -> bool:
+        """Whether its document must outlast a short retention, because its call could otherwise be stored again."""
+        return bool(self.document.get("keeps_id")) or self.has_origin
+
     # Its state
 
     @property
@@ -233,6 +238,11 @@ class StoredEffect:
     def unique_key(self) -> str:
         """The hash by which further calls are merged into it."""
         return stored_text(self.document, "unique_key")
+
+    @property
+    def debounce_key(self) -> str:
+        """The unique key of a debounced task. Unlike `unique_key`, it stays when an operator retries the task."""
+        return stored_text(self.document, "debounce_key")
 
     @property
     def merged_calls(self) -> int:

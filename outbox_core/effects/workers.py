@@ -100,7 +100,7 @@ class WorkerStore(Protocol):
     def all(self, without: Collection[str] = ()) -> Sequence[Worker]:
         """Return the readable records by name, and those of one name oldest first. Fields in `without` are not read."""
 
-    def relay_staged(self) -> bool:
+    def may_stage(self) -> bool:
         """Return whether work may be staged, because no worker of release 0.4.0 or earlier is alive.
 
         The answer is kept for a few seconds. Never raises.

@@ -189,7 +189,7 @@ class WriteQueue(Generic[_T]):
         started_at = self._clock.monotonic()
         try:
             self._store([write.item for write in group], any(write.had_conflict for write in group))
-        except BaseException as error:
+        except BaseException as error:  # A write stays queued whatever interrupts it.
             self._note_failed(group, backoff, error, self._clock.monotonic() - started_at)
             if not isinstance(error, OutboxError):
                 raise

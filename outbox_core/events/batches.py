@@ -83,7 +83,7 @@ class _BotBatch:
                 self._call(transaction)
                 outcomes = self._outcomes()
                 commit_outcomes(store, self._runtime, transaction, outcomes)
-        except BaseException as error:
+        except BaseException as error:  # The bot is user code, and its calls get the error.
             reraise_shutdown(error)
             if is_transactional and isinstance(error, TransientError):
                 raise

@@ -208,11 +208,11 @@ def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], 
     for tenant_id, own in by_tenant.items():
         tenant = store.tenant(tenant_id)
         if within is None:
-            publish_events(tenant, runtime, own, may_stage=tenant.log.has_staged and store.workers.relay_staged())
+            publish_events(tenant, runtime, own, may_stage=tenant.log.has_staged and store.workers.may_stage())
         elif isinstance(within, OutboxTransaction):
             for event in own:
                 within.append_event(event, store=tenant)
-        elif store.workers.relay_staged():
+        elif store.workers.may_stage():
             stage_in_session(tenant, runtime, own, within)
         else:
             append_in_session(tenant, runtime, own, within)

@@ -12,9 +12,9 @@ from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, t
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
-from outbox_core.tasks.display import is_suspended
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -170,8 +170,8 @@ class OperatorMethods(Wiring):
         forbid_in_observer("change an effect")
         store = self._store_of(effect_id)
         request = _operator_request(self.runtime, by, why)
-        effect = store.effects.get(effect_id)
-        if not cancel and is_suspended(effect):
+        effect = StoredEffect(store.effects.get(effect_id))
+        if not cancel and effect.is_suspended:
             return False
         changer = TaskChanger(self.store, self.runtime, TaskAction.CANCEL if cancel else TaskAction.RUN, request)
         return changer.change_unfinished(store, [effect]).settled == 1

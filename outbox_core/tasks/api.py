@@ -128,7 +128,7 @@ class TaskMethods(OutboxBase):
         return enqueue_tasks(self.store, self.runtime, tasks, within)
 
     def _may_stage_calls(self) -> bool:
-        return self._has_relay and self.store.workers.relay_staged()
+        return self._has_relay and self.store.workers.may_stage()
 
     def _uncommitted_check(self, session: object, tasks: Sequence[NewTask]) -> Callable[[], bool]:
         """Other SQL libraries cannot tell one transaction from the next, so a call is looked for instead."""

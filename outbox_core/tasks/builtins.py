@@ -55,7 +55,7 @@ from outbox_core.effects.ending import (
     storing_revoked,
 )
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.model import FAIL_CANVAS, id_taken
+from outbox_core.effects.model import ACCUMULATE, FAIL_CANVAS, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
 from outbox_core.effects.staged import RELAY
@@ -96,7 +96,6 @@ if TYPE_CHECKING:
 
 MAP = "outbox.map"
 STARMAP = "outbox.starmap"
-ACCUMULATE = "outbox.accumulate"
 
 _logger = logging.getLogger("outbox.run")
 _PUBLISH_ERRORS = (OperationalError, OSError, TransientError)

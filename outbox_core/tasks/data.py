@@ -2,37 +2,36 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Sequence
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.states import State
-
-    Row = Mapping[str, Any]
+    from outbox_core.effects.stored import StoredEffect
 
 
 class TaskData(Protocol):
     """`rows` are tasks as they were read earlier. Every call can be repeated, and may raise TransientError."""
 
-    def move(self, rows: Sequence[Row], queue: str, transaction: Transaction) -> int:
+    def move(self, rows: Sequence[StoredEffect], queue: str, transaction: Transaction) -> int:
         """Move those that are neither claimed nor done, and return their number. They keep their limits."""
 
-    def needed(self, rows: Sequence[Row], states: Collection[State]) -> set[str]:
+    def needed(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
         """Return the ids of those whose canvas, caller or debounced predecessor has a task in one of these states."""
 
-    def awaiting_retry(self, rows: Sequence[Row]) -> set[str]:
+    def awaiting_retry(self, rows: Sequence[StoredEffect]) -> set[str]:
         """Return the ids of the done ones whose chord could still finish if a failed member or body were retried."""
 
-    def review_again(self, rows: Sequence[Row], at: datetime) -> None:
+    def review_again(self, rows: Sequence[StoredEffect], at: datetime) -> None:
         """Postpone the check of whether the retention of these done tasks has ended."""
 
-    def expire(self, rows: Sequence[Row]) -> None:
+    def expire(self, rows: Sequence[StoredEffect]) -> None:
         """Leave done tasks to the TTL index. Those whose calls could be stored again keep their ids for the week."""
 
-    def erase(self, rows: Sequence[Row], transaction: Transaction) -> Sequence[Row]:
+    def erase(self, rows: Sequence[StoredEffect], transaction: Transaction) -> Sequence[StoredEffect]:
         """Erase those that have ended, with the copies of their data. Returns them as they were."""
 
     def erase_own_tasks(self) -> None:

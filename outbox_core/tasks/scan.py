@@ -6,10 +6,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
+from outbox_core.effects.order import EPOCH
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from datetime import datetime
+
+    from outbox_core.effects.stored import StoredEffect
 
 
 KINDS = {"task": (TASK,), "bot": (LAUNCH,), "projection": (PROJECTION,), "all": (TASK, LAUNCH, PROJECTION)}
@@ -25,6 +28,11 @@ class TaskPosition(NamedTuple):
 
     at: datetime
     effect_id: str = ""
+
+    @classmethod
+    def of(cls, task: StoredEffect) -> TaskPosition:
+        """Return the position of a task that a scan has found."""
+        return cls(task.updated_at or EPOCH, task.effect_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.common.ids import ALL_TENANTS, is_id, require_id
 from outbox_core.effects.hints import NoHints
-from outbox_core.effects.retention import MAX_QUEUED, Pass, prune_tenants
+from outbox_core.effects.retention import MAX_QUEUED, Pass, prune_events
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.handlers import observers
 from outbox_core.telemetry.context import bound
@@ -116,8 +116,8 @@ class WorkerMethods(Wiring):
             audited = {f"{name}.audit": one for name, one in self._streams.items()}
             if database := self._streams.get(start.what):
                 prune_streams(database, self._dispatch_runtime, start)
-            elif start.what == "events" and (retention := self._process.retention):
-                prune_tenants(self._dispatch_runtime, start, retention.tenants, retention.prune)
+            elif start.what == "events" and self._process.store and (keep := self._settings.event_retention):
+                prune_events(self.store.maintenance.retention, self._dispatch_runtime, start, keep)
             elif (keep := self._settings.audit_retention) and (database := audited.get(start.what)):
                 prune_audit(database, self._dispatch_runtime, start, keep)
 

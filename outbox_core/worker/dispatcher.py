@@ -21,8 +21,8 @@ from outbox_core.worker.dispatch.claimer import Claimer
 from outbox_core.worker.dispatch.direct import DirectClaims
 from outbox_core.worker.dispatch.drainer import Drainer
 from outbox_core.worker.dispatch.listener import InsertHints, QueueListener
-from outbox_core.worker.dispatch.members import Members
 from outbox_core.worker.dispatch.messages import PermitFreed, RunEnded
+from outbox_core.worker.dispatch.peers import Peers
 from outbox_core.worker.dispatch.poller import Poller
 from outbox_core.worker.dispatch.settler import Settler
 from outbox_core.worker.dispatch.staged import StagedRelay
@@ -52,14 +52,14 @@ class Dispatcher:
     ) -> None:
         self._runtime = runtime
         self.held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
-        self.members = members = Members(runtime.worker)
-        self.poller = poller = Poller(store, finder.polling, runtime, pool, members)
+        self.peers = peers = Peers(runtime.worker)
+        self.poller = poller = Poller(store, finder.polling, runtime, pool, peers)
         self._settler = Settler(self.held, runtime, pool)
-        self.unblocker = Unblocker(store, runtime, pool, members)
-        self.claimer = Claimer(store, finder, runtime, self.held, pool, members, poller, self._settler)
-        self.relay = StagedRelay(store, runtime, pool, members)
+        self.unblocker = Unblocker(store, runtime, pool, peers)
+        self.claimer = Claimer(store, finder, runtime, self.held, pool, peers, poller, self._settler)
+        self.relay = StagedRelay(store, runtime, pool, peers)
         listener = QueueListener(
-            finder.announcing, pool, members, poller, self.claimer, self.unblocker, self.relay, watch=watch
+            finder.announcing, pool, peers, poller, self.claimer, self.unblocker, self.relay, watch=watch
         )
         self.inserting_runtime = replace(runtime, hints=InsertHints(runtime.hints, listener.note_stored))
         self.direct = DirectClaims(self.claimer, poller, finder.now, self.held, runtime, pool)
@@ -69,7 +69,7 @@ class Dispatcher:
             finder.announcing,
             self.inserting_runtime,
             pool,
-            members,
+            peers,
             self.direct,
             poller.poll_now,
             watch=watch,
@@ -77,7 +77,7 @@ class Dispatcher:
         )
         poller.on_polled += [listener.note_polled, self.unblocker.note_polled, self.drainer.note_polled]
         self.leases = Leases(store, runtime, self.held, pool, poller.poll_now)
-        self._oversight = Oversight(store.workers, finder, runtime, self.held, pool, members)
+        self._oversight = Oversight(store.workers, finder, runtime, self.held, pool, peers)
         self.loops: list[Loop | Watcher[Any]] = [
             poller.loop,
             self.claimer.loop,

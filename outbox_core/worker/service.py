@@ -20,7 +20,7 @@ from outbox_core.worker.pacing import Spacing
 from outbox_core.worker.upkeep.consumer_polls import ConsumerPolls
 from outbox_core.worker.upkeep.relaying import Relaying
 from outbox_core.worker.upkeep.scheduler import Scheduler
-from outbox_core.worker.upkeep.schema import after_step, completing
+from outbox_core.worker.upkeep.schema import after_step, schema_completion_loop
 from outbox_core.worker.upkeep.ticker import Ticker
 from outbox_core.worker.upkeep.ticks import unblock_tenants
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.worker.api import WorkerMethods
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool
 
 
@@ -82,14 +82,14 @@ class WorkerService:
             if retention.is_used:
                 review = after_step(outbox.store, "retention", retention.step)
                 self._loops.append(Loop("ending the retention of tasks", review))
-            self._loops.append(completing(outbox.store))
+            self._loops.append(schema_completion_loop(outbox.store))
             if settings.postgres_url:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
             if settings.hints and not (settings.postgres_url and settings.postgres_table):
-                self._loops.append(self._watch_cards(finder, self.dispatcher.members))
+                self._loops.append(self._watch_cards(finder, self.dispatcher.peers))
         self._locator = Loop("asking PostgreSQL whether it holds the consumers", self._locate_consumers)
         if settings.postgres_url:
-            self._loops += [self._locator, completing(outbox.postgres)]
+            self._loops += [self._locator, schema_completion_loop(outbox.postgres)]
         self._starter = Loop("preparing the database", self._start_when_ready)
 
     def start(self) -> None:
@@ -115,7 +115,7 @@ class WorkerService:
         self.ticker.receive("consumers_tick")
         return 0.0
 
-    def _watch_cards(self, finder: WorkFinder, members: Members) -> Watcher[Any]:
+    def _watch_cards(self, finder: WorkFinder, peers: Peers) -> Watcher[Any]:
         """Two workers listen for each tenant, because an idle consumer that is not woken can wait for a minute."""
         outbox = self.outbox
         topic = consumers_tick_name(observers.ids())
@@ -125,15 +125,15 @@ class WorkerService:
 
         watcher = Watcher(
             Watched.LIFECYCLE,
-            select=lambda: members.share(topic, copies=2),
+            select=lambda: peers.share(topic, copies=2),
             watch=partial(finder.announcing.watch_tenants, Watched.LIFECYCLE),
             on_insert=lambda inserted: self._polls.wake(inserted.tenant_id),
             on_missed=lambda: self.ticker.receive("consumers_tick"),
             is_busy=lambda: False,
             spacing=Spacing(outbox.runtime),
         )
-        members.offer(lambda: [topic] if is_wanted() and not watcher.refused else [])
-        members.on_update.append(watcher.follow)
+        peers.offer(lambda: [topic] if is_wanted() and not watcher.refused else [])
+        peers.on_update.append(watcher.follow)
         return watcher
 
     def stop(self) -> None:

@@ -94,7 +94,7 @@ class Fault:
 
 
 class FaultyStore:
-    """Implements ports.store.Store over another one: it counts the calls and strikes where it was told to.
+    """Implements `Store` over another one: it counts the calls and strikes where it was told to.
 
     `calls` holds the names of the calls so far, as `log.allocate`, `landed` of those that happened, and `answered` of
     those whose caller has its answer. After a Death every call dies. `open` holds the transactions that are open.

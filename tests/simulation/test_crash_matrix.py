@@ -122,7 +122,7 @@ def test_a_fixed_sample_of_crash_points_in_memory(request, twin_stage, play):
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("play", each(MEMORY))
-def test_who_dies_or_stalls_at_any_call_leaves_every_promise_kept_on_the_twin(
+def test_a_crash_or_stall_at_any_call_keeps_every_guarantee_in_memory(
     request: pytest.FixtureRequest, twin_stage: TwinStage, play: Play
 ) -> None:
     points = points_of(twin_stage, play)
@@ -136,7 +136,7 @@ def test_who_dies_or_stalls_at_any_call_leaves_every_promise_kept_on_the_twin(
 @pytest.mark.varied
 @pytest.mark.timeout(3_600 if SOAK else 600)
 @pytest.mark.parametrize("play", each(MONGO))
-def test_who_dies_or_stalls_at_a_call_leaves_every_promise_kept_on_mongodb(
+def test_a_crash_or_stall_at_a_call_keeps_every_guarantee_on_mongodb(
     request: pytest.FixtureRequest, mongo_harness: MongoHarness, play: Play
 ) -> None:
     stage = MongoStage(mongo_harness)
@@ -148,7 +148,7 @@ def test_who_dies_or_stalls_at_a_call_leaves_every_promise_kept_on_mongodb(
 
 @pytest.mark.long
 @pytest.mark.parametrize("store", [MEMORY, MONGO])
-def test_every_call_of_every_port_is_struck_or_says_why_not(
+def test_every_store_method_gets_a_fault_or_has_a_reason_for_its_exemption(
     request: pytest.FixtureRequest, store: str, twin_stage: TwinStage
 ) -> None:
     """The calls come from the Protocols: a new one that no play makes fails here, and counts as one that writes."""
@@ -173,6 +173,6 @@ def test_every_call_of_every_port_is_struck_or_says_why_not(
 
 
 @pytest.mark.parametrize("call", sorted({SETTLE, "progress.commit", "log.insert"}))
-def test_a_play_that_is_not_the_same_each_time_is_told_and_not_passed_over(twin_stage: TwinStage, call: str) -> None:
+def test_a_nondeterministic_scenario_is_reported(twin_stage: TwinStage, call: str) -> None:
     with pytest.raises(AssertionError, match="not the same each time"):
         strike(twin_stage, PLAYS[0], Point(1_000, call, When.AFTER, Mode.ALONE))

@@ -106,3 +106,10 @@ def test_an_ordinary_task_keeps_its_result_when_the_replaced_task_before_it_is_e
     site.app.backend.mark_as_done("later", "kept")
     site.erase("first")
     assert (site.result("later"), site.marked()) == ("kept", [])
+
+
+def test_a_filter_erases_the_result_of_a_replaced_task_whose_members_have_expired(site):
+    site.run(site.replaced_by_group("report", site.call("part", MARKER)))
+    site.app.outbox.store.database["trigger_effects"].delete_one({"event_id": "part"})
+    site.erase(tenant="default")
+    assert site.marked() == []

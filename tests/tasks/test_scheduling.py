@@ -17,8 +17,8 @@ from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.worker.dispatch.claim_size import ClaimSize
 from outbox_core.worker.dispatch.claimer import Claimer
-from outbox_core.worker.dispatch.members import Members
 from outbox_core.worker.dispatch.messages import Found, RunEnded
+from outbox_core.worker.dispatch.peers import Peers
 from outbox_core.worker.dispatch.poller import Poller
 from outbox_core.worker.dispatch.settler import Settler
 from outbox_core.worker.jobs import run_effect
@@ -48,10 +48,10 @@ class Worker:
         pool = SimpleNamespace(duties=lambda: duties, is_stopping=lambda: False, submit=self._submit)
         pool.share = pool.spare = lambda: size
         finder = SimpleNamespace(announcing=None, now=harness.now)
-        members = Members(self.runtime.worker)
-        poller = Poller(self.store, None, self.runtime, pool, members)
+        peers = Peers(self.runtime.worker)
+        poller = Poller(self.store, None, self.runtime, pool, peers)
         settler = Settler(self.held, self.runtime, pool)
-        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, members, poller, settler)
+        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, peers, poller, settler)
 
     def _submit(self, jobs, *, first):
         at = 0 if first else len(self.jobs)

@@ -78,7 +78,7 @@ def client(mongo_server):
 @pytest.fixture
 def locking(monkeypatch):
     """Transactions merge their calls themselves, and lock the tasks, as they do beside a worker of release 0.4.0."""
-    monkeypatch.setattr(MongoWorkers, "relay_staged", lambda _: False)
+    monkeypatch.setattr(MongoWorkers, "may_stage", lambda _: False)
 
 
 @pytest.mark.parametrize("backend", ["cache+memory://", "outbox"])

@@ -23,7 +23,7 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.finding import WorkFinder
-from outbox_core.worker.dispatch.members import queue_topic
+from outbox_core.worker.dispatch.peers import queue_topic
 from outbox_core.worker.dispatcher import Dispatcher
 from outbox_core.worker.jobs import run_effect
 from outbox_core.worker.pool import Duties

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from outbox_core.stores.mongo.polling import LimitReads, Polling, _poll_stages
-from outbox_core.worker.dispatch.members import Members
+from outbox_core.worker.dispatch.peers import Peers
 from outbox_core.worker.dispatch.poller import Poller
 from tests.effects.test_turns import Sharing
 from tests.stores.mongo.test_query_plans import profiled
@@ -22,7 +22,7 @@ def test_a_poll_skips_a_held_backlog_and_finds_it_once_it_is_released(mongo_harn
     sharing.put("b", 1, "other")
     sharing.hold(key, hours=1)
     pool = SimpleNamespace(duties=lambda: SimpleNamespace(queues=[""]))
-    poller = Poller(mongo_harness.store, Polling(mongo_harness.database), sharing.runtime, pool, Members("worker"))
+    poller = Poller(mongo_harness.store, Polling(mongo_harness.database), sharing.runtime, pool, Peers("worker"))
     tenants = set()
     poller.on_waiting = lambda waiting, _: tenants.update(one.tenant_id for one in waiting)
 

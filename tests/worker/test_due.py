@@ -40,7 +40,7 @@ def test_a_freed_permit_is_reported_only_for_a_tenant_without_known_effects():
     assert not due.take("celery", 1).has_freed_permit
 
 
-def test_a_full_worker_tells_the_others_six_times_and_again_after_it_has_caught_up():
+def test_a_full_worker_notifies_the_others_six_times_and_again_after_it_has_caught_up():
     due, clock = DueWork(), Mock(**{"monotonic.return_value": 0})
     due.add("celery", ["acme"])
     overflow = Overflow(clock, Mock(), due)

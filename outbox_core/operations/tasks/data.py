@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
 from outbox_core.effects.dead_letters import SettleReport, operator_request
-from outbox_core.effects.ending import calls_after_operator
+from outbox_core.effects.ending import ending_relatives
 from outbox_core.effects.flow import is_queue_name
-from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.workers import default_queue
 from outbox_core.errors import InvalidInputError
@@ -21,15 +20,15 @@ from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
-    Row = Mapping[str, Any]
 
 _REVIEWED_ROWS = 1_000
 _DISCARDED_ROWS = 100
@@ -54,12 +53,12 @@ class DataChanger:
         self._to = to
         self._begun: set[str] = set()
 
-    def change(self, rows: Sequence[Row]) -> SettleReport:
+    def change(self, rows: Sequence[StoredEffect]) -> SettleReport:
         """Change a page of tasks."""
         change = self._erase if self._to is None else self._move
         return sum((change(self._store.tenant(one), some) for one, some in by_tenant(rows).items()), SettleReport())
 
-    def _move(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
+    def _move(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
         def write(opened: OutboxTransaction) -> int:
             tenant.audit.note("tasks:moved", self._to or "the default queue", self._request, opened.transaction)
             return tenant.task_data.move(rows, self._to or "", opened.transaction)
@@ -67,25 +66,25 @@ class DataChanger:
         moved = retry_transaction(tenant, self._runtime, write)
         return SettleReport(settled=moved, taken=len(rows) - moved)
 
-    def _erase(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
+    def _erase(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
         """Copies go first, because a repeated command finds only the tasks that have not been erased."""
         needed = tenant.task_data.needed(rows, UNFINISHED) | tenant.task_data.awaiting_retry(rows)
         report = SettleReport(failed=len(needed), failures=dict.fromkeys(needed, _NEEDED))
-        rows = [row for row in rows if row["_id"] not in needed]
+        rows = [row for row in rows if row.effect_id not in needed]
         if not rows:
             return report
         if tenant.tenant_id not in self._begun:
             tenant.task_data.erase_own_tasks()
             self._begun.add(tenant.tenant_id)
-        if with_errors := [row["_id"] for row in rows if row.get("last_error")]:
+        if with_errors := [row.effect_id for row in rows if row.last_error]:
             tenant.task_data.forget_failures(with_errors)
 
         def write(opened: OutboxTransaction) -> int:
             erased = tenant.task_data.erase(rows, opened.transaction)
-            failed = [{**row, "members": None} for row in erased if row["state"] == State.FAILED]
-            if calls := [
-                call for row in failed for call in calls_after_operator(self._runtime.entropy, row, DISCARDED)
-            ]:
+            # A failed task is discarded. Its chords are deleted with it, so they need no report.
+            failed = [row for row in erased if row.state == State.FAILED]
+            calls = [call for row in failed for call in ending_relatives(self._runtime.entropy, row, row.queue)]
+            if calls:
                 tenant.effects.enqueue(calls, opened.transaction)
             tenant.audit.note("tasks:erased", tenant.tenant_id, self._request, opened.transaction)
             return len(erased)
@@ -115,7 +114,7 @@ class Retention:
         rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS)
         rows_by_tenant = defaultdict(list)
         for row in rows:
-            rows_by_tenant[row["tenant_id"]].append(row)
+            rows_by_tenant[row.tenant_id].append(row)
         for tenant_id, some in rows_by_tenant.items():
             self._review(self._store.tenant(tenant_id), some, now)
         if self._keep_failed:
@@ -126,11 +125,11 @@ class Retention:
         handler = self._runtime.tasks.get(name)
         return handler.keep if handler else DONE_TTL
 
-    def _review(self, tenant: TenantStore, rows: Sequence[Row], now: datetime) -> None:
-        ended = {row["_id"] for row in rows if row["done_at"] + self._keep(row["bot_id"]) <= now}
+    def _review(self, tenant: TenantStore, rows: Sequence[StoredEffect], now: datetime) -> None:
+        ended = {row.effect_id for row in rows if row.done_at and row.done_at + self._keep(row.name) <= now}
         ended -= tenant.task_data.needed(rows, (*UNFINISHED, State.FAILED))
-        tenant.task_data.expire([row for row in rows if row["_id"] in ended])
-        tenant.task_data.review_again([row for row in rows if row["_id"] not in ended], now + SHORTEST_RETENTION)
+        tenant.task_data.expire([row for row in rows if row.effect_id in ended])
+        tenant.task_data.review_again([row for row in rows if row.effect_id not in ended], now + SHORTEST_RETENTION)
 
     def _discard(self, now: datetime, until: datetime) -> None:
         scan = TaskScan(now=now, states=(TaskState.FAILED,), until=until, oldest_first=True, after=self._after)
@@ -139,5 +138,5 @@ class Retention:
         changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
         for tenant_id, some in by_tenant(rows).items():
             needed = self._store.tenant(tenant_id).task_data.needed(some, UNFINISHED)
-            changer.change([row for row in some if row["_id"] not in needed])
-        self._after = TaskPosition(rows[-1]["updated_at"], rows[-1]["_id"]) if rows else None
+            changer.change([row for row in some if row.effect_id not in needed])
+        self._after = TaskPosition.of(rows[-1]) if rows else None

@@ -105,7 +105,7 @@ class TaskQuery:
         full = len(rows) > limit and not self._ids
         if full:
             del rows[limit:]
-            position = _position(rows[-1])
+            position = TaskPosition.of(rows[-1])
         rows = [row.with_started(scan.started) for row in (*self._with_searched_id(scan), *rows)]
         progress = progress_of(self._store, rows)
         tasks = [stored_task(row, scan.now, progress.get(row.effect_id, "")) for row in rows]
@@ -274,7 +274,7 @@ class TaskQuery:
         if words := self._search:
             found = [row for row in rows if words.matches(row) and (row.kind, row.task_id) != (TASK, words.task_id)]
         if len(rows) == most:
-            return _Read(found, len(rows), _position(rows[-1]))
+            return _Read(found, len(rows), TaskPosition.of(rows[-1]))
         return _Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
 
     def _by_id(self, scan: TaskScan) -> _Read:
@@ -308,10 +308,6 @@ def _ending_at(scan: TaskScan, last: datetime | None) -> TaskScan:
     if last is None:
         return scan
     return replace(scan, until=last) if scan.oldest_first else replace(scan, since=last)
-
-
-def _position(row: StoredEffect) -> TaskPosition:
-    return TaskPosition(row.updated_at or EPOCH, row.effect_id)
 
 
 def _parse_cursor(after: object) -> TaskPosition | None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
 from outbox_core.effects.flow import queue_prefixes
-from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
+from outbox_core.effects.model import ACCUMULATE, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.outcomes import ENQUEUED, RAISED
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import EVENT_FIELDS
@@ -148,7 +148,10 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
     if TASK not in scan.kinds:
         yield {"state": State.DONE.value, "outcome": ENQUEUED}  # Its task is listed instead.
     elif scan.name is None and not scan.with_own:
-        yield {"bot_id": {"$regex": OWN_TASKS.pattern}, "state": {"$ne": State.FAILED.value}}
+        own_names = {"$regex": OWN_TASKS.pattern}
+        if not scan.with_erased:  # An erasure must reach the result of a task that a group has replaced.
+            own_names["$ne"] = ACCUMULATE
+        yield {"bot_id": own_names, "state": {"$ne": State.FAILED.value}}
 
 
 def _containing(pattern: str, scan: TaskScan) -> list[dict[str, Any]]:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from outbox_core.effects.model import NewTask, Unique
+    from outbox_core.effects.model import NewTask, Origin, Unique
 
 STARTED = ("attempts", "retries", "waiting_since", "waits_for", "steps", "replacement")
 """A waiting task that has none of these will run from its beginning, for the first time or after a release."""

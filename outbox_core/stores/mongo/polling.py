@@ -104,7 +104,7 @@ class Polled:
     waiting: Sequence[Waiting]
     cut_at: str | None
     pauses: Sequence[Scope]
-    members: Sequence[Peer]
+    peers: Sequence[Peer]
     undrained: Mapping[str, bool]
     blocked: Mapping[str, bool]
     ticks: Mapping[str, timedelta]
@@ -152,7 +152,7 @@ class Polling:
             cut_at=_cut_at(sample),
             pauses=scopes_of(found[PAUSES]),
             pause_is_over=bool(scopes_of(one for one in found[PAUSES] if one["over"])),
-            members=[decode_peer(one) for one in found[WORKERS]],
+            peers=[decode_peer(one) for one in found[WORKERS]],
             undrained=_neglected(found["event_sequences"]),
             blocked=_neglected(found["blocked"]),
             ticks={one["_id"]: one["next_at"] - one["now"] for one in found["ticks"] if _has_time(one)},

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
+    from outbox_core.effects.stored import StoredEffect
+
 _TOMBSTONE_AGE = timedelta(days=1)
 """A tombstone refuses a stalled writer's late insert, so a shorter retention keeps it."""
 
@@ -38,7 +40,7 @@ class MongoRetention:
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
 
-    def to_review(self, now: datetime, limit: int) -> Sequence[Mapping[str, Any]]:
+    def to_review(self, now: datetime, limit: int) -> Sequence[StoredEffect]:
         return MongoTaskData(self._database).to_review(now, limit)
 
     def event_tenants(self, after: str, limit: int) -> Sequence[str]:

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 import pymongo
 
 from outbox_core.common.ids import ID_PATTERN, OWN_TASKS, join_key, split_key, task_key
-from outbox_core.common.payload import stored_text
-from outbox_core.effects.chords import stored_members
+from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.effects.chunks import CHUNK_CHECK
-from outbox_core.effects.ending import is_continued, stored_ids
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.model import TASK
+from outbox_core.effects.model import ACCUMULATE, TASK
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.outcomes import DELIVERED, DISCARDED, TransitionValues
-from outbox_core.effects.places import Place, root_key, stored_place
+from outbox_core.effects.places import Place, root_key
 from outbox_core.effects.states import DISCARD, UNFINISHED, State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.chords import CHORDS, chord_key
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.results import RESULTS, result_key
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
 
-    Row = Mapping[str, Any]
+    Document = Mapping[str, Any]
 
 SCAN_S = 86_400
 _DONE = State.DONE.value
@@ -61,9 +61,6 @@ _RELATIONS = [
     "place",
     "debounce_key",
 ]
-_ACCUMULATE = "outbox.accumulate"
-"""Takes over the id of a task that a group has replaced. Its result is that task's: the members' results."""
-
 _SUCCESS = r'^\{"status": ?"SUCCESS"'
 """Matches a successful result in JSON. The store cannot read the output of other serializers."""
 
@@ -77,7 +74,7 @@ class MongoTaskData:
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
 
-    def to_review(self, now: datetime, limit: int) -> Sequence[Row]:
+    def to_review(self, now: datetime, limit: int) -> Sequence[StoredEffect]:
         """Return the done tasks whose retention may have ended. One without a valid tenant stays for the week."""
         query = {
             "tenant_id": {"$regex": rf"^{ID_PATTERN}\z"},
@@ -87,9 +84,11 @@ class MongoTaskData:
         }
         effects = self._database[EFFECTS]
         with translated():
-            return list(effects.find(query, _RELATIONS, hint="review", limit=limit, batch_size=limit + 1))
+            return list(
+                map(StoredEffect, effects.find(query, _RELATIONS, hint="review", limit=limit, batch_size=limit + 1))
+            )
 
-    def forget_failures(self, effect_ids: Row) -> None:
+    def forget_failures(self, effect_ids: Document) -> None:
         """Remove the recent failures whose effect ids match a condition."""
         of_effects = {"$elemMatch": effect_ids}
         with translated():
@@ -107,10 +106,10 @@ class MongoTenantTasks:
         self._effects = self._database[EFFECTS]
         self._chords = self._database[CHORDS]
 
-    def move(self, rows: Sequence[Row], queue: str, transaction: Transaction) -> int:
+    def move(self, rows: Sequence[StoredEffect], queue: str, transaction: Transaction) -> int:
         by_queue = defaultdict(list)
         for row in rows:
-            by_queue[stored_text(row, "queue")].append(row)
+            by_queue[row.queue].append(row)
         moved = 0
         for old, some in by_queue.items():
             query = {**self._with_ids(some), "queue": old or None, "state": {"$nin": [State.CLAIMED.value, _DONE]}}
@@ -121,29 +120,29 @@ class MongoTenantTasks:
                 ).modified_count
         return moved
 
-    def needed(self, rows: Sequence[Row], states: Collection[State]) -> set[str]:
+    def needed(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
         wanted = {"tenant_id": self._tenant, "state": {"$in": [state.value for state in states]}}
         with translated():
             open_chords = self._open_chords(rows, wanted)
-            keys = {row["_id"]: _canvas_keys(row) for row in rows}
+            keys = {row.effect_id: _canvas_keys(row) for row in rows}
             every = {key for own in keys.values() for key in own}
             found = self._values("related", every, wanted, **{"$exists": True})
             found |= self._values("_id", every, wanted)
             unfinished = {**wanted, "state": {"$in": [state.value for state in UNFINISHED]}}
             debounced = self._values(
-                "unique_key", filter(None, (row.get("debounce_key") for row in rows)), unfinished, **{"$gt": ""}
+                "unique_key", filter(None, (row.debounce_key for row in rows)), unfinished, **{"$gt": ""}
             )
         return {
-            row["_id"]
+            row.effect_id
             for row in rows
-            if is_continued(row)
-            or keys[row["_id"]] & found
+            if row.is_continued
+            or keys[row.effect_id] & found
             or _chord_ids([row]) & open_chords
-            or row.get("debounce_key") in debounced
+            or row.debounce_key in debounced
         }
 
-    def awaiting_retry(self, rows: Sequence[Row]) -> set[str]:
-        done = [row for row in rows if row["state"] == _DONE and row.get("members")]
+    def awaiting_retry(self, rows: Sequence[StoredEffect]) -> set[str]:
+        done = [row for row in rows if row.state == _DONE and row.members]
         failed = {"tenant_id": self._tenant, "state": State.FAILED.value}
         with translated():
             query: dict[str, Any] = {"tenant_id": self._tenant, "chord_id": {"$in": list(_chord_ids(done))}}
@@ -156,13 +155,13 @@ class MongoTenantTasks:
                 for key in (one, task_key(self._tenant, one))
             }
             found = self._values("_id", chords, failed) | self._values("related", chords, failed, **{"$exists": True})
-        return {row["_id"] for row in done if _chord_ids([row]) & {chords.get(key) for key in found}}
+        return {row.effect_id for row in done if _chord_ids([row]) & {chords.get(key) for key in found}}
 
-    def _values(self, field: str, values: Iterable[str], query: Row, **bounds: object) -> set[str]:
+    def _values(self, field: str, values: Iterable[str], query: Document, **bounds: object) -> set[str]:
         listed = list(values)
         return set(self._effects.distinct(field, {**query, field: {"$in": listed, **bounds}})) if listed else set()
 
-    def _open_chords(self, rows: Sequence[Row], wanted: Row) -> set[str]:
+    def _open_chords(self, rows: Sequence[StoredEffect], wanted: Document) -> set[str]:
         ids = [chord_key(self._tenant, chord_id) for chord_id in _chord_ids(rows)]
         heads = (
             list(self._chords.find({"_id": {"$in": ids}}, ["chord_id", "expires_at", "succeeded", "related"]))
@@ -184,23 +183,23 @@ class MongoTenantTasks:
 
     # Retention
 
-    def review_again(self, rows: Sequence[Row], at: datetime) -> None:
+    def review_again(self, rows: Sequence[StoredEffect], at: datetime) -> None:
         self._update_reviewed(rows, {"review_at": at})
 
-    def expire(self, rows: Sequence[Row]) -> None:
-        keeping = [row for row in rows if row.get("keeps_id") or row.get("origin")]
-        others = [row for row in rows if not (row.get("keeps_id") or row.get("origin"))]
+    def expire(self, rows: Sequence[StoredEffect]) -> None:
+        keeping = [row for row in rows if row.keeps_id]
+        others = [row for row in rows if not row.keeps_id]
         self._update_reviewed(keeping, _ERASE)
         self._update_reviewed(others, {"expires_at": "$review_at", "review_at": "$$REMOVE"})
 
-    def _update_reviewed(self, rows: Sequence[Row], fields: Row) -> None:
+    def _update_reviewed(self, rows: Sequence[StoredEffect], fields: Document) -> None:
         """Skip a task that has run again since it was read, or whose retention another worker has ended."""
         if not rows:
             return
         query = {
             **self._with_ids(rows),
             "state": _DONE,
-            "done_at": {"$lte": max(row["done_at"] for row in rows)},
+            "done_at": {"$lte": max(row.done_at or EPOCH for row in rows)},
             "review_at": {"$exists": True},
         }
         with translated():
@@ -208,48 +207,51 @@ class MongoTenantTasks:
 
     # Erasure
 
-    def erase(self, rows: Sequence[Row], transaction: Transaction) -> Sequence[Row]:
+    def erase(self, rows: Sequence[StoredEffect], transaction: Transaction) -> Sequence[StoredEffect]:
         session = transaction.session
         query = {**self._with_ids(rows), "state": {"$in": [_DONE, State.FAILED.value]}}
         with translated():
-            ended = list(self._effects.find(query, hint=BY_ID, session=session))
+            ended = list(map(StoredEffect, self._effects.find(query, hint=BY_ID, session=session)))
             if not ended:
                 return ended
-            discarded = edge_filter(DISCARD, self._tenant, [row["_id"] for row in ended])
+            discarded = edge_filter(DISCARD, self._tenant, [row.effect_id for row in ended])
             discard = edge_update(DISCARD, TransitionValues(outcome=DISCARDED))
             self._effects.update_many(discarded, discard, hint=BY_ID, session=session)
             self._effects.update_many(query, [{"$set": _ERASE}], hint=BY_ID, session=session)
             accumulators = self._erase_accumulated(ended, transaction)
             chords = self._delete_chords(ended, accumulators, transaction)
-            holders = [*ended, *accumulators, *chords]
+            tasks = [*ended, *accumulators]
+            holders = [*(task.document for task in tasks), *chords]
             self._delete_results(ended, holders, transaction)
             self._delete_key_counters(ended, transaction)
-            self._delete_chunks(holders, max(row["updated_at"] for row in [*ended, *accumulators]), transaction)
+            self._delete_chunks(holders, max(task.updated_at or EPOCH for task in tasks), transaction)
         return ended
 
-    def _erase_accumulated(self, rows: Sequence[Row], transaction: Transaction) -> list[Row]:
+    def _erase_accumulated(self, rows: Sequence[StoredEffect], transaction: Transaction) -> list[StoredEffect]:
         """Erase the calls of `outbox.accumulate` that have copied these tasks' results, also through nested groups."""
         session = transaction.session
-        erased: list[Row] = []
+        erased: list[StoredEffect] = []
         while chord_ids := _chords_with_results(rows):
             query = {
                 "tenant_id": self._tenant,
                 "related": {"$in": [root_key(chord_id) for chord_id in chord_ids], "$exists": True},
-                "bot_id": _ACCUMULATE,
+                "bot_id": ACCUMULATE,
                 "outcome": DELIVERED,
                 "erased": None,
             }
-            rows = list(self._effects.find(query, {"message": 0, "result": 0}, session=session))
+            rows = list(map(StoredEffect, self._effects.find(query, {"message": 0, "result": 0}, session=session)))
             if rows:
                 self._effects.update_many(self._with_ids(rows), [{"$set": _ERASE}], hint=BY_ID, session=session)
             erased += rows
         return erased
 
-    def _delete_results(self, rows: Sequence[Row], holders: Sequence[Row], transaction: Transaction) -> None:
+    def _delete_results(
+        self, rows: Sequence[StoredEffect], holders: Sequence[Document], transaction: Transaction
+    ) -> None:
         """Delete the tasks' values. A failure is also stored as the result of the tasks that would have followed."""
-        own_keys = [result_key(row["event_id"]) for row in rows]
-        unsuccessful = [row for row in holders if not row.get("succeeded") and row.get("outcome") != DELIVERED]
-        later_keys = {result_key(task_id) for row in unsuccessful for task_id in stored_ids(row.get("related"))}
+        own_keys = [result_key(row.task_id) for row in rows]
+        unsuccessful = [one for one in holders if not one.get("succeeded") and one.get("outcome") != DELIVERED]
+        later_keys = {result_key(task_id) for one in unsuccessful for task_id in stored_ids(one.get("related"))}
         copied_failures = {"_id": {"$in": list(later_keys)}, "value": {"$not": {"$regex": _SUCCESS}}}
         query = {
             "$or": [{"_id": {"$in": own_keys}}, copied_failures],
@@ -257,35 +259,37 @@ class MongoTenantTasks:
         }
         self._database[RESULTS].delete_many(query, session=transaction.session)
 
-    def _delete_key_counters(self, rows: Sequence[Row], transaction: Transaction) -> None:
+    def _delete_key_counters(self, rows: Sequence[StoredEffect], transaction: Transaction) -> None:
         """A counter begins again at the time in microseconds, so one that is behind that time is not needed."""
-        if keys := [join_key(row["tenant_id"], row["ordering_key"]) for row in rows if row.get("ordering_key")]:
+        if keys := [join_key(row.tenant_id, row.ordering_key) for row in rows if row.ordering_key]:
             query = {"_id": {"$in": keys}, "$expr": {"$lt": ["$last", {"$multiply": [{"$toLong": NOW}, 1000]}]}}
             self._database["ordering_keys"].delete_many(query, session=transaction.session)
 
-    def _delete_chords(self, rows: Sequence[Row], accumulators: Sequence[Row], transaction: Transaction) -> list[Row]:
+    def _delete_chords(
+        self, rows: Sequence[StoredEffect], accumulators: Sequence[StoredEffect], transaction: Transaction
+    ) -> list[Document]:
         """Delete the chords with `rows` as members or bodies, or `accumulators` as bodies.
 
         Returns the deleted documents that refer to other data.
         """
         session = transaction.session
         tenant = {"tenant_id": self._tenant}
-        body_ids = [row["event_id"] for row in [*rows, *accumulators]]
+        body_ids = [row.task_id for row in [*rows, *accumulators]]
         bodies = {**tenant, "related": {"$in": body_ids, "$exists": True}, "succeeded": True}
         ids = _chord_ids(rows) | {one["chord_id"] for one in self._chords.find(bodies, ["chord_id"], session=session)}
         if not ids:
             return []
         query = {**tenant, "chord_id": {"$in": list(ids)}}
         referring = {**query, "$or": [{field: {"$exists": True}} for field in (CHUNKS, "related")]}
-        found: list[Row] = list(
+        found: list[Document] = list(
             self._chords.find(referring, [CHUNKS, "related", "succeeded"], hint="by_chord", session=session)
         )
         self._chords.delete_many(query, hint="by_chord", session=session)
         return found
 
-    def _delete_chunks(self, holders: Sequence[Row], ended_at: datetime, transaction: Transaction) -> None:
+    def _delete_chunks(self, holders: Sequence[Document], ended_at: datetime, transaction: Transaction) -> None:
         session = transaction.session
-        ids = {one for row in holders for one in stored_ids(row.get(CHUNKS))}
+        ids = {one for holder in holders for one in stored_ids(holder.get(CHUNKS))}
         for collection in (self._effects, self._chords) if ids else ():
             for user in collection.find({CHUNKS: {"$in": list(ids), "$exists": True}}, [CHUNKS], session=session):
                 ids.difference_update(user[CHUNKS])
@@ -296,28 +300,28 @@ class MongoTenantTasks:
 
     def erase_own_tasks(self) -> None:
         done = {"tenant_id": self._tenant, "state": _DONE, "kind": TASK, "erased": None}
-        without_result = {**done, "bot_id": {"$regex": OWN_TASKS.pattern, "$ne": _ACCUMULATE}}
-        with_result = {**done, "bot_id": _ACCUMULATE, "message": {"$ne": _ERASED_MESSAGE}}
+        without_result = {**done, "bot_id": {"$regex": OWN_TASKS.pattern, "$ne": ACCUMULATE}}
+        with_result = {**done, "bot_id": ACCUMULATE, "message": {"$ne": _ERASED_MESSAGE}}
         with translated(), pymongo.timeout(SCAN_S):
             self._effects.update_many(without_result, [{"$set": _ERASE}], hint="done")
             self._erase_messages(with_result)
 
-    def _erase_messages(self, query: Row) -> None:
+    def _erase_messages(self, query: Document) -> None:
         """Erase the messages of done tasks, which contain the later calls of their chains. Their results stay."""
         erased = {"message": _ERASED_MESSAGE}
         self._effects.update_many({**query, CHUNKS: {"$exists": False}}, {"$set": erased}, hint="done")
-        for row in self._effects.find(query, ["result", CHUNKS], hint="done"):
-            result = stored_text(row, "result")
-            result_chunks = [chunk_id for chunk_id in stored_ids(row.get(CHUNKS)) if chunk_id in result]
+        for task in self._effects.find(query, ["result", CHUNKS], hint="done"):
+            result = stored_text(task, "result")
+            result_chunks = [chunk_id for chunk_id in stored_ids(task.get(CHUNKS)) if chunk_id in result]
             update = {"$set": {**erased, CHUNKS: result_chunks}}
-            self._effects.update_one({**query, "_id": row["_id"]}, update, hint=BY_ID)
+            self._effects.update_one({**query, "_id": task["_id"]}, update, hint=BY_ID)
 
     def forget_failures(self, effect_ids: Sequence[str]) -> None:
         own_ids = [effect_id for effect_id in effect_ids if split_key(effect_id)[0] == self._tenant]
         MongoTaskData(self._database).forget_failures({"$in": own_ids})
 
-    def _with_ids(self, rows: Sequence[Row]) -> dict[str, Any]:
-        return {"_id": {"$in": [row["_id"] for row in rows]}, "tenant_id": self._tenant}
+    def _with_ids(self, rows: Sequence[StoredEffect]) -> dict[str, Any]:
+        return {"_id": {"$in": [row.effect_id for row in rows]}, "tenant_id": self._tenant}
 
 
 def of_tenant(tenant_id: str) -> str:
@@ -325,25 +329,25 @@ def of_tenant(tenant_id: str) -> str:
     return f"^{re.escape(join_key(tenant_id, ''))}"
 
 
-def _chord_ids(rows: Iterable[Row]) -> set[str]:
-    return {member.chord_id for row in rows for member in stored_members(row.get("members"))}
+def _chord_ids(rows: Iterable[StoredEffect]) -> set[str]:
+    return {member.chord_id for row in rows for member in row.members}
 
 
-def _chords_with_results(rows: Iterable[Row]) -> set[str]:
+def _chords_with_results(rows: Iterable[StoredEffect]) -> set[str]:
     """Return the chords that have these tasks' results. Of a member that is a chain, they have only the last step's."""
     chord_ids = set()
     for row in rows:
-        for member in stored_members(row.get("members")):
-            if member.task_id == row["event_id"]:
+        for member in row.members:
+            if member.task_id == row.task_id:
                 chord_ids.add(member.chord_id)
     return chord_ids
 
 
-def _canvas_keys(row: Row) -> set[str]:
+def _canvas_keys(row: StoredEffect) -> set[str]:
     """Return the `related` entries and effect ids of the rest of a task's workflow. A plain child has none."""
-    place = stored_place(row.get("place")) or Place()
-    others = {one for one in stored_ids(row.get("related")) if one != root_key(place.root)}
-    if not (others or place.after or row.get("members")):
+    place = row.place or Place()
+    others = {one for one in row.related if one != root_key(place.root)}
+    if not (others or place.after or row.members):
         return set()
-    root = place.root or stored_text(row, "event_id")
-    return {*others, root_key(root), *(task_key(row["tenant_id"], one) for one in (root, place.parent, *others))}
+    root = place.root or row.task_id
+    return {*others, root_key(root), *(task_key(row.tenant_id, one) for one in (root, place.parent, *others))}

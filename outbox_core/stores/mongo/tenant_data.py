@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pymongo
 
 from outbox_core.common.ids import ALL_TENANTS, OWN_TASKS, TASKS, task_key
-from outbox_core.effects.ending import stored_ids
+from outbox_core.common.payload import stored_ids
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import UNFINISHED
 from outbox_core.stores.codec.base import prefix_range

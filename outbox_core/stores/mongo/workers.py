@@ -28,7 +28,7 @@ class MongoWorkers:
 
     def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
         self._clock = clock
-        self._relay_staged = True
+        self._may_stage = True
         self._checked_at = -math.inf
         self._database = database
         self._workers = database.get_collection(WORKERS, codec_options=TOLERANT)
@@ -48,12 +48,12 @@ class MongoWorkers:
             documents = list(self._workers.find({}, dict.fromkeys(without, 0) or None))
         return decode_workers(documents, server_now(self._database))
 
-    def relay_staged(self) -> bool:
+    def may_stage(self) -> bool:
         if self._clock.monotonic() - self._checked_at >= _ANSWER_KEPT_S:
             with suppress(TransientError):  # A role may lack the collection, and the next write reports an outage.
-                self._relay_staged = not self._has_earlier_release()
+                self._may_stage = not self._has_earlier_release()
             self._checked_at = self._clock.monotonic()
-        return self._relay_staged
+        return self._may_stage
 
     def _has_earlier_release(self) -> bool:
         live = {"seen_at": {"$gt": estimated_now(self._database) - SILENT_AFTER}, "stopped": {"$ne": True}}

@@ -83,7 +83,7 @@ class DurableBackend(FailureHooks):
             return super().store_result(task_id, *args, **options)
         except (EncodeError, SoftTimeLimitExceeded):
             raise
-        except Exception:
+        except Exception:  # Each result backend has its own errors.
             _logger.exception("task %s: the result backend failed", task_id)
             return None
 
@@ -211,7 +211,7 @@ class DurableBackend(FailureHooks):
             fail()
         except NotImplementedError:
             pass  # It reads the members' states, and there is no backend.
-        except Exception:
+        except Exception:  # Each result backend has its own errors.
             _logger.exception("the result backend failed")
 
     def calling_error_links(self) -> AbstractContextManager[None]:

@@ -278,7 +278,7 @@ class Attempt:
                     self._outcome = self._outcome_of(traced.info.retval)
                 if traced.info and isinstance(traced.info.retval, Reject) and not traced.info.retval.requeue:
                     self._report_rejection(Context(request), traced.info.retval, traced.retval)
-        except BaseException as error:
+        except BaseException as error:  # The task's base class and handlers are user code.
             reraise_shutdown(error)
             _logger.exception("task %s[%s] raised outside Celery's error handling", self.task.name, request["id"])
             if self._outcome is None and self.run.is_last_attempt:  # Its error links and its chain must learn of it.
@@ -302,7 +302,7 @@ class Attempt:
                 except type(error):
                     TraceInfo(states.FAILURE, error).handle_error_state(task, context)
                 task.after_return(states.FAILURE, error, context.id, context.args, context.kwargs, None)
-        except Exception:
+        except Exception:  # Failure handlers are user code.
             _logger.exception("task %s[%s]: a failure handler raised", task.name, context.id)
         finally:
             task.request_stack.pop()
@@ -403,7 +403,7 @@ class Attempt:
         """Keep Celery from taking RetryLater for a failure, until the task has been postponed for too long."""
         try:
             yield
-        except Exception as error:
+        except Exception as error:  # An error that does not postpone the task is raised again.
             later = self.postponement(error)
             is_postponed = later or (isinstance(error, Reject) and error.requeue)
             if is_postponed and self._lost is None and self.run.now() >= self._deadline():
@@ -516,7 +516,7 @@ class Attempt:
         """Return the outcome if a step has ended the run, whatever the body then returned or raised."""
         try:
             self._result = self._check.call(body)
-        except BaseException as error:
+        except BaseException as error:  # The body may raise anything after a step has ended its run.
             reraise_shutdown(error)
             if self._steps is None:
                 raise

@@ -191,7 +191,7 @@ class BatchRun:
                 if is_transactional and self._hard is not None:
                     return self._run_in_transaction(self._hard)
                 self._trace_function()
-        except BaseException as error:
+        except BaseException as error:  # The function, its base class or its transaction may raise anything.
             reraise_shutdown(error)
             if is_transactional and isinstance(error, TransientError) and not isinstance(error, TooLargeForCacheError):
                 raise

@@ -303,7 +303,7 @@ class Handler:
         try:
             store = not request.ignore_result or task.store_errors_even_if_ignored
             task.backend.mark_as_revoked(request.id, reason.value, request=request, store_result=store)
-        except Exception:
+        except Exception:  # Each result backend has its own errors.
             _logger.exception("task %s[%s]: the result backend failed", task.name, request.id)
         signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=expired)
         return Dropped(reason)

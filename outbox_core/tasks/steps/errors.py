@@ -184,7 +184,7 @@ class _Encoder:
 
     def _exactly(self, value: object) -> str:
         """Return the encoded value if it is decoded unchanged, and otherwise ""."""
-        with suppress(Exception):
+        with suppress(Exception):  # Encoding and comparing the value run user code.
             encoded = self._encode(value)
             decoded = decode_value(self._app, self._serializer, encoded)
             if type(decoded) is type(value) and (not isinstance(value, list | dict) or decoded == value):
@@ -193,7 +193,7 @@ class _Encoder:
 
     def _object(self, value: Any, depth: int) -> Node:
         node: Node = {"repr": _shown(value), "str": str(value)[:_MAX_REPR_CHARS]}
-        with suppress(Exception):
+        with suppress(Exception):  # `__bool__` is user code.
             node["truth"] = bool(value)
         attributes = {name: self._node(one, depth + 1) for name, one in _readable(value).items()}
         node["attributes"] = {name: one for name, one in attributes.items() if one.keys() != {"repr"}}
@@ -221,7 +221,7 @@ def _readable(value: object) -> dict[str, Any]:
     else:
         found.pop("body", None)
     for name in names:
-        with suppress(Exception):
+        with suppress(Exception):  # A property is user code.
             found[name] = getattr(value, name)
     return {name: one for name, one in found.items() if not (name.startswith("_") or is_secret(name) or callable(one))}
 

@@ -117,7 +117,7 @@ def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
         reply = Reply(run_effect(outbox.tenant, outbox.runtime, job))
     traced = exchange.traced
     if traced is not None and traced.info:
-        with suppress(Exception):
+        with suppress(Exception):  # Pickling the task's exception runs user code.
             reply.failure = pickle.dumps(traced.retval)
     elif traced is not None:
         reply.value = traced.retstr

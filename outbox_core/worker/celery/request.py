@@ -217,7 +217,7 @@ class OutboxRequest(RequestHooks):
             error = TimeLimitExceeded(self.own_limit_s)
         try:
             self.conclude(value, error)
-        except Exception:
+        except Exception:  # A custom request class is user code.
             _logger.exception("Task %s[%s]: a request hook raised", self.name, self.id)
         finally:
             self.feeder.forget(self, feed=feed)
@@ -450,7 +450,7 @@ def _exception(einfo: Any) -> Any:
 def _unpickled(failure: bytes | None) -> Any:
     """Return the exception info that a pool process sent, or None if there is none or it cannot be read."""
     if failure is not None:
-        with suppress(Exception):
+        with suppress(Exception):  # Unpickling the task's exception runs user code.
             return pickle.loads(failure)  # noqa: S301 - from this worker's own process
     return None
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import Claim, DueEffect
 from outbox_core.worker import timings
-from outbox_core.worker.dispatch.members import Members, queue_topic
 from outbox_core.worker.dispatch.messages import Expected
+from outbox_core.worker.dispatch.peers import Peers, queue_topic
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -29,13 +29,13 @@ class AdmittedClaims:
     """The part of `Claimer` that serves the stored queues with a limit or a batch."""
 
     def __init__(
-        self, runtime: Runtime, planner: Planner, held: HeldJobs, pool: Pool, members: Members, poller: Poller
+        self, runtime: Runtime, planner: Planner, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
     ) -> None:
         self._runtime = runtime
         self._planner = planner
         self._held = held
         self._pool = pool
-        self._members = members
+        self._peers = peers
         self._poller = poller
         self._limited_tenants: dict[str, set[str]] = defaultdict(set)
 
@@ -52,7 +52,7 @@ class AdmittedClaims:
             tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
         if not tenant_ids:
             return None
-        others = len(self._members.others(queue_topic(broker_queue(turn.queue))))
+        others = len(self._peers.others(queue_topic(broker_queue(turn.queue))))
         takes_only_announced = others > 0 and bool(turn.announced) and not turn.has_freed_permit
         if takes_only_announced:
             wanted = min(wanted, len(turn.announced))

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.dispatch.settler import Settler
     from outbox_core.worker.pool import Pool
@@ -52,7 +52,7 @@ class Claimer:
         runtime: Runtime,
         held: HeldJobs,
         pool: Pool,
-        members: Members,
+        peers: Peers,
         poller: Poller,
         settler: Settler,
     ) -> None:
@@ -63,14 +63,14 @@ class Claimer:
         self._pool = pool
         self._poller = poller
         self._settler = settler
-        self.planner = Planner(store, runtime, held, pool, members, poller)
+        self.planner = Planner(store, runtime, held, pool, peers, poller)
         self.endpoints = Endpoints(runtime, held, pool)
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
         self._slowed = SlowedSearches(runtime.clock, self.planner)
         self._inbox: deque[Notice | Claimed] = deque()
         self._offer: deque[None] = deque()
         """One item for each effect that other threads may claim. Unlike a counter, a deque needs no lock."""
-        self._admitted = AdmittedClaims(runtime, self.planner, held, pool, members, poller)
+        self._admitted = AdmittedClaims(runtime, self.planner, held, pool, peers, poller)
         self._crowded_until = 0.0
         self.loop = Loop("claiming work", self.step)
 

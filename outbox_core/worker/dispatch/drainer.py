@@ -13,7 +13,7 @@ from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.stores.mongo.polling import SAMPLE
 from outbox_core.worker import timings
 from outbox_core.worker.celery.pool_process import PoolCall
-from outbox_core.worker.dispatch.members import EVENTS
+from outbox_core.worker.dispatch.peers import EVENTS
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import IDLE, POLL_S, Loop
 from outbox_core.worker.pacing import Spacing, TenantQueue
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.announcing import Announcing
     from outbox_core.stores.mongo.polling import Polled
     from outbox_core.worker.dispatch.direct import DirectClaims
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool
 
 
@@ -50,7 +50,7 @@ class Drainer:
         announcing: Announcing,
         runtime: Runtime,
         pool: Pool,
-        members: Members,
+        peers: Peers,
         direct: DirectClaims,
         poll_now: Callable[[], None],
         *,
@@ -60,7 +60,7 @@ class Drainer:
         self._store = store
         self._runtime = runtime
         self._pool = pool
-        self._members = members
+        self._peers = peers
         self._direct = direct
         self._poll_now = poll_now
         self._watch = watch
@@ -76,15 +76,15 @@ class Drainer:
         self.loop = Loop("looking for new events", self.step, on_demand=True)
         self.watcher = Watcher(
             Watched.EVENTS,
-            select=lambda: members.share(EVENTS, needs_process=in_pool) if self.is_on_duty() else None,
+            select=lambda: peers.share(EVENTS, needs_process=in_pool) if self.is_on_duty() else None,
             watch=partial(announcing.watch_tenants, Watched.EVENTS),
             on_insert=lambda inserted: self.announce(inserted.tenant_id),
             on_missed=self._search_now,
             is_busy=lambda: bool(self._tenants),
             spacing=Spacing(runtime, threshold_per_s=_FREQUENT_PER_SECOND),
         )
-        members.offer(self._topics)
-        members.on_update.append(self.watcher.follow)
+        peers.offer(self._topics)
+        peers.on_update.append(self.watcher.follow)
 
     def _topics(self) -> list[str]:
         able = self._watch and not self.watcher.refused
@@ -111,7 +111,7 @@ class Drainer:
         """Take the undrained tenants that no other worker is draining."""
         if not self.is_on_duty():
             return
-        watched = bool(self._members.listeners(EVENTS))
+        watched = bool(self._peers.listeners(EVENTS))
         now = self._runtime.clock.monotonic()
         for tenant_id, neglected in polled.undrained.items():
             stuck = now < self._stuck_until.get(tenant_id, 0.0)

@@ -10,8 +10,8 @@ from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import DueEffect
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
-from outbox_core.worker.dispatch.members import EVENTS, queue_topic
 from outbox_core.worker.dispatch.messages import Expected, Found, OthersPolled
+from outbox_core.worker.dispatch.peers import EVENTS, queue_topic
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import POLL_S
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.announcing import Announcing, Inserted, QueueShares
     from outbox_core.stores.mongo.polling import Polled, Waiting
     from outbox_core.worker.dispatch.claimer import Claimer
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.dispatch.staged import StagedRelay
     from outbox_core.worker.dispatch.unblocker import Unblocker
@@ -71,7 +71,7 @@ class QueueListener:
         self,
         announcing: Announcing,
         pool: Pool,
-        members: Members,
+        peers: Peers,
         poller: Poller,
         claimer: Claimer,
         unblocker: Unblocker,
@@ -80,7 +80,7 @@ class QueueListener:
         watch: bool,
     ) -> None:
         self._pool = pool
-        self._members = members
+        self._peers = peers
         self._poller = poller
         self._claimer = claimer
         self._unblocker = unblocker
@@ -95,8 +95,8 @@ class QueueListener:
             is_busy=lambda: bool(claimer.planner.due),
             spacing=claimer.planner.spacing.follower(),
         )
-        members.offer(self._topics)
-        members.on_update.append(self.watcher.follow)
+        peers.offer(self._topics)
+        peers.on_update.append(self.watcher.follow)
         poller.on_waiting = self._note_waiting
 
     def _queues(self) -> list[str]:
@@ -109,13 +109,13 @@ class QueueListener:
     def _shares(self) -> _Shares | None:
         shares: dict[Share, list[str]] = defaultdict(list)
         for queue in sorted(self._queues()):
-            if share := self._members.share(queue_topic(queue)):
+            if share := self._peers.share(queue_topic(queue)):
                 shares[share].append(queue)
-        events = None if self._pool.is_stopping() else self._members.share(EVENTS, needs_process=False)
+        events = None if self._pool.is_stopping() else self._peers.share(EVENTS, needs_process=False)
         return _Shares(shares, events) if shares or events else None
 
     def _is_watched(self, queue: str) -> bool:
-        return bool(self._members.listeners(queue_topic(broker_queue(queue))))
+        return bool(self._peers.listeners(queue_topic(broker_queue(queue))))
 
     def _note_insert(self, inserted: Inserted) -> None:
         if inserted.overflow:
@@ -160,11 +160,11 @@ class QueueListener:
 
     def _is_own(self, waiting: Waiting) -> bool:
         """Effects that come due are divided by their tenant and time, which the poll reads from the index."""
-        share = self._members.share(queue_topic(broker_queue(waiting.queue)))
+        share = self._peers.share(queue_topic(broker_queue(waiting.queue)))
         return share is not None and share.covers(crc32(f"{waiting.tenant_id}{waiting.not_before}".encode()))
 
     def _has_free_listener(self, queue: str) -> bool:
-        return not all(peer.full for peer in self._members.others(queue_topic(queue)))
+        return not all(peer.full for peer in self._peers.others(queue_topic(queue)))
 
 
 def _overdue_s(waiting: Waiting) -> float:

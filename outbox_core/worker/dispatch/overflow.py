@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import broker_queue
 from outbox_core.worker import timings
-from outbox_core.worker.dispatch.members import queue_topic
+from outbox_core.worker.dispatch.peers import queue_topic
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.common.system import Clock
     from outbox_core.worker.dispatch.due import DueWork
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
 
 
 _MAX_IN_A_ROW = 6
@@ -24,10 +24,10 @@ _MAX_IN_A_ROW = 6
 class Overflow:
     """Each of the `notices`, a stored queue with some of its tenants, makes every listener poll. So they are few."""
 
-    def __init__(self, clock: Clock, members: Members, due: DueWork) -> None:
+    def __init__(self, clock: Clock, peers: Peers, due: DueWork) -> None:
         self._clock = clock
         self.notices: dict[str, Sequence[str]] = {}
-        self._members = members
+        self._peers = peers
         self._due = due
         self._unserved_since: dict[str, float] = {}
         self._announced_at = -math.inf
@@ -59,6 +59,6 @@ class Overflow:
         for queue in waiting:
             del self._unserved_since[queue]
             tenant_ids = self._due.newest(queue)
-            if tenant_ids and self._members.others(queue_topic(broker_queue(queue))):
+            if tenant_ids and self._peers.others(queue_topic(broker_queue(queue))):
                 self.notices[queue] = tenant_ids
         return 0.0

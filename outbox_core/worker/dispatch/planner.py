@@ -20,9 +20,9 @@ from outbox_core.effects.model import DueEffect
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.capacity import Capacity
 from outbox_core.worker.dispatch.due import DueWork, Timers, Turn
-from outbox_core.worker.dispatch.members import MAX_LISTENERS, queue_topic
 from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled, PermitFreed, RunEnded
 from outbox_core.worker.dispatch.overflow import Overflow
+from outbox_core.worker.dispatch.peers import MAX_LISTENERS, queue_topic
 from outbox_core.worker.loop import POLL_S
 from outbox_core.worker.pacing import Rate, Spacing
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.pool import Pool
 
@@ -62,13 +62,13 @@ class Planner:
     """Knows what is due and what room there is."""
 
     def __init__(
-        self, store: Store, runtime: Runtime, held: HeldJobs, pool: Pool, members: Members, poller: Poller
+        self, store: Store, runtime: Runtime, held: HeldJobs, pool: Pool, peers: Peers, poller: Poller
     ) -> None:
         self._store = store
         self._runtime = runtime
         self._held = held
         self._pool = pool
-        self._members = members
+        self._peers = peers
         self._poller = poller
         self._timers = Timers(runtime.clock)
         self._claimed: OrderedDict[str, None] = OrderedDict()
@@ -78,7 +78,7 @@ class Planner:
         self.due = DueWork()
         self.capacity = Capacity(runtime.clock, runtime.limits, held, pool)
         self.spacing = Spacing(runtime)
-        self.overflow = Overflow(runtime.clock, members, self.due)
+        self.overflow = Overflow(runtime.clock, peers, self.due)
         self.found_by_poll = False
 
     def receive(self, message: Notice) -> None:
@@ -124,7 +124,7 @@ class Planner:
     def _note_ended(self, run: RunEnded) -> None:
         self._claimed.pop(run.returning_id, None)
         self.capacity.note_finished(run.seconds)
-        if run.seconds >= timings.SLOW_JOB_S and not self.due and not self._members.is_alone:
+        if run.seconds >= timings.SLOW_JOB_S and not self.due and not self._peers.is_alone:
             self._poller.poll_within(0.0)  # Effects may be waiting for another worker's processes.
 
     def note_submitted(self, jobs: Sequence[Job]) -> None:
@@ -135,7 +135,7 @@ class Planner:
 
     def note_emptied(self, queue: str, claimed: int) -> None:
         """Note that a claim has taken all that its turn had."""
-        listeners = self._members.listeners(queue_topic(broker_queue(queue)))
+        listeners = self._peers.listeners(queue_topic(broker_queue(queue)))
         self.spacing.note(claimed, min(len(listeners), MAX_LISTENERS))
 
     def next_claim(self) -> NextClaim | NoClaim:
@@ -143,13 +143,13 @@ class Planner:
         for queue, tenant_id in self._timers.take():
             self._runtime.controls.note_new_calls(queue, tenant_id)
             self._announce(DueEffect(tenant_id, queue))
-        self._members.set_full(full=self.capacity.is_full(has_work=bool(self.due)))
+        self._peers.set_full(full=self.capacity.is_full(has_work=bool(self.due)))
         if turn := self._turn_beside_backlog():
             return NextClaim(turn, _FIRST_PER_CLAIM, admission=None, starts_first=True)
         first = self.due.first_queue(self._pool.duties()) if self.due else None
         if first is None:
             self.overflow.note_caught_up()
-            self.capacity.note_caught_up(is_shared=not self._members.is_alone and not self.spacing.is_frequent())
+            self.capacity.note_caught_up(is_shared=not self._peers.is_alone and not self.spacing.is_frequent())
             return NoClaim(min(timings.IDLE_CHECK_S, self._timers.wait_s()))
         admission = Admission.of(self._store, self._runtime, first)
         count = self.capacity.wanted()

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.polling import Polled, Polling, Waiting
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool
 
 HORIZON = timedelta(seconds=timings.HORIZON_S)
@@ -37,12 +37,12 @@ class Poller:
     add to an overload by competing for every effect.
     """
 
-    def __init__(self, store: Store, polling: Polling, runtime: Runtime, pool: Pool, members: Members) -> None:
+    def __init__(self, store: Store, polling: Polling, runtime: Runtime, pool: Pool, peers: Peers) -> None:
         self._store = store
         self._polling = polling
         self._runtime = runtime
         self._pool = pool
-        self._members = members
+        self._peers = peers
         self._closed = ClosedQueues(store, runtime)
         self._poll_at = 0.0
         self._polled_at = 0.0
@@ -122,9 +122,9 @@ class Poller:
             self._poll_s += _WEIGHT * (min(POLL_S, self._runtime.clock.monotonic() - sent_at) - self._poll_s)
         self._pauses = polled.pauses
         # A pause waits for copies to expire only if it finds a live worker's report.
-        if any(peer.worker_id == self._runtime.worker for peer in polled.members):
+        if any(peer.worker_id == self._runtime.worker for peer in polled.peers):
             self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
-        self._members.update(polled.members)
+        self._peers.update(polled.peers)
         claimable = replace(
             polled, waiting=self._claimable([*polled.waiting, *polled.searched, *polled.joining_batches])
         )

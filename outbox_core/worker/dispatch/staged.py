@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.errors import ContentionError, OutboxError
 from outbox_core.tasks.sending.staged import relay_staged
-from outbox_core.worker.dispatch.members import EVENTS
+from outbox_core.worker.dispatch.peers import EVENTS
 from outbox_core.worker.loop import IDLE, POLL_S, Loop
 from outbox_core.worker.pacing import Spacing
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.staged import StagedKey
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool
 
 _log = logging.getLogger("outbox.relay")
@@ -33,11 +33,11 @@ _FIRST_BACKOFF_S = 0.02
 class StagedRelay:
     """Keys share their commands. One that has failed or has a backlog is served alone, and delays no other."""
 
-    def __init__(self, store: Store, runtime: Runtime, pool: Pool, members: Members) -> None:
+    def __init__(self, store: Store, runtime: Runtime, pool: Pool, peers: Peers) -> None:
         self._store = store
         self._runtime = runtime
         self._pool = pool
-        self._members = members
+        self._peers = peers
         self._spacing = Spacing(runtime)
         self._lock = threading.Lock()
         self._due_at: dict[StagedKey, float] = {}
@@ -51,7 +51,7 @@ class StagedRelay:
 
     def note_found(self, key: StagedKey) -> None:
         """Note work that another worker may be about to complete."""
-        has_listener = not key.unique_key and bool(self._members.others(EVENTS))
+        has_listener = not key.unique_key and bool(self._peers.others(EVENTS))
         self._add(key, _LEFT_TO_LISTENER_S if has_listener else 0.0)
 
     def _add(self, key: StagedKey, delay_s: float) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.hints import unblock
-from outbox_core.worker.dispatch.members import queue_topic
+from outbox_core.worker.dispatch.peers import queue_topic
 from outbox_core.worker.loop import IDLE, POLL_S, Loop
 from outbox_core.worker.pacing import TenantQueue
 
@@ -13,18 +13,18 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.polling import Polled
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool
 
 
 class Unblocker:
     """Serves the tenants of the blocked effects that are announced to this worker, or that no worker has handled."""
 
-    def __init__(self, store: Store, runtime: Runtime, pool: Pool, members: Members) -> None:
+    def __init__(self, store: Store, runtime: Runtime, pool: Pool, peers: Peers) -> None:
         self._store = store
         self._runtime = runtime
         self._pool = pool
-        self._members = members
+        self._peers = peers
         self._tenants = TenantQueue(runtime)
         self.loop = Loop("passing on ordering keys", self._step, on_demand=True)
 
@@ -36,7 +36,7 @@ class Unblocker:
     def note_polled(self, polled: Polled) -> None:
         """Take the result of a poll."""
         for tenant_id, neglected in polled.blocked.items():
-            if neglected or not any(self._members.listeners(queue_topic(one)) for one in self._pool.duties().queues):
+            if neglected or not any(self._peers.listeners(queue_topic(one)) for one in self._pool.duties().queues):
                 self.add(tenant_id)
 
     def _step(self) -> float:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import WorkerReport, WorkerStore
     from outbox_core.runtime import Runtime
     from outbox_core.stores.mongo.finding import WorkFinder
-    from outbox_core.worker.dispatch.members import Members
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool
 
 _log = logging.getLogger("outbox.dispatcher")
@@ -43,14 +43,14 @@ class Oversight:
         runtime: Runtime,
         held: HeldJobs,
         pool: Pool,
-        members: Members,
+        peers: Peers,
     ) -> None:
         self._workers = workers
         self._finder = finder
         self._runtime = runtime
         self._held = held
         self._pool = pool
-        self._members = members
+        self._peers = peers
         self._terminated: set[Job] = set()
         self._checked_at = -math.inf
         self._recorded: WorkerReport | None = None
@@ -59,7 +59,7 @@ class Oversight:
         self._running_since = 0.0
         self._denied = False
         self.loop = Loop("reporting to operators", self._step)
-        members.on_update.append(self.loop.wake)
+        peers.on_update.append(self.loop.wake)
 
     def _step(self) -> float:
         self._terminate_requested()
@@ -88,7 +88,7 @@ class Oversight:
 
     def _report(self) -> None:
         now = self._runtime.clock.monotonic()
-        own = self._members.own
+        own = self._peers.own
         topics = () if self._pool.is_stopping() else tuple(sorted(own.topics))
         report = replace(self._pool.describe(self._runtime.worker), topics=topics, full=own.full)
         recorded = self._recorded

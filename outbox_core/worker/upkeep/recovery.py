@@ -8,7 +8,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import effect_label
-from outbox_core.effects.held import Standing
+from outbox_core.effects.held import ClaimStatus
 from outbox_core.effects.model import Claim
 from outbox_core.worker.loop import Loop
 
@@ -72,14 +72,14 @@ class Recovery:
         runtime = self._runtime
         earlier, self._writes = self._writes, {}  # An error ends every series.
         leases = self._leases.overdue(runtime.limits.effect_lease / 2)
-        standings = self._held.compare([lease.held for lease in leases if lease.worker == runtime.worker])
+        statuses = self._held.compare([lease.held for lease in leases if lease.worker == runtime.worker])
         if not leases:
             return
         self._leases.check_writes()
         writes = {lease.held: earlier.get(lease.held, 0) + 1 for lease in leases}
-        unstarted = [lease for lease in leases if standings.get(lease.held) is Standing.UNSTARTED and lease.claim_id]
+        unstarted = [lease for lease in leases if statuses.get(lease.held) is ClaimStatus.UNSTARTED and lease.claim_id]
         not_held = [
-            lease for lease in set(leases).difference(unstarted) if standings.get(lease.held) is not Standing.HELD
+            lease for lease in set(leases).difference(unstarted) if statuses.get(lease.held) is not ClaimStatus.HELD
         ]
         due = [lease for lease in not_held if lease.expired and writes[lease.held] > self._gaps]
         if due:

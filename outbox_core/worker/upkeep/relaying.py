@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.sql.relay import Relay
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
-from outbox_core.worker.dispatch.members import RELAY
+from outbox_core.worker.dispatch.peers import RELAY
 from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.pacing import Spacing
 
@@ -38,14 +38,14 @@ class Relaying:
         self._outbox = outbox
         self._pool = pool
         self._relay = Relay(outbox.postgres.calls, outbox.store, dispatcher.inserting_runtime)
-        self._members = dispatcher.members
+        self._peers = dispatcher.peers
         self._spacing = Spacing(outbox.runtime)
         self._usable = False
         self._is_prompt = False
         self._look_s: deque[float] = deque([0.0], maxlen=3)
         self._reported: object = None
         self.loop = Loop("relaying calls from PostgreSQL", self._step)
-        self._members.offer(lambda: [RELAY] if self._is_prompt else [])
+        self._peers.offer(lambda: [RELAY] if self._is_prompt else [])
 
     def _step(self) -> float:
         if self._pool.is_stopping():
@@ -62,7 +62,7 @@ class Relaying:
         self._is_prompt = self._outbox.settings.postgres_notify
         if moved:
             return 0.0
-        if not (self._is_prompt and self._members.is_first(RELAY)):
+        if not (self._is_prompt and self._peers.is_first(RELAY)):
             return POLL_S
         return min(max(_LOOK_S, min(self._look_s) / _LOOK_SHARE), POLL_S)
 

@@ -69,7 +69,7 @@ class Scheduler:
             self._up_since = now
             self._knows_others = True
         self._polled_at = now
-        earlier = sum(member.worker_id < self._runtime.worker for member in polled.members)
+        earlier = sum(peer.worker_id < self._runtime.worker for peer in polled.peers)
         self._turn_s = _TURN_S * min(earlier, _LAST_TURN)
         own = [one.delay_s for one in polled.schedules if self._is_own(one)]
         late_s = -GONE_AFTER.total_seconds()

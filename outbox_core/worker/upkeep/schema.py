@@ -20,7 +20,7 @@ _REBUILD_S = 60.0
 _log = logging.getLogger("outbox.schema")
 
 
-def completing(database: LifecycleDatabase) -> Loop:
+def schema_completion_loop(database: LifecycleDatabase) -> Loop:
     """Return a loop that applies a database's remaining steps, and then ends."""
 
     def apply() -> float:

@@ -278,10 +278,6 @@ OF_TASKS = (
         _runs("a", "first", "next"),
     ),
     *(
-        _play(f"task {one}", _stored(countdown=600), _audited_with_the_change, _by_operator(one))
-        for one in ("cancel", "run_now")
-    ),
-    *(
         _play(f"task {one}", _stored(countdown=600), _audited_with_the_change, _in_bulk(one))
         for one in ("cancel_many", "run_many_now")
     ),

@@ -112,7 +112,7 @@ class Journal:
 
 
 class Notices:
-    """Implements ports.runtime.Outlets: notes down each notice, and may be struck at it."""
+    """Stands in for `LifecycleListeners`. It records each notice, and a fault can be injected there."""
 
     def __init__(self, journal: Journal, faulty: FaultyStore) -> None:
         self._notice = faulty.foreign(NOTICE, journal.notices.append)
@@ -126,7 +126,7 @@ class Notices:
 
 
 class Observers:
-    """Implements ports.runtime.Observers: the observers of one process, each call noted down by the observer itself."""
+    """Stands in for a process's `Registry` of observers. Each observer records its own calls."""
 
     def __init__(self, observers: Sequence[Observer], journal: Journal, faulty: FaultyStore) -> None:
         self._journal = journal

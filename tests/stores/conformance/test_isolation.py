@@ -304,10 +304,6 @@ ATTACKS: dict[str, Attack] = {
         frozenset(),
     ),
     "effects.revoke": (lambda acme, _: acme.effects.revoke([_TASK.task_id]), []),
-    "effects.cancel": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel(t, "other|#task|t", said())),
-        False,
-    ),
     "effects.cancel_many": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel_many(t, ["other|#task|t"], said())),
         frozenset(),
@@ -321,10 +317,6 @@ ATTACKS: dict[str, Attack] = {
             acme, lambda t: acme.audit.note("effect:signalled", "other|#task|t", said(), t)
         ),
         None,
-    ),
-    "effects.run_now": (
-        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_now(t, "other|#task|t", said())),
-        False,
     ),
     "effects.terminate": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.terminate(t, "other|#task|t", said())),
@@ -570,7 +562,7 @@ ATTACKS: dict[str, Attack] = {
 }
 
 
-def test_every_call_of_every_port_is_tried() -> None:
+def test_every_store_method_has_an_isolation_case() -> None:
     calls = {f"{port}.{method}" for port, protocol in PORTS.items() for method in port_methods(protocol)}
     assert set(ATTACKS) == calls
 
@@ -578,7 +570,7 @@ def test_every_call_of_every_port_is_tried() -> None:
 @pytest.mark.long
 @pytest.mark.promise("L21")
 @pytest.mark.parametrize("call", sorted(ATTACKS))
-def test_a_handle_neither_returns_nor_changes_what_is_another_tenants(harness: Harness, call: str) -> None:
+def test_a_tenants_store_neither_returns_nor_changes_another_tenants_data(harness: Harness, call: str) -> None:
     victim = Victim(harness)
     victim.add_ended_tasks()
     harness.other.effects.enqueue([_TASK])
@@ -591,7 +583,7 @@ def test_a_handle_neither_returns_nor_changes_what_is_another_tenants(harness: H
 
 
 @pytest.mark.promise("L21")
-def test_a_claim_of_one_tenants_rows_settles_no_run_of_another(harness: Harness) -> None:
+def test_a_claim_of_one_tenants_effects_settles_no_run_of_another(harness: Harness) -> None:
     victim = Victim(harness)
     before = victim.everything()
     forged: Claim = replace(victim.claim, effects=tuple(replace(e, claims=99) for e in victim.claim.effects))
@@ -601,7 +593,7 @@ def test_a_claim_of_one_tenants_rows_settles_no_run_of_another(harness: Harness)
 
 
 @pytest.mark.promise("L21")
-def test_a_row_of_another_tenant_under_ones_own_key_is_neither_listed_nor_counted(harness: Harness) -> None:
+def test_an_effect_of_another_tenant_under_ones_own_key_is_neither_listed_nor_counted(harness: Harness) -> None:
     materialize(harness.acme, 1, now=harness.now())
     harness.put_raw("trigger_effects", {**harness.row("acme|e1|sub"), "_id": "acme|e2|sub", "tenant_id": "other"})
     assert [row["_id"] for row in harness.acme.effects.list()] == ["acme|e1|sub"]
@@ -613,7 +605,7 @@ def test_a_row_of_another_tenant_under_ones_own_key_is_neither_listed_nor_counte
 
 @pytest.mark.promise("L21")
 @pytest.mark.parametrize("tenant", ["", "a|b", "#projection", "x" * 65, "ä", "a b", None, 7])
-def test_what_is_no_tenant_has_no_handle(harness: Harness, tenant: Any) -> None:
+def test_an_invalid_tenant_id_gets_no_store(harness: Harness, tenant: Any) -> None:
     with pytest.raises(InvalidInputError):
         harness.store.tenant(tenant)
 

@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from outbox_core.effects.workers import Peer, Share
-from outbox_core.worker.dispatch.members import MAX_LISTENERS, Members
+from outbox_core.worker.dispatch.peers import MAX_LISTENERS, Peers
 
 TOPIC = "queue:mail"
 NUMBERS = range(840)
@@ -15,15 +15,15 @@ NUMBERS = range(840)
 
 def view(number, count, full=(), topics=(TOPIC,)):
     """Return what one of `count` workers knows after a poll."""
-    members = Members(f"w{number:02}")
-    members.offer(lambda: topics)
-    members.update(Peer(f"w{other:02}", frozenset({TOPIC}), other in full) for other in range(count))
-    members.set_full(full=number in full)
-    return members
+    peers = Peers(f"w{number:02}")
+    peers.offer(lambda: topics)
+    peers.update(Peer(f"w{other:02}", frozenset({TOPIC}), other in full) for other in range(count))
+    peers.set_full(full=number in full)
+    return peers
 
 
 def listeners_of_each(views, **options):
-    shares = [members.share(TOPIC, **options) for members in views]
+    shares = [peers.share(TOPIC, **options) for peers in views]
     return [[index for index, share in enumerate(shares) if share and share.covers(number)] for number in NUMBERS]
 
 
@@ -61,16 +61,16 @@ def test_a_part_can_have_two_listeners():
 
 def test_workers_that_cannot_listen_get_no_part():
     assert view(0, 3, topics=()).share(TOPIC) is None
-    members = view(0, 1)
-    members.update([Peer("an earlier release", frozenset(), full=False)])
-    assert members.share(TOPIC) == Share()
+    peers = view(0, 1)
+    peers.update([Peer("an earlier release", frozenset(), full=False)])
+    assert peers.share(TOPIC) == Share()
 
 
 def test_each_poll_and_change_is_passed_on_and_a_lone_worker_is_never_full():
-    members, updates = view(0, 1), []
-    members.on_update.append(lambda: updates.append(members.own.full))
-    members.set_full(full=True)
+    peers, updates = view(0, 1), []
+    peers.on_update.append(lambda: updates.append(peers.own.full))
+    peers.set_full(full=True)
     for _ in range(2):
-        members.update([Peer("w01", frozenset({TOPIC}), full=False)])
-        members.set_full(full=True)
+        peers.update([Peer("w01", frozenset({TOPIC}), full=False)])
+        peers.set_full(full=True)
     assert updates == [False, True, True]

@@ -32,7 +32,7 @@ def queue_topic(queue: str) -> str:
     return f"queue:{queue}"
 
 
-class Members:
+class Peers:
     """This worker's view of the live workers, as of its last poll. Thread-safe; calls `on_update` under its lock."""
 
     def __init__(self, worker_id: str) -> None:
