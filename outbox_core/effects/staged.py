@@ -8,15 +8,10 @@ call of `outbox.relay`. Both have an ordering key, so a worker of release 0.4.0 
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from outbox_core.common.ids import is_id, join_key
+from outbox_core.common.ids import join_key
 from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.states import State
-
-if TYPE_CHECKING:
-    from outbox_core.effects.stored import StoredEffect
-
 
 RELAY = "outbox.relay"
 """The task that holds a staged event, or a row of a SQL transaction that could not be stored."""
@@ -54,15 +49,3 @@ def key_of_calls(unique_key: str) -> OrderingKey:
 def is_staging_key(ordering_key: str) -> bool:
     """Return whether an ordering key exists only to order staged work."""
     return ordering_key.startswith(join_key(_STAGED, ""))
-
-
-def staged_key(effect: StoredEffect) -> StagedKey | None:
-    """Return what a stored effect is staged under, or None if it is not staged."""
-    if effect.state != State.BLOCKED or not is_id(effect.tenant_id):
-        return None
-    if effect.ordering_key == EVENTS_KEY.name:
-        return StagedKey(effect.tenant_id)
-    unique_key = effect.unique_key
-    if unique_key.startswith(UNMERGED) and unique_key != UNMERGED:
-        return StagedKey(effect.tenant_id, unique_key.removeprefix(UNMERGED))
-    return None

@@ -7,11 +7,13 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
 from outbox_core.effects.chords import ChordMember, stored_members
 from outbox_core.effects.model import SUSPECT_ATTEMPTS, TASK
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, UNSUCCESSFUL_OUTCOMES, DropReason
 from outbox_core.effects.places import Place, stored_place
+from outbox_core.effects.staged import EVENTS_KEY, UNMERGED, StagedKey
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.steps import StepKind
 from outbox_core.effects.stored_entries import HistoryEntry, RunTimes, SignalEntry, StepEntry, read_run_times
@@ -248,6 +250,18 @@ class StoredEffect:
     def merged_calls(self) -> int:
         """How many calls were merged into it."""
         return stored_count(self.document, "merged_calls")
+
+    @property
+    def staged_key(self) -> StagedKey | None:
+        """The key under which a worker will complete it, if it is staged; see `effects/staged.py`."""
+        if self.state != State.BLOCKED or not is_id(self.tenant_id):
+            return None
+        if self.ordering_key == EVENTS_KEY.name:
+            return StagedKey(self.tenant_id)
+        unique_key = self.unique_key
+        if unique_key.startswith(UNMERGED) and unique_key != UNMERGED:
+            return StagedKey(self.tenant_id, unique_key.removeprefix(UNMERGED))
+        return None
 
     # Its runs
 

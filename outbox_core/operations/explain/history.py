@@ -10,7 +10,6 @@ from outbox_core.common.redaction import redact_value
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
 from outbox_core.effects.outcomes import DELIVERED
-from outbox_core.effects.staged import staged_key
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import AttemptSummary, EffectSummary, OperatorAction, RunSummary
@@ -228,7 +227,7 @@ def _retry_reason(error: str, error_class: str) -> str:
 
 
 def _blocked_text(effect: StoredEffect, waits: Sequence[str]) -> str:
-    if staged_key(effect):
+    if effect.staged_key:
         return STAGED_WAIT
     key = effect.given_ordering_key
     return f"waiting for ordering key {key!r}" + _because(waits)

@@ -11,7 +11,6 @@ from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.limits import TENANT_LIMIT
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import capacity_of
-from outbox_core.effects.staged import staged_key
 from outbox_core.effects.states import State
 from outbox_core.operations.explain.history import STAGED_WAIT, moment, span
 from outbox_core.operations.tasks.pausing import resume_command
@@ -46,7 +45,7 @@ def obstacles(context: ExplainContext, effect: StoredEffect) -> list[str]:
     if state not in (State.PENDING, State.PAUSED, State.BLOCKED):
         return []
     found = list(_pauses(context, effect))
-    if staged_key(effect):
+    if effect.staged_key:
         found.append(STAGED_WAIT)
     elif state == State.BLOCKED:
         found.append(_ordering(context, effect))

@@ -14,7 +14,7 @@ import pymongo
 from outbox_core.common.ids import is_id, split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import queue_prefixes
-from outbox_core.effects.staged import EVENTS_KEY, StagedKey, staged_key
+from outbox_core.effects.staged import EVENTS_KEY, StagedKey
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.steps import WOKEN
@@ -160,5 +160,5 @@ def _inserted(change: Mapping[str, Any]) -> Inserted:
         blocked=change.get("state") == State.BLOCKED,
         effect_id=key,
         is_unique=bool(change.get("unique_key")),
-        staged=staged_key(StoredEffect(change)),
+        staged=StoredEffect(change).staged_key,
     )

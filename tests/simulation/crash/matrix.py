@@ -84,6 +84,7 @@ READS = frozenset(
         "effects.walk",
         "effects.page",
         "effects.rows",
+        "effects.stored",
         "effects.runs",
         "effects.history_of",
         "effects.runs_of",

@@ -21,6 +21,7 @@ from outbox_core.effects.staged import EVENTS_KEY, StagedKey
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import Signal, StepKind, StoredStep
 from outbox_core.effects.store import Settled
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,
@@ -148,8 +149,8 @@ class Victim:
         failures = [one["failures"] for one in self.harness.raw("activity")]
         return {**own, "failures": failures, "results": self.harness.raw("results")}
 
-    def effects(self, **equal: object) -> list[dict[str, Any]]:
-        return self.harness.raw("trigger_effects", tenant_id="other", **equal)
+    def effects(self, **equal: object) -> list[StoredEffect]:
+        return list(map(StoredEffect, self.harness.raw("trigger_effects", tenant_id="other", **equal)))
 
     def add_ended_tasks(self) -> None:
         """Store what erasure and retention would change, or would find to be needed."""
@@ -341,6 +342,7 @@ ATTACKS: dict[str, Attack] = {
         [],
     ),
     "effects.rows": (lambda acme, _: dict(acme.effects.rows([_HELD, "other|e1|sub"])), {}),
+    "effects.stored": (lambda acme, _: dict(acme.effects.stored([_HELD, "other|e1|sub"])), {}),
     "effects.runs": (lambda acme, _: dict(acme.effects.runs(["other|e1|sub"])), {}),
     "effects.resume": (lambda acme, _: acme.effects.resume("sub", 10), 0),
     "audit.subjects": (
@@ -642,4 +644,11 @@ def test_retention_prunes_only_the_events_of_the_named_tenant(harness):
 def test_retention_reads_no_arguments_or_results_across_tenants(harness):
     Victim(harness).add_ended_tasks()
     rows = harness.store.maintenance.retention.to_review(harness.now(), 10)
-    assert {field for row in rows for field in row} == {"_id", "tenant_id", "event_id", "bot_id", "done_at", "members"}
+    assert {field for row in rows for field in row.document} == {
+        "_id",
+        "tenant_id",
+        "event_id",
+        "bot_id",
+        "done_at",
+        "members",
+    }

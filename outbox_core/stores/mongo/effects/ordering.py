@@ -18,7 +18,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import LAUNCH_KEYS
 from outbox_core.effects.model import DueEffect, Unblocked
 from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.staged import StagedKey, is_staging_key, staged_key
+from outbox_core.effects.staged import StagedKey, is_staging_key
 from outbox_core.effects.states import JOIN_CLAIM, UNBLOCK, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import TransientError
@@ -76,8 +76,8 @@ class Ordering(EffectCollections):
         with translated(), self._database.client.start_session(causal_consistency=True) as session:
             changed, staged = self._changed(named, session)
             heads = self._next_of_free_keys(changed, session)
-        behind_staged = {_key_of(one) for one in heads if staged_key(StoredEffect(one))}
-        staged.update(filter(None, (staged_key(StoredEffect(one)) for one in heads)))
+        behind_staged = {_key_of(one) for one in heads if StoredEffect(one).staged_key}
+        staged.update(filter(None, (StoredEffect(one).staged_key for one in heads)))
         heads = [one for one in heads if _key_of(one) not in behind_staged]
         checked = [{**one, "unique_key": True} for one in (*heads, *changed)] if check_all else heads
         locked = self._locked(checked)
@@ -121,10 +121,10 @@ class Ordering(EffectCollections):
         while True:
             cursor = effects.find(query, fields, session=session).hint("_id_" if named else "key_changed")
             found = list(cursor.limit(limit).batch_size(limit))
-            new = set(filter(None, (staged_key(StoredEffect(one)) for one in found))) - staged
+            new = set(filter(None, (StoredEffect(one).staged_key for one in found))) - staged
             staged |= new
             if len(found) < limit or not new or len(staged) >= limit:
-                return [one for one in found if not staged_key(StoredEffect(one))], staged
+                return [one for one in found if not StoredEffect(one).staged_key], staged
             query["$nor"] = list(map(staged_filter, sorted(staged)))
 
     def _next_of_free_keys(self, changed: Sequence[Mapping[str, Any]], session: ClientSession) -> list[dict[str, Any]]:

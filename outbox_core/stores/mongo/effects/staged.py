@@ -14,7 +14,7 @@ from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.model import DueEffect, MergedCalls
-from outbox_core.effects.staged import StagedKey, is_staging_key, staged_key, unmerged
+from outbox_core.effects.staged import StagedKey, is_staging_key, unmerged
 from outbox_core.effects.states import RELAY_STAGED, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.effects.unique import unique_of
@@ -78,7 +78,7 @@ class StagedCalls(UniqueWrites):
         found, is_complete = self._read_staged(keys, transaction)
         by_key: dict[StagedKey, list[Document]] = defaultdict(list)
         for document in found:
-            if key := staged_key(StoredEffect(document)):
+            if key := StoredEffect(document).staged_key:
                 by_key[key].append(document)
         now = self._now()
         plan = _Plan(wakes)
@@ -207,7 +207,7 @@ def _has_later_call(task: Document, unique: Unique, called_at: datetime) -> bool
 
 
 def _plan_own_task(plan: _Plan, document: Document) -> None:
-    key = cast("StagedKey", staged_key(StoredEffect(document)))
+    key = cast("StagedKey", StoredEffect(document).staged_key)
     update = [] if _has_own_key(document) else unstage_update()
     fields = {"unique_key": {"$literal": key.unique_key}, "merge": "$$REMOVE", "last_staged": 0, "updated_at": NOW}
     if plan.wakes and not _has_own_key(document):

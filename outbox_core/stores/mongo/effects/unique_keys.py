@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, task_key
-from outbox_core.effects.staged import UNMERGED, StagedKey, staged_key, unmerged
+from outbox_core.effects.staged import UNMERGED, StagedKey, unmerged
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.effects import EFFECTS
@@ -135,7 +135,7 @@ class UniqueKeys(RelativeWrites):
             state_of_task = by_key.get(StagedKey(task["tenant_id"], task["unique_key"].removeprefix(UNMERGED)))
             if state_of_task is None:  # Another tenant's call has this key.
                 continue
-            if staged_key(StoredEffect(task)):
+            if StoredEffect(task).staged_key:
                 state_of_task.staged_id = task["event_id"]
             else:
                 state_of_task.tasks.append(task)
