@@ -35,29 +35,43 @@ if TYPE_CHECKING:
 _START = datetime(2030, 1, 1, tzinfo=UTC)
 _PAGE = 1_000
 _loaded_apps: WeakSet[Any] = WeakSet()
+"""The Celery apps whose task modules a kit has imported."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ran:
-    """A snapshot of an effect. `state` is pending, claimed, paused, blocked, done or failed, with an `outcome` if done.
-
-    `attempts` counts toward the retry limit, while `claims` counts every claim. `error` is the last error, `result` the
-    bot's return value, and `due` the time of the next run. `sub_id` and `bot_id` are "" for a projection.
-    """
+    """A snapshot of an effect."""
 
     effect_id: str
     tenant: str
     event_id: str
     kind: str
     sub_id: str
+    """The subscription, or "" for a projection."""
+
     bot_id: str
+    """The bot or task, or "" for a projection."""
+
     state: str
+    """One of pending, claimed, paused, blocked, done and failed."""
+
     outcome: str
+    """How it ended, if it is done."""
+
     attempts: int
+    """The number of runs that count toward the retry limit."""
+
     claims: int
+    """The number of times that it has been claimed."""
+
     error: str
+    """The last error."""
+
     result: Any
+    """The bot's return value."""
+
     due: datetime | None
+    """The time of the next run."""
 
     @property
     def delivered(self) -> bool:
@@ -232,6 +246,7 @@ class OutboxTest:
         return [one["next_attempt_at"] for one in failing if one["next_attempt_at"] > self.now]
 
     def _permit_times(self) -> list[datetime]:
+        """Return the times at which limits will let waiting effects start."""
         store = self.outbox.store
         waits: list[float] = []
         for queue, tenant_ids in store.maintenance.due_queues().items():
@@ -337,7 +352,7 @@ class _SequentialEntropy:
 
 
 def _duration(given: Duration, name: str) -> timedelta:
-    """A timedelta keeps its microseconds, and may be longer than ten years."""
+    """Convert a duration, or raise ValueError if it is negative. A timedelta is neither rounded nor limited."""
     is_negative = given < timedelta(0) if isinstance(given, timedelta) else isinstance(given, int | float) and given < 0
     if is_negative:
         raise ValueError(f"{name}: the clock only moves forward; got {given}")

@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 
 
 _EMPTY = {**dict.fromkeys((*Match.__slots__, "consume_labels"), ()), "vars": {}, "args_var": "", "repo": ""}
+"""The fields that `update --clear` accepts, each with its empty value."""
+
 
 _sub_id = click.argument("sub_id", metavar="ID")
 
@@ -310,9 +312,14 @@ def _require_bot(outbox: Outbox, sub: Subscription) -> None:
 def _describe_filters(sub: Subscription) -> str:
     terms = dataclasses.asdict(sub.match)
     parts = [f"{name}: {', '.join(values)}" for name, values in terms.items() if values]
-    summary = "; ".join([*([f"repo: {sub.repo}"] if sub.repo else []), *parts]) or "everything"
-    summary += f"; delay: {duration_text(sub.delay)}" if sub.delay else ""
-    return f"{summary}; removes labels: {', '.join(sub.consume_labels)}" if sub.consume_labels else summary
+    if sub.repo:
+        parts.insert(0, f"repo: {sub.repo}")
+    summary = "; ".join(parts) or "everything"
+    if sub.delay:
+        summary += f"; delay: {duration_text(sub.delay)}"
+    if sub.consume_labels:
+        summary += f"; removes labels: {', '.join(sub.consume_labels)}"
+    return summary
 
 
 def _print_changed(sub_id: str, state: str, *, changed: bool, as_json: bool) -> None:
@@ -382,7 +389,7 @@ def _from_file(tenant: str, file: Path) -> Subscription:
         raise InvalidInputError(f"{file} is larger than {MAX_FILE_BYTES:,} bytes, the limit for a subscription file")
     try:
         given = _SubscriptionInput.model_validate_json(text)
-        json.loads(text, object_pairs_hook=_unique_dict)
+        json.loads(text, object_pairs_hook=_unique_dict)  # Rejects duplicate names, which pydantic accepts.
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False, include_context=False)[0]
         location = ".".join(str(part) for part in first["loc"])

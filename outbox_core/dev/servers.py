@@ -9,6 +9,7 @@ import secrets
 import shutil
 import signal
 import socket
+import stat
 import subprocess
 import sys
 from abc import ABC, abstractmethod
@@ -57,10 +58,16 @@ OPLOG_MB = 64
 _PRIMARY_WITHIN = timedelta(seconds=90)
 
 _SERIES_BY_ENGINE = {"WiredTiger 10.0.": "6.0", "WiredTiger 11.2.": "7.0", "WiredTiger 11.3.": "8.0"}
+"""The MongoDB release series for each storage engine version that a data folder can record."""
+
 
 _PING_TIMEOUT_S = 0.3
 _REPLY_BYTES = 16_384
 
+_UNCHANGED_OWNER = (-1, -1)
+_ERROR_TAIL_CHARS = 300
+
+# A Python script that takes a user id, a group id and a command, and runs the command as that user.
 _AS_USER = (
     "import os, sys; _, uid, gid, *argv = sys.argv; os.chdir('/'); "
     "os.setgroups([]); os.setgid(int(gid)); os.setuid(int(uid)); os.execv(argv[0], argv)"
@@ -407,11 +414,12 @@ class EmbeddedPostgres(EmbeddedServer):
     def _prepare(self) -> list[str]:
         programs = find_postgres().parent
         as_user = []
-        owner = (-1, -1)
+        owner = _UNCHANGED_OWNER
         if os.geteuid() == 0:
-            owner = pwd.getpwnam("nobody")[2:4]
+            nobody = pwd.getpwnam("nobody")
+            owner = (nobody.pw_uid, nobody.pw_gid)
             as_user = [sys.executable, "-I", "-c", _AS_USER, *map(str, owner)]
-            self.folder.chmod(self.folder.stat().st_mode | 0o011)
+            self.folder.chmod(self.folder.stat().st_mode | stat.S_IXGRP | stat.S_IXOTH)
         if not self._data.exists():
             # Rename it when complete, so that an interrupted initdb is repeated.
             new = self.folder / "new"
@@ -423,7 +431,7 @@ class EmbeddedPostgres(EmbeddedServer):
                 [*as_user, programs / "initdb", *options, new], capture_output=True, text=True, check=False
             )
             if result.returncode:
-                raise EmbeddedServerError(f"initdb failed: {' '.join(result.stderr.split())[-300:]}")
+                raise EmbeddedServerError(f"initdb failed: {' '.join(result.stderr.split())[-_ERROR_TAIL_CHARS:]}")
             new.rename(self._data)
         settings = [f"--{name}={value}" for name, value in self._parameters.items()]
         return [*as_user, str(programs / "postgres"), "-D", str(self._data), *settings]

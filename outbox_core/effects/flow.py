@@ -33,6 +33,7 @@ LAUNCH_KEYS = "#launch|"
 
 MAX_PRIORITY = 255
 _MAX_ATTEMPTS = 1_000
+_MAX_DOUBLINGS = 64
 _MAX_KEY_CHARS = 200
 _MAX_OWN_BACKOFF = timedelta(days=1)
 _BATCH_HAS_NO_ORDER = "ordering_key: the calls of a batch run together, so they cannot be ordered"
@@ -106,7 +107,9 @@ class RetryPolicy:
             return self.backoff[min(earlier_failures, len(self.backoff) - 1)]
         first = limits.backoff_base if self.backoff is None else self.backoff
         cap = limits.backoff_cap if self.backoff is None else max(first, _MAX_OWN_BACKOFF)
-        return timedelta(seconds=min(first.total_seconds() * 2 ** min(earlier_failures, 64), cap.total_seconds()))
+        doublings = min(earlier_failures, _MAX_DOUBLINGS)
+        delay_s = first.total_seconds() * 2**doublings
+        return timedelta(seconds=min(delay_s, cap.total_seconds()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,12 +126,17 @@ class OrderingKey:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Where an effect waits. `position` orders the effects of a key."""
+    """Where an effect waits."""
 
     queue: str = ""
+    """The stored queue, or "" for the default one."""
+
     rank: int = 0
+    """The stored form of its priority."""
+
     key: OrderingKey | None = None
     position: int = 0
+    """Its order among the effects of its key."""
 
     def fields(self) -> dict[str, Any]:
         """Return the stored fields."""
@@ -211,4 +219,5 @@ def _require_function(value: object) -> None:
     require_synchronous(value, "ordering_key", InvalidInputError)
 
 
-NO_FLOW, DEFAULT_RETRIES = Flow(), RetryPolicy()
+NO_FLOW = Flow()
+DEFAULT_RETRIES = RetryPolicy()

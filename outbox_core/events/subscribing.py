@@ -73,7 +73,7 @@ def target_of(target: str | NamedTask, tasks: Tasks) -> tuple[str, Tasks]:
 
 
 def with_route(subscription: Subscription, tasks: Tasks) -> Subscription:
-    """Return a subscription with its task's route. If this process lacks the task, a worker stores that."""
+    """Return a subscription with its task's route. If this process lacks the task, a worker stores the route."""
     task = tasks.get(subscription.bot_id)
     return replace(subscription, route=task.route if task else None)
 
@@ -103,7 +103,7 @@ def check_handler(subscription: Subscription, tasks: Tasks) -> bool:
 def _require_arguments(handler: Bot, arguments: Mapping[str, Any]) -> None:
     signature = signature_of(handler.function)
     try:
-        signature.bind(None, **arguments)
+        signature.bind(None, **arguments)  # None replaces the first argument, which the worker supplies.
     except TypeError as error:
         # Omit annotations, whose formatting depends on how the bot's module was compiled.
         plain = (parameter.replace(annotation=parameter.empty) for parameter in signature.parameters.values())
@@ -142,7 +142,7 @@ def add_subscription(
     existing = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
     if existing is None:
         raise TransientError(f"{prefix}, which is being created or removed; try again")
-    if isinstance(existing, str):
+    if isinstance(existing, str):  # The reason why its document cannot be decoded.
         raise InvalidInputError(f"{prefix}, which cannot be read ({existing}); remove it first")
     if conflicts := differences(existing, rule):
         raise InvalidInputError(

@@ -6,6 +6,8 @@ from typing import Any
 
 from outbox_core.flower.base import Page
 
+_LOADING_REFRESH_S = 1
+
 
 class LimitsPage(Page):
     """Each limit, with its use and its waiting calls."""
@@ -14,7 +16,9 @@ class LimitsPage(Page):
 
     def _variables(self) -> dict[str, Any]:
         limits = self.count("limits", self.outbox.limits)
-        return {"limits": limits, "refresh": 1 if limits is None else self.auto_refresh}
+        is_loading = limits is None  # The read continues in the background.
+        refresh_s = _LOADING_REFRESH_S if is_loading else self.auto_refresh
+        return {"limits": limits, "refresh": refresh_s}
 
 
 class LimitPage(Page):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 IDLE_SUFFIX = ":idle"
-"""Ends the owner of a lease that is kept between polls. Its expiry is not an attempt at any event."""
+"""Appended to the owner's name while a lease is kept between polls. If that lease expires, no attempt is counted."""
 
 
 class Start(StrEnum):
@@ -55,29 +55,34 @@ class FailedAttempts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Consumer:
-    """The stored registration and its cursor.
-
-    `cursor` is the last acknowledged sequence number: None before the consumer starts, -1 if the stored value is
-    invalid. `idle_polls` counts consecutive empty polls. `stopped_for` is why it waits for an operator. If `damaged`,
-    the record could not be decoded and only its ids are reliable.
-    """
+    """The stored registration and its cursor."""
 
     tenant_id: str
     consumer_id: str
     start: Start
     cursor: int | None
+    """The last acknowledged sequence number. None before the consumer starts, and -1 if the stored one is invalid."""
+
     registered_at: datetime
     must_reconcile: bool = False
     retired_at: datetime | None = None
     paused_at: datetime | None = None
     stopped_for: str = ""
+    """Why it waits for an operator, or "" if it does not."""
+
     damaged: bool = False
+    """Whether the record could not be decoded, so that only its ids are reliable."""
+
     lease_owner: str = ""
     lease_until: datetime | None = None
     heartbeat_at: datetime | None = None
+    """When its lease was last taken or renewed."""
+
     fence: int = 0
     failing: FailedAttempts | None = None
     idle_polls: int = 0
+    """The number of consecutive empty polls."""
+
     next_poll_at: datetime | None = None
 
 
@@ -156,11 +161,7 @@ class Poll(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PollReport:
-    """The result and counts of one poll.
-
-    `more` is true if further events are ready. `wait` is the delay until another poll may find work, or None if that
-    depends on a new event.
-    """
+    """The result and counts of one poll."""
 
     tenant_id: str
     consumer_id: str
@@ -168,14 +169,20 @@ class PollReport:
     observed: int = 0
     failed: int = 0
     superseded: int = 0
+    """The number of events that were skipped as obsolete, such as the deletion of a card that has been restored."""
+
     parked: int = 0
     replayed: int = 0
     reconciled: bool = False
     more: bool = False
+    """Whether further events are ready."""
+
     lag: int = 0
     wait: timedelta | None = None
+    """The delay until another poll may find work, or None if that depends on a new event."""
 
 
+# These detect ids that would change on restart. `require_consumer_id` states the rules.
 _HEX = re.compile(r"(?=.*\d)[0-9a-f]{8,}")
 _MANY_DIGITS = 5
 _TOKEN_CHARS = 16

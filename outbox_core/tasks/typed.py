@@ -36,6 +36,11 @@ class AsyncDurableTask(DurableTask):
 
 
 class _Plain(Protocol):
+    """The decorator without `bind` or `pydantic`.
+
+    `TypedTask` takes the parameters, the type of the stored result, and the type that a direct call returns.
+    """
+
     @overload
     def __call__(
         self, function: Callable[_P, Coroutine[Any, Any, _T]], /
@@ -46,6 +51,8 @@ class _Plain(Protocol):
 
 
 class _Bound(Protocol):
+    """The decorator with `bind=True`. Callers do not pass the function's first parameter."""
+
     @overload
     def __call__(
         self, function: Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]], /

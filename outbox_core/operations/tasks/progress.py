@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from outbox_core.store import Store, StoredValue
 
 _KEY_PREFIX = "celery-task-meta-"
+"""Celery's prefix for the key of a task's state in a result backend."""
 
 
 def progress_of(store: Store, effects: Iterable[StoredEffect]) -> dict[str, str]:
@@ -36,6 +37,7 @@ def _key(effect: StoredEffect) -> str:
 
 
 def _reported(effect: StoredEffect, value: StoredValue | None) -> str:
+    """Return what the current run passed to `update_state`, redacted, or "" if it has reported nothing."""
     if value is None or value.run != join_key(effect.tenant_id, effect.claim_id):
         return ""
     meta = read_message(value.text)

@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from outbox_core.effects.controls import Controls, Hold, Override
     from outbox_core.effects.limits import PermitRequest, WaitingQueue
 
+_SECONDS_PER_MS = 0.001
 _FEW_DUE = 16
+"""The most due effects in a complete survey. It reads one more, to detect a longer backlog."""
+
 _MESSAGE = {"$cond": [{"$eq": [{"$type": "$message"}, "string"]}, "$message", ""]}
 _CHUNKS = {"$cond": [{"$isArray": "$chunks"}, {"$size": "$chunks"}, 0]}
 _WAITING_FIELDS = {
@@ -79,6 +82,7 @@ class MongoLimiters:
         ]
         with translated():
             found = list(self._effects.aggregate(pipeline, hint="queued" if tenant_ids else "due"))
+        # The result mixes effects and limiters. Only limiters have the field `permitted`.
         due = [document for document in found if "permitted" not in document]
         stored = {document["_id"]: document for document in found if "permitted" in document}
         now = found[0]["now"] if found else server_now(self._database)
@@ -110,6 +114,7 @@ class MongoLimiters:
         return [row for one in queries for row in claimable(self._effects, one, _WAITING_FIELDS, limit)]
 
     def _first_of_each(self, query: Mapping[str, Any], limit: int, tenant_ids: Sequence[str]) -> list[dict[str, Any]]:
+        """Return each tenant's first `limit` matching effects in claim order, with one command."""
         first = [
             {"$match": query},
             {"$sort": dict(CLAIM_ORDER)},
@@ -140,8 +145,10 @@ class MongoLimiters:
             self._limiters.update_one({"_id": key}, codec.holding(length, by), upsert=True)
 
     def refund(self, key: str, count: int, since: datetime) -> None:
-        covered = {"$multiply": [{"$max": [0, {"$subtract": ["$granted_at", since]}]}, "$rate", 0.001]}
-        owed = {"$max": [0, {"$subtract": ["$owed", {"$max": [0, {"$subtract": [count, covered]}]}]}]}
+        elapsed_ms = {"$max": [0, {"$subtract": ["$granted_at", since]}]}
+        covered = {"$multiply": [elapsed_ms, "$rate", _SECONDS_PER_MS]}
+        refunded = {"$max": [0, {"$subtract": [count, covered]}]}
+        owed = {"$max": [0, {"$subtract": ["$owed", refunded]}]}
         intact = {"_id": key, "granted_at": {"$type": "date"}, "owed": {"$gt": 0}, "rate": {"$gt": 0}}
         with translated():
             self._limiters.update_one(intact, [{"$set": {"owed": owed}}])

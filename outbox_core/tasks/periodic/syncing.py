@@ -35,19 +35,22 @@ _log = logging.getLogger("outbox.schedules")
 
 
 class EntrySync:
-    """One process's part. Every method may raise TransientError, and can then be called again."""
+    """Stores one process's entries. Every method may raise TransientError, and can then be called again."""
 
     def __init__(self, store: Store, runtime: Runtime, entries: Entries) -> None:
         self._store = store
         self._runtime = runtime
         self._entries = entries
         self._is_new = True
+        """True until one `sync` has made all its writes. Until then, a new version replaces the stored one at once."""
         self._unreported: set[str] = set()
+        """The tokens that no worker reported at the previous `sync`."""
 
     def sync(self) -> None:
         """Add, replace and end entries."""
         # After an outage of MongoDB every report is old, so an entry must be unreported twice in a row.
-        before, self._unreported = self._unreported, set()
+        unreported_before = self._unreported
+        self._unreported = set()
         stored = self._stored()
         now = self._store.maintenance.now()
         workers = [
@@ -56,7 +59,8 @@ class EntrySync:
             if now - worker.seen_at < GONE_AFTER
         ]
         tokens = {token for worker in workers for token in worker.schedules}
-        reported = tokens | {split_key(token)[0] for token in tokens}
+        key_digests = {split_key(token)[0] for token in tokens}  # Each matches any version of its entry.
+        reported = tokens | key_digests
         unreported = set()
         is_complete = True
         for key in stored.keys() | self._entries.by_key.keys():
@@ -66,13 +70,14 @@ class EntrySync:
             token = old.definition.token if old and entry else digest(key)
             if token not in reported and not (old and now - old.changed_at < GONE_AFTER):
                 unreported.add(token)
-            is_gone = token in unreported and token in before
+            is_gone = token in unreported and token in unreported_before
             if entry is None:
                 self._end(key, read, old, now, is_gone=is_gone)
             elif self._replaces(entry.definition, read, old, is_gone=is_gone):
                 is_complete &= write(self._store, self._runtime, read, _continued(old, entry.definition, now))
         self._unreported = unreported
-        self._is_new &= not is_complete
+        if is_complete:
+            self._is_new = False
 
     def _stored(self) -> dict[str, Mapping[str, Any]]:
         prefix = join_key(ENTRIES, self._entries.app, "")
@@ -81,6 +86,7 @@ class EntrySync:
     def _replaces(
         self, own: Definition, read: Mapping[str, Any] | None, old: StoredSchedule | None, *, is_gone: bool
     ) -> bool:
+        """Return whether to store this process's definition. `read` is the document, and `old` its decoded form."""
         if read is None or old is None or old.ended_at:
             return True
         if old.definition == own:
@@ -116,6 +122,7 @@ class EntrySync:
             if old is not None and not old.ended_at:
                 continue
             last_run = max(filter(None, (last_runs.get(key), old.last_at if old else None)), default=now)
+            # MongoDB stores times in whole milliseconds.
             last_run = last_run.replace(microsecond=last_run.microsecond // 1_000 * 1_000)
             schedule = defined(old, entry.definition, now)
             next_at = entry.definition.timing.after(last_run)

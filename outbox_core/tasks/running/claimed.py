@@ -42,10 +42,11 @@ if TYPE_CHECKING:
     from outbox_core.tasks.registry import TaskHandler
 
 UNKNOWN = "outbox.unknown"
+"""The built-in task that drops a revoked or expired call whose own task this process lacks."""
 
 
 def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
-    """Return the outcome of a task that must not run here and now."""
+    """Return the outcome of a task that must not run here and now, or None to pass it to its handler."""
     effect = job.effect
     handler = handler_of(runtime, job)
     if effect.call is not None and effect.call.revoked:
@@ -91,7 +92,7 @@ def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence
 
 
 def handler_of(runtime: Runtime, job: Job) -> TaskHandler | None:
-    """Return the handler of a task. A stand-in drops a revoked or expired call whose task this process lacks."""
+    """Return the handler of a task. If this process lacks it, a revoked or expired call gets that of UNKNOWN."""
     handler = runtime.tasks.get(job.effect.name)
     if handler is None and drop_reason(job.effect, job.now()):
         return runtime.tasks.get(UNKNOWN)
@@ -131,11 +132,7 @@ def _unknown(name: str) -> PassedOver:
 
 
 class ClaimedTask:
-    """One run of a claimed task. Tasks added to `follow_ons` are stored atomically with its outcome.
-
-    If it is `exhausted`, crashes have used all its attempts, and it must fail without running. With `pool_limits`, the
-    worker's pool enforces the time limits. A task has no run record, so one write settles it.
-    """
+    """One run of a claimed task."""
 
     def __init__(self, stores: Stores, runtime: Runtime, job: Job) -> None:
         self._stores = stores
@@ -145,9 +142,12 @@ class ClaimedTask:
         self.claim_id = job.claim_id
         self.call = cast("StoredCall", job.effect.call)
         self.follow_ons: list[NewTask] = job.result.follow_ons
+        """Tasks added to this list are stored atomically with the outcome."""
         self.exhausted = job.effect.attempts >= runtime.limits.max_effect_attempts
+        """Whether crashes have used all its attempts, so that it must fail without running."""
         self.is_last_attempt = job.effect.attempts + 1 >= runtime.limits.max_effect_attempts
         self.pool_limits = job.pool_limits
+        """Whether the worker's pool enforces the time limits."""
         self.limits = runtime.limits
         self.entropy = runtime.entropy
 

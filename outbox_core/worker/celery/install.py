@@ -131,9 +131,11 @@ class Installation:
     def __init__(self, app: Any, settings: Settings | Callable[[], Settings]) -> None:
         self.in_worker = False
         self.is_periodic = False
+        """Whether workers, instead of beat, fire the durable entries of `beat_schedule`."""
         self.dedicated_queues: DutyQueues | None = None
         self.scope: RunScope = self._task_scope
         self.after_loading: Callable[[], None] = lambda: None
+        """Called in a worker and in each pool process, after the bots and observers are imported."""
         self._health: HealthFile | None = None
         self.tasks = AppTasks(app)
         self.outbox = Outbox(
@@ -237,7 +239,7 @@ class Installation:
         _extend_control(app)
 
     def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
-        """Return the queues that no worker consumes, also checking the outbox's `own` if asked.
+        """Return the queues that no worker consumes. With `own`, also check `duty_queues`.
 
         Returns None without remote control. Raises UnreachableError.
         """
@@ -324,7 +326,8 @@ class Installation:
             if steps := self.outbox.ensure_schema(needed_only=True):
                 _logger.info("schema steps applied: %d", len(steps))
             self.outbox.declare_subscriptions()
-            _ = self.outbox.lifecycle  # Pool processes inherit the answer, and so need no PostgreSQL for it.
+            # Choose the lifecycle store now. Pool processes inherit the choice without querying PostgreSQL.
+            _ = self.outbox.lifecycle
         except ConfigurationError:
             raise
         except UnreachableError as error:
@@ -392,6 +395,7 @@ class Installation:
             beat.scheduler.update_from_dict({entry["task"]: {**entry, "options": {}} for entry in entries})
 
     def _leave_entries(self, beat: Any) -> None:
+        """Make beat leave the durable entries of `beat_schedule` to the workers."""
         if beat.app is self.app and self.is_periodic and self.settings.uses_mongo:
             from outbox_core.worker.celery.periodic_beat import PeriodicBeat
 

@@ -37,8 +37,11 @@ class _Outline:
         self._records = records
         self._members: defaultdict[Item, list[Item]] = defaultdict(list)
         self._called: defaultdict[Item, list[Item]] = defaultdict(list)
+        """The items that each item has called."""
         self._followers: defaultdict[Item, list[Item]] = defaultdict(list)
+        """The items that come directly after each item. One with a `role` is not a step of its chain."""
         self._passed: set[Item] = set()
+        """The items that must have ended, because a later one has started."""
         self._blame: dict[Item, str] = {}
         """Why what follows an item will not run."""
         self._roots: list[Item] = []
@@ -89,6 +92,7 @@ class _Outline:
     def walk(self) -> list[Item]:
         order: dict[Item, None] = {}
         for root in (*self._roots, *self._items.values()):  # Only malformed documents can form a cycle.
+            # A tuple (item, above, before) is an item to enter. A bare item is one to leave.
             stack: list[tuple[Item, Item | None, Item | None] | Item] = [] if root in order else [(root, None, None)]
             while stack:
                 entry = stack.pop()
@@ -112,6 +116,7 @@ class _Outline:
         return list(order)
 
     def _enter(self, item: Item) -> None:
+        """Infer an item's state if it is not stored, and record whether it prevents later items from running."""
         if item.stored:
             if item.state in _ENDED_BADLY:
                 self._blame[item] = f"{item.name} {_ENDINGS[item.state]}"
@@ -138,7 +143,7 @@ class _Outline:
 
     def _infer(self, item: Item) -> None:
         """Give a state to a task that is not stored."""
-        reported = self._records.reports.get(item.id)
+        reported = self._records.reports.get(item.id)  # Whether it succeeded, or None if no chord knows.
         has_called = item in self._called and not item.ordinary and not item.note
         if reported is False:
             item.state = _FAILED
@@ -150,7 +155,8 @@ class _Outline:
             return
         elif not has_called:
             return
-        gone = GONE[0] if self._records.exact else GONE[1]
+        expired_note, unread_note = GONE
+        gone = expired_note if self._records.exact else unread_note
         item.note = "ordinary task" if item.ordinary else gone
 
     def _leave(self, item: Item) -> None:

@@ -80,7 +80,10 @@ class Operations(EffectCollections):
         group = {"event": {"$eq": ["$kind", DEAD_EVENT]}, "name": "$bot_id", "error_class": "$error_class"}
         counted: Counter[LetterGroup] = Counter()
         # The index covers the count of a subscription's launches, but not that of its tasks.
-        parts = [{**query, "sub_id": TASKS, **part} for part in query.pop("$or")] if filters.sub_id else [query]
+        parts = [query]
+        if filters.sub_id:
+            launches, tasks = query.pop("$or")  # From `of_subscription`.
+            parts = [{**query, **launches}, {**query, "sub_id": TASKS, **tasks}]
         for part in parts:
             for group_key, count in dead_groups(self._effects, part, "updated_at", filters, group):
                 kind = LetterKind.EVENT if group_key["event"] else LetterKind.EFFECT
@@ -88,8 +91,11 @@ class Operations(EffectCollections):
         return counted
 
     def limiter(self, bot_id: str) -> Limiter | None:
-        found = map(MongoLimiters(self._database).read, (bot_id, join_key(self._tenant, bot_id)))
-        return max((one for one in found if one.limits), key=lambda one: one.granted_at, default=None)
+        limiters = MongoLimiters(self._database)
+        for_all_tenants = limiters.read(bot_id)
+        for_this_tenant = limiters.read(join_key(self._tenant, bot_id))
+        limiting = [one for one in (for_all_tenants, for_this_tenant) if one.limits]
+        return max(limiting, key=lambda one: one.granted_at, default=None)
 
     def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
         MongoLimiters(self._database).hold(key, length, by)
