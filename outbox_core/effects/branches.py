@@ -69,8 +69,13 @@ class Branches:
     async def end(self, error: BaseException | None) -> None:
         """Wait for the steps in progress. After a failure, also cancel and await what `gather` has left running."""
         self._is_ending = True
+        were_in_steps: list[Task | None] = []
         while (ending := self._abandoned() if error is not None else []) or self._in_steps:
-            spared = set() if self.is_interrupted else {one for task in self._in_steps for one in self._lineage(task)}
+            # On Python 3.11, `wait_for` ignores a cancellation if what it awaits has just ended. So a branch is spared
+            # for one more check after its step.
+            finishing = [] if self.is_interrupted else [*self._in_steps, *were_in_steps]
+            spared = {one for task in finishing for one in self._lineage(task)}
+            were_in_steps = list(self._in_steps)
             for task in (*ending, *self._in_steps):
                 if task is not None and task not in spared and not task.cancelling():
                     task.cancel()

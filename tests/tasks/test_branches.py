@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from outbox_core.effects.branches import current_branches
 from outbox_core.effects.coroutines import run_coroutine
 
 pytestmark = pytest.mark.promise("T22")
@@ -76,3 +77,27 @@ def test_a_step_in_progress_finishes_and_the_rest_of_its_branch_is_cancelled(app
     result = pay.delay()
     kit.run_to_the_end()
     assert (result.state, done) == ("SUCCESS", ["charged", "mailed"])
+
+
+@pytest.mark.parametrize("iterations", range(4))
+def test_a_branch_is_cancelled_even_if_its_step_ends_just_before_the_check(iterations):
+    done = []
+
+    async def charge():
+        with current_branches.get().step():
+            await asyncio.sleep(0.1)
+            time.sleep(0.02)  # noqa: ASYNC251 - the next check of the branches becomes due
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+
+    async def branch():
+        await asyncio.wait_for(charge(), 30)
+        await asyncio.sleep(5)
+        done.append("mailed")
+
+    async def body():
+        await asyncio.gather(branch(), refuse())
+
+    with pytest.raises(OSError):  # noqa: PT011 - it has no message
+        run_coroutine(body())
+    assert done == []
