@@ -256,6 +256,7 @@ class OutboxTest:
 
     def _occurrences(self) -> list[datetime]:
         schedules = self.outbox.twin.storage.documents("schedules").values()
+        # A task's schedule is next due at `fire_at`, and an event's at `check_at`.
         return [one.get("fire_at") or one["check_at"] for one in schedules]
 
     def _pause_ends(self) -> list[datetime]:

@@ -125,6 +125,7 @@ def add_subscription(
     require_storable(rule)
     existing = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
     if isinstance(existing, Subscription) and existing.declared:
+        # The lookup prefers the declared subscription only if the tenant has none of this id, or has disabled it.
         if disabled := [one for one in store.subscriptions.all() if one.sub_id == rule.sub_id]:
             return Added(disabled[0], fresh=False)
         if existing.enabled:

@@ -22,8 +22,8 @@ class TaskData(Protocol):
     def needed(self, rows: Sequence[StoredEffect], states: Collection[State]) -> set[str]:
         """Return the ids of those whose canvas, caller or debounced predecessor has a task in one of these states."""
 
-    def awaiting_retry(self, rows: Sequence[StoredEffect]) -> set[str]:
-        """Return the ids of the done ones whose chord could still finish if a failed member or body were retried."""
+    def not_erasable(self, rows: Sequence[StoredEffect]) -> set[str]:
+        """Return the ids of the tasks whose data, or a copy of it, an unfinished or failed workflow still needs."""
 
     def review_again(self, rows: Sequence[StoredEffect], at: datetime) -> None:
         """Postpone the check of whether the retention of these done tasks has ended."""

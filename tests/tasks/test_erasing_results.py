@@ -113,3 +113,21 @@ def test_a_filter_erases_the_result_of_a_replaced_task_whose_members_have_expire
     site.app.outbox.store.database["trigger_effects"].delete_one({"event_id": "part"})
     site.erase(tenant="default")
     assert site.marked() == []
+
+
+def test_a_search_does_not_erase_a_replaced_task_for_its_result(site):
+    site.run(site.replaced_by_group("report", site.call("part", "ab", 2)))
+    assert site.app.outbox.find_tasks(search="abab").change("erase", by="ada", why="test").settled == 0
+    assert site.result("report") == ["abab"]
+
+
+def test_a_member_is_erased_only_after_the_chord_around_its_group_has_finished(site):
+    outbox = site.app.outbox
+    report = site.replaced_by_group("report", site.call("part", MARKER))
+    site.run(group([report, site.call("late", "x").set(countdown=3600)], app=site.app) | site.call("body", "x"))
+    refused = outbox.find_tasks("part").change("erase", by="ada", why="test")
+    assert (refused.settled, refused.failed) == (0, 1)
+    outbox.run_now("default|#task|late", by="ada", why="test")
+    site.run()
+    site.erase("part")
+    assert (site.result("body"), site.marked()) == ("x", [])

@@ -8,6 +8,7 @@ import pytest
 
 from outbox_core.common.ids import join_key
 from outbox_core.effects.admission import Admission
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import AccessDeniedError, EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.results import OutboxBackend
@@ -188,7 +189,7 @@ def test_progress_is_the_last_step_unless_this_run_reported_some(flows, outbox):
     stale = join_key("default", "an earlier claim")
     outbox.store.results.put(f"celery-task-meta-{result.id}", '{"status": "PROGRESS"}', None, stale)
     row = flows.row(result)
-    assert progress_of(outbox.store, [row])[row["_id"]].startswith("finished step ")
+    assert progress_of(outbox.store, [StoredEffect(row)])[row["_id"]].startswith("finished step ")
 
 
 def test_a_task_is_found_by_either_id_and_a_shared_id_needs_its_tenant(flows, outbox):

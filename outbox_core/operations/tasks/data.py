@@ -68,7 +68,7 @@ class DataChanger:
 
     def _erase(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
         """Copies go first, because a repeated command finds only the tasks that have not been erased."""
-        needed = tenant.task_data.needed(rows, UNFINISHED) | tenant.task_data.awaiting_retry(rows)
+        needed = tenant.task_data.not_erasable(rows)
         report = SettleReport(failed=len(needed), failures=dict.fromkeys(needed, _NEEDED))
         rows = [row for row in rows if row.effect_id not in needed]
         if not rows:

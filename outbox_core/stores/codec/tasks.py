@@ -149,7 +149,8 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
         yield {"state": State.DONE.value, "outcome": ENQUEUED}  # Its task is listed instead.
     elif scan.name is None and not scan.with_own:
         own_names = {"$regex": OWN_TASKS.pattern}
-        if not scan.with_erased:  # An erasure must reach the result of a task that a group has replaced.
+        # An erasure must reach the result of a task that a group has replaced, but a search does not cover results.
+        if not scan.with_erased and not scan.patterns:
             own_names["$ne"] = ACCUMULATE
         yield {"bot_id": own_names, "state": {"$ne": State.FAILED.value}}
 

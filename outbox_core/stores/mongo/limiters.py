@@ -81,6 +81,7 @@ class MongoLimiters:
             {"$set": {"now": NOW}},
         ]
         with translated():
+            # Of these two indexes, only "queued" can be searched by tenant.
             found = list(self._effects.aggregate(pipeline, hint="queued" if tenant_ids else "due"))
         # The result mixes effects and limiters. Only limiters have the field `permitted`.
         due = [document for document in found if "permitted" not in document]

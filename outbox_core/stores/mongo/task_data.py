@@ -27,6 +27,7 @@ from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.effects.chunks import CHUNKS
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -141,7 +142,40 @@ class MongoTenantTasks:
             or row.debounce_key in debounced
         }
 
-    def awaiting_retry(self, rows: Sequence[StoredEffect]) -> set[str]:
+    def not_erasable(self, rows: Sequence[StoredEffect]) -> set[str]:
+        return self._not_erasable(rows, set())
+
+    def _not_erasable(self, rows: Sequence[StoredEffect], seen: set[str]) -> set[str]:
+        """Check the tasks, and then the copies of their results in each group around them."""
+        refused = self.needed(rows, UNFINISHED) | self._awaiting_retry(rows)
+        accumulators = [task for task in self._accumulators(rows, None) if task.effect_id not in seen]
+        if not accumulators:
+            return refused
+        needed_ids = self._not_erasable(accumulators, seen | {task.effect_id for task in accumulators})
+        needed_chords = {key for task in accumulators if task.effect_id in needed_ids for key in task.related}
+        for row in rows:
+            if any(root_key(chord_id) in needed_chords for chord_id in _chords_with_results([row])):
+                refused.add(row.effect_id)
+        return refused
+
+    def _accumulators(self, rows: Sequence[StoredEffect], transaction: Transaction | None) -> list[StoredEffect]:
+        """Return the calls of `outbox.accumulate` that have copied these tasks' results."""
+        chord_ids = _chords_with_results(rows)
+        if not chord_ids:
+            return []
+        query = {
+            "tenant_id": self._tenant,
+            "related": {"$in": [root_key(chord_id) for chord_id in chord_ids], "$exists": True},
+            "bot_id": ACCUMULATE,
+            "outcome": DELIVERED,
+            "erased": None,
+        }
+        with translated():
+            found = self._effects.find(query, {"message": 0, "result": 0}, session=session_of(transaction))
+            return list(map(StoredEffect, found))
+
+    def _awaiting_retry(self, rows: Sequence[StoredEffect]) -> set[str]:
+        """Return the ids of the done ones whose chord could still finish if a failed member or body were retried."""
         done = [row for row in rows if row.state == _DONE and row.members]
         failed = {"tenant_id": self._tenant, "state": State.FAILED.value}
         with translated():
@@ -219,8 +253,8 @@ class MongoTenantTasks:
             self._effects.update_many(discarded, discard, hint=BY_ID, session=session)
             self._effects.update_many(query, [{"$set": _ERASE}], hint=BY_ID, session=session)
             accumulators = self._erase_accumulated(ended, transaction)
-            chords = self._delete_chords(ended, accumulators, transaction)
             tasks = [*ended, *accumulators]
+            chords = self._delete_chords(tasks, transaction)
             holders = [*(task.document for task in tasks), *chords]
             self._delete_results(ended, holders, transaction)
             self._delete_key_counters(ended, transaction)
@@ -231,17 +265,8 @@ class MongoTenantTasks:
         """Erase the calls of `outbox.accumulate` that have copied these tasks' results, also through nested groups."""
         session = transaction.session
         erased: list[StoredEffect] = []
-        while chord_ids := _chords_with_results(rows):
-            query = {
-                "tenant_id": self._tenant,
-                "related": {"$in": [root_key(chord_id) for chord_id in chord_ids], "$exists": True},
-                "bot_id": ACCUMULATE,
-                "outcome": DELIVERED,
-                "erased": None,
-            }
-            rows = list(map(StoredEffect, self._effects.find(query, {"message": 0, "result": 0}, session=session)))
-            if rows:
-                self._effects.update_many(self._with_ids(rows), [{"$set": _ERASE}], hint=BY_ID, session=session)
+        while rows := self._accumulators(rows, transaction):
+            self._effects.update_many(self._with_ids(rows), [{"$set": _ERASE}], hint=BY_ID, session=session)
             erased += rows
         return erased
 
@@ -265,16 +290,14 @@ class MongoTenantTasks:
             query = {"_id": {"$in": keys}, "$expr": {"$lt": ["$last", {"$multiply": [{"$toLong": NOW}, 1000]}]}}
             self._database["ordering_keys"].delete_many(query, session=transaction.session)
 
-    def _delete_chords(
-        self, rows: Sequence[StoredEffect], accumulators: Sequence[StoredEffect], transaction: Transaction
-    ) -> list[Document]:
-        """Delete the chords with `rows` as members or bodies, or `accumulators` as bodies.
+    def _delete_chords(self, rows: Sequence[StoredEffect], transaction: Transaction) -> list[Document]:
+        """Delete the chords with these tasks as members or bodies.
 
         Returns the deleted documents that refer to other data.
         """
         session = transaction.session
         tenant = {"tenant_id": self._tenant}
-        body_ids = [row.task_id for row in [*rows, *accumulators]]
+        body_ids = [row.task_id for row in rows]
         bodies = {**tenant, "related": {"$in": body_ids, "$exists": True}, "succeeded": True}
         ids = _chord_ids(rows) | {one["chord_id"] for one in self._chords.find(bodies, ["chord_id"], session=session)}
         if not ids:

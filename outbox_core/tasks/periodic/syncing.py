@@ -90,6 +90,7 @@ class EntrySync:
         if read is None or old is None or old.ended_at:
             return True
         if old.definition == own:
+            # Repair a stored time that differs from the computed one, unless an error has postponed it.
             return not read.get("error") and read.get("fire_at") != old.fire_at
         return is_gone or (self._is_new and own.version not in old.former)
 

@@ -141,7 +141,7 @@ class Installation:
         self.outbox = Outbox(
             settings,
             hints=NoHints(),
-            offers=NoHints(),
+            offers=NoHints(),  # Like `hints`, for the work that ticks find. Only a worker's own outbox needs either.
             stopping=lambda: False,
             scope=lambda name, run_id: self.scope(name, run_id),  # noqa: PLW0108 - it may be replaced
             tasks=self.tasks,
@@ -276,7 +276,7 @@ class Installation:
         _enable_loggers()
         self.in_worker = True
         self.tasks.has_other_workers = True
-        self.outbox.stores_directly = True
+        self.outbox.stores_directly = True  # Calls outside a transaction need not pass through PostgreSQL.
         hostname, hard_limit_s, soft_limit_s = json.loads(os.environ[_WORKER])
         self.tasks.hostname = hostname
         self.tasks.time_limits = (hard_limit_s, soft_limit_s)

@@ -5,6 +5,7 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 from outbox_core.effects.retention import Pass, prune_events
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.events.drain import drain_tenant
 from outbox_core.operations.erasure import TenantErasure
 from outbox_core.operations.tasks.data import DataChanger, Retention
@@ -33,7 +34,7 @@ def _audited_once(scene, code):
 
 
 def _move(scene, actor):
-    DataChanger(actor.faulty, actor.runtime, REQUEST, "moved").change([_task(scene, "first")])
+    DataChanger(actor.faulty, actor.runtime, REQUEST, "moved").change([StoredEffect(_task(scene, "first"))])
 
 
 def _run_moved(_scene, actor):
@@ -69,7 +70,7 @@ def _erase_tasks(scene, actor):
     changer = DataChanger(actor.faulty, actor.runtime, REQUEST, None)
     for page in (["failed"], ["member-0", "member-1"]):
         rows = [_task(scene, task_id) for task_id in page]
-        changer.change([row for row in rows if not row.get("erased")])
+        changer.change([StoredEffect(row) for row in rows if not row.get("erased")])
 
 
 def _only_the_marker_is_gone(scene):

@@ -33,7 +33,7 @@ READS = frozenset(
     {
         "group.read",
         "task_data.needed",
-        "task_data.awaiting_retry",
+        "task_data.not_erasable",
         "tenant_data.unfinished",
         "tenant_data.has_open_chord",
         "tenant_data.counts",

@@ -17,6 +17,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
 from outbox_core.effects.running import assigned
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.tasks.api import TaskMethods
@@ -292,7 +293,9 @@ def _cancel(scene, actor):
         **{name: getattr(actor.faulty, name) for name in ("tenant", "group", "maintenance", "results")}
     )
     store.workers = SimpleNamespace(all=list)
-    TaskChanger(store, actor.runtime, TaskAction.CANCEL, request).change_unfinished(actor.store, [_row(scene)])
+    TaskChanger(store, actor.runtime, TaskAction.CANCEL, request).change_unfinished(
+        actor.store, [StoredEffect(_row(scene))]
+    )
 
 
 def _reindex(*texts):

@@ -545,7 +545,7 @@ ATTACKS: dict[str, Attack] = {
     "consumers.oldest_unacknowledged": (lambda acme, _: dict(acme.consumers.oldest_unacknowledged()), {}),
     "task_data.move": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.move(v.effects(), "q", t)), 0),
     "task_data.needed": (lambda acme, v: acme.task_data.needed(v.effects(), list(State)), set()),
-    "task_data.awaiting_retry": (lambda acme, v: acme.task_data.awaiting_retry(v.effects()), set()),
+    "task_data.not_erasable": (lambda acme, v: acme.task_data.not_erasable(v.effects()), set()),
     "task_data.review_again": (lambda acme, v: acme.task_data.review_again(v.effects(state="done"), EPOCH), None),
     "task_data.expire": (lambda acme, v: acme.task_data.expire(v.effects(state="done")), None),
     "task_data.erase": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.erase(v.effects(), t)), []),
