@@ -99,6 +99,8 @@ class Event:
     trace: Mapping[str, str]
     occurred_at: datetime | None
     recorded_at: datetime
+    erased: bool = False
+    """Whether an operator has removed its subject and data."""
 
     def copy(self) -> Event:
         """Return a copy that user code may modify without affecting other runs. Faster than `replace`."""
@@ -111,6 +113,7 @@ class Event:
             trace=dict(self.trace),
             occurred_at=self.occurred_at,
             recorded_at=self.recorded_at,
+            erased=self.erased,
         )
 
 

@@ -42,6 +42,7 @@ class EventDocument(StoredAttributes):
     trace: dict[str, str] = {}
     occurred_at: datetime | None = None
     recorded_at: datetime
+    erased: bool = False
 
 
 def encode_event(tenant_id: str, event: Event) -> dict[str, Any]:
@@ -89,6 +90,7 @@ def decode_log_entry(seq: int, document: dict[str, Any]) -> LogEntry:
         trace=stored.trace,
         occurred_at=stored.occurred_at,
         recorded_at=stored.recorded_at,
+        erased=stored.erased,
     )
 
 
