@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 
 MAX_QUEUE_CHARS = 200
+_LEFT = "#left:"
 _LIMIT = "#limit:"
 _LARGE = "#large:"
 LAUNCH_KEYS = "#launch|"
@@ -53,6 +54,16 @@ def limited_queue(queue: str, bot_id: str) -> str:
 def limited_bot(queue: str) -> str:
     """Return the bot or task whose limit applies to a stored queue, or ""."""
     return queue.partition(_LIMIT)[2]
+
+
+def left_queue(queue: str, code: str) -> str:
+    """Return the stored queue of the work that is left to the workers with a task, or with one version of its `on`."""
+    return limited_queue(unlimited_queue(queue), _LEFT + code)
+
+
+def is_left_queue(queue: str) -> bool:
+    """Return whether a stored queue is a `left_queue`."""
+    return limited_bot(queue).startswith(_LEFT)
 
 
 def broker_queue(queue: str) -> str:

@@ -1,43 +1,44 @@
 """Keep the stored subscriptions in step with the code of their tasks.
 
-During a deployment, workers have different versions of a task's `on`. A starting worker stores its version, unless a
-newer one has replaced it and a live worker has that. Otherwise the stored version is replaced, or ends, once no live
-worker has had it for GONE_AFTER. Only workers that have the task decide that, so their absence changes nothing.
+During a deployment, workers have different versions of a task's `on`, and events match them all. Each process adds its
+own version. A process that has the task drops the versions that no live worker has any more, so the last ones stay
+while the task has no worker. The work that waits for a version is handed over first, so a crash only repeats that.
 """
 
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
+from datetime import timedelta
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.effects.pauses import holds
-from outbox_core.effects.workers import CODE_FIELDS, GONE_AFTER
+from outbox_core.effects.workers import CODE_FIELDS
 from outbox_core.errors import ContentionError, SubscriptionNotFoundError
+from outbox_core.events.retiring import Deployment, Handover
 from outbox_core.events.store import Declaration, DeclarationState
-from outbox_core.events.subscriptions import with_declared
+from outbox_core.events.subscriptions import CatchUp, Match, with_declared
+from outbox_core.events.versions import declared_by, reporting, versions_of
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from outbox_core.effects.workers import Worker
     from outbox_core.events.subscriptions import Route, Subscription
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.tasks.registry import Tasks
 
 IN_USE = (DeclarationState.WAITING, DeclarationState.ACTIVE)
 
-_MAX_FORMER = 20
+_MAX_CONFLICTS = 10
+_DELETED = (
+    "no worker has the task %s any more, and its events wait; "
+    "if you have deleted or renamed it, run `outbox subscriptions remove %s`"
+)
 _log = logging.getLogger("outbox.subscriptions")
-
-
-def declared_by(tasks: Tasks) -> dict[str, Subscription]:
-    """Return the subscriptions that this process's tasks declare, by id."""
-    handlers = filter(None, map(tasks.get, tasks.keys()))
-    return {one.declared.sub_id: one.declared for one in handlers if one.declared}
 
 
 def earlier_workers(workers: Sequence[Worker]) -> list[Worker]:
@@ -66,10 +67,13 @@ def remove_declared(store: Store, sub_id: str) -> None:
 class SubscriptionSync:
     """One process's part. `sync` also finds the `routes` of its subscribed tasks, and the `earlier` workers."""
 
-    def __init__(self, store: Store, runtime: Runtime) -> None:
+    def __init__(self, store: Store, runtime: Runtime, hand_over: Callable[[Handover], bool] | None = None) -> None:
+        """`hand_over` returns whether it has finished. Without it, a version that needs that is left to the workers."""
+        self._hand_over = hand_over
         self._store = store
         self._runtime = runtime
         self._is_new = True
+        self._has_more_to_do = False
         self._synced_state: object = None
         self._unreported_since: dict[str, float] = {}
         self.routes: Mapping[str, Route] = {}
@@ -86,9 +90,16 @@ class SubscriptionSync:
         state = self._state() if self.routes else None
         if state is None or state != self._synced_state:
             self._synced_state = None
-            self._sync(before)
-            if not (self._is_new or self._unreported_since or self.earlier):
+            self._sync_despite_conflicts(before)
+            if not (self._is_new or self._has_more_to_do or self.earlier):
                 self._synced_state = state
+
+    def _sync_despite_conflicts(self, before: Mapping[str, float]) -> None:
+        """Workers that start together write the same declarations."""
+        for _ in range(_MAX_CONFLICTS):
+            with suppress(ContentionError):
+                return self._sync(before)
+        return self._sync(before)
 
     def _state(self) -> object:
         """Return a value that changes with the live workers and the subscriptions, without reading those."""
@@ -101,57 +112,108 @@ class SubscriptionSync:
         targets = {name for name in declarations.targets() | self._own.keys() if not runtime.bots.get(name)}
         if not targets:
             return
-        workers = [worker for worker in self._store.workers.all() if worker.alive]
-        self.earlier = earlier_workers(workers)
-        self.routes = {name: task.route for name in sorted(targets) if (task := runtime.tasks.get(name))}
-        reported = {token for worker in workers for token in worker.declared or ()}
+        # A starting worker reports, and then writes. With the reads in this order, its version is not dropped.
         stored = declarations.all()
-        now = runtime.clock.monotonic()
-        unreported = {_token(one.subscription) for one in stored.values() if one.state in IN_USE} - reported
-        self._unreported_since = {token: before.get(token, now) for token in unreported}
-        written = [self._update(sub_id, stored.get(sub_id)) for sub_id in sorted(stored.keys() | self._own.keys())]
-        self._is_new &= not all(written)
+        deployment = Deployment(runtime, self._own, self._store.workers.all())
+        self.earlier = earlier_workers(deployment.live)
+        default_queues = deployment.default_queues(targets)
+        self.routes = self._own_routes(targets, default_queues)
+        self._has_more_to_do = False
+        in_use = [one for one in stored.values() if one.state in IN_USE]
+        # All versions are added before any is dropped, so a type that moves between tasks always matches.
+        current = dict(stored)
+        for sub_id, own in sorted(self._own.items()):
+            wanted = self._with_own(own, stored.get(sub_id), partial(deployment.catch_up_of, own, in_use))
+            # Another worker may be about to drop this version. A write makes it read the reports again.
+            may_be_dropped = self._is_new and deployment.is_only_worker_with(own.version)
+            if may_be_dropped or wanted != stored.get(sub_id):
+                current[sub_id] = self._put(wanted)
+        for old in current.values():
+            if old.state in IN_USE:
+                wanted = self._without_gone(self._activated(old), deployment, before)
+                if wanted != old:
+                    self._put(wanted)
+        self._is_new = False
         declarations.set_routes(self.routes)
+        declarations.name_default_queues(default_queues)
 
-    def _update(self, sub_id: str, old: Declaration | None) -> bool:
-        """Returns False if another process has changed the declaration meanwhile."""
-        new = self._wanted(self._own.get(sub_id), old)
-        if new is None:
-            return True
-        if new.state in IN_USE and self.earlier:
-            self._warn(new)
-        elif new.state is DeclarationState.WAITING:
-            begun = replace(new.subscription, created_at=self._store.maintenance.now())
-            new = replace(new, subscription=begun, state=DeclarationState.ACTIVE)
-        if new == old:
-            return True
-        routed = replace(new.subscription, route=self.routes.get(sub_id, new.subscription.route))
-        is_written = self._store.declarations.put(replace(new, subscription=routed))
-        if is_written:
-            _log.info("the subscription of task %s for all tenants is %s", sub_id, new.state)
-        return is_written
+    def _own_routes(self, targets: Collection[str], default_queues: Mapping[str, str]) -> dict[str, Route]:
+        routes = {}
+        for name in sorted(targets):
+            if task := self._runtime.tasks.get(name):
+                routes[name] = task.route._replace(queue=task.route.queue or default_queues.get(name, ""))
+        return routes
 
-    def _wanted(self, own: Subscription | None, old: Declaration | None) -> Declaration | None:
-        if old is None:
-            return Declaration(own, DeclarationState.WAITING) if own else None
-        if old.state not in IN_USE:
-            returns = self._is_new or old.state is DeclarationState.ENDED
-            return Declaration(own, DeclarationState.WAITING, rev=old.rev) if own and returns else old
-        token = _token(old.subscription)
-        since = self._unreported_since.get(token)
-        is_gone = since is not None and self._runtime.clock.monotonic() - since >= GONE_AFTER.total_seconds()
-        if own is None:
-            ends = is_gone and old.subscription.sub_id in self.routes
-            return replace(old, state=DeclarationState.ENDED) if ends else old
-        is_former = own.version in old.former
-        replaces = is_gone or (self._is_new and (not is_former or since is not None))
-        if own.version == token or not replaces:
+    def _put(self, declaration: Declaration) -> Declaration:
+        """Return the declaration as it is stored now. Raises ContentionError if another process has changed it."""
+        subscription = declaration.subscription
+        routed = replace(subscription, route=self.routes.get(subscription.sub_id, subscription.route))
+        if not self._store.declarations.put(replace(declaration, subscription=routed)):
+            raise ContentionError(f"another process has just changed the subscription {subscription.sub_id!r}")
+        _log.info("the subscription of task %s for all tenants is %s", subscription.sub_id, declaration.state)
+        return replace(declaration, rev=declaration.rev + 1)
+
+    def _with_own(self, own: Subscription, old: Declaration | None, catch_up: Callable[[], CatchUp]) -> Declaration:
+        """Return a declaration that has this process's version."""
+        if old is not None and old.state is DeclarationState.REMOVED and not self._is_new:
             return old
-        # The version that a former one replaces may belong to a deployment whose workers have not started yet.
-        former = [one for one in old.former if one != own.version] if is_former else [*old.former, token]
-        return replace(
-            old, subscription=replace(old.subscription, match=own.match), former=tuple(former[-_MAX_FORMER:])
-        )
+        if old is None or old.state not in IN_USE:
+            new = Declaration(replace(own, catch_up=catch_up()), DeclarationState.WAITING, rev=old.rev if old else 0)
+            return self._activated(new)
+        matches = old.subscription.matches
+        if own.match not in matches:
+            matches = (own.match, *matches)
+        return replace(_with_matches(old, matches), is_task_deleted=False)
+
+    def _activated(self, declaration: Declaration) -> Declaration:
+        if self.earlier:
+            self._warn(declaration)
+        elif declaration.state is DeclarationState.WAITING:
+            begun = replace(declaration.subscription, created_at=self._store.maintenance.now())
+            return replace(declaration, subscription=begun, state=DeclarationState.ACTIVE)
+        return declaration
+
+    def _without_gone(self, old: Declaration, deployment: Deployment, before: Mapping[str, float]) -> Declaration:
+        """Return a declaration without the versions whose workers have gone."""
+        sub_id = old.subscription.sub_id
+        if sub_id not in self.routes:
+            return self._noting_deletion(old, deployment)
+        versions = versions_of(old.subscription)
+        own = self._own.get(sub_id)
+        now = self._runtime.clock.monotonic()
+        for token, match in list(versions.items()):
+            if (own and own.version == token) or reporting(deployment.live, token):
+                continue
+            self._has_more_to_do = True
+            self._unreported_since[token] = before.get(token, now)
+            unreported_for = timedelta(seconds=now - self._unreported_since[token])
+            if not deployment.is_over(sub_id, token, unreported_for, is_starting=self._is_new):
+                continue
+            remaining = [other for other in versions.values() if other != match]
+            if self._is_done(deployment.handover(sub_id, token, match, remaining)):
+                del versions[token]
+        if not versions:
+            return replace(old, state=DeclarationState.ENDED)
+        return _with_matches(old, list(versions.values()))
+
+    def _noting_deletion(self, old: Declaration, deployment: Deployment) -> Declaration:
+        """Give the events that wait for a deleted or renamed task to its successors, once."""
+        subscription = old.subscription
+        if old.is_task_deleted or not deployment.has_deleted(subscription):
+            return old
+        self._has_more_to_do = True
+        for token, match in versions_of(subscription).items():
+            if not self._is_done(deployment.handover(subscription.sub_id, token, match, ())):
+                return old
+        if self._is_new:  # A drain that began before the successors were stored may still add work.
+            return old
+        _log.warning(_DELETED, subscription.sub_id, subscription.sub_id)
+        return replace(old, is_task_deleted=True)
+
+    def _is_done(self, handover: Handover | None) -> bool:
+        if handover is None:
+            return True
+        return self._hand_over is not None and self._hand_over(handover)
 
     def _warn(self, declaration: Declaration) -> None:
         text = f"task {declaration.subscription.sub_id}: {hindrance(declaration, self.earlier)}"
@@ -166,6 +228,6 @@ def hindrance(declaration: Declaration, earlier: Sequence[Worker]) -> str:
     return f"its subscription {effect} while workers of 0.3.0 or earlier are live ({names:.200})"
 
 
-def _token(stored: Subscription) -> str:
-    """Return the version that the subscription has in a task's code, which workers report."""
-    return replace(stored, created_at=None, enabled=True).version
+def _with_matches(declaration: Declaration, matches: Sequence[Match]) -> Declaration:
+    subscription = replace(declaration.subscription, match=matches[0], other_matches=tuple(matches[1:]))
+    return replace(declaration, subscription=subscription)

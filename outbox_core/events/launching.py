@@ -14,7 +14,7 @@ from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.coroutines import run_coroutine
-from outbox_core.effects.flow import DEFAULT_RETRIES, Placement, RetryPolicy, limited_bot
+from outbox_core.effects.flow import DEFAULT_RETRIES, Placement, RetryPolicy, broker_queue, limited_bot
 from outbox_core.effects.holds import HoldTime, hold_limit
 from outbox_core.effects.job import Job
 from outbox_core.effects.model import PROJECTION, Origin
@@ -50,7 +50,7 @@ from outbox_core.errors import (
     UnclearCommitError,
 )
 from outbox_core.events.bots import Run, event_argument, launch_arguments
-from outbox_core.events.matching import placement_of
+from outbox_core.events.matching import named_default_queue, placement_of
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
@@ -221,7 +221,7 @@ def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
 def _for_other_workers(runtime: Runtime, job: EventJob) -> Outcome:
     """Move the launch of an unknown task to that task's queue, if it was stored before the queue was known."""
     subscription = job.subscription
-    if subscription.route and subscription.route.queue != job.effect.queue and not missing_event(job):
+    if subscription.route and subscription.route.queue != broker_queue(job.effect.queue) and not missing_event(job):
         placement = placement_of(runtime, subscription, job.event, keyed=not job.effect.ordering_key)
         return Rerouted(placement or Placement())
     return PassedOver(f"this worker does not know the bot {subscription.bot_id!r}")
@@ -477,6 +477,8 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
         return outcome_from_exception(error)
     except Exception as error:  # noqa: BLE001 - routers and key functions are user code
         return replace(failure_from_exception(error), definitive=True)
+    if not broker_queue(task.queue):
+        task = replace(task, queue=named_default_queue(handler, subscription) + task.queue)
     dependent = not (subscription.declared or task.unique)  # Other calls may be merged into a unique task.
     origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent, provisional=provisional)
     job.result.follow_ons.append(replace(task, trace=effect.trace, origin=origin))

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import duration_text
-from outbox_core.effects.flow import LAUNCH_KEYS, NO_FLOW, OrderingKey, Placement
+from outbox_core.effects.flow import LAUNCH_KEYS, MAX_PRIORITY, NO_FLOW, OrderingKey, Placement
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect
 from outbox_core.effects.outcomes import bounded, bounded_error_class
 from outbox_core.errors import TransientError
 from outbox_core.events.model import Event, Tombstone, Undecodable
-from outbox_core.events.subscriptions import DIRECT, Route, mismatch
+from outbox_core.events.subscriptions import DIRECT, Match, Route, receivers
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
+    from outbox_core.tasks.registry import TaskHandler
 
 OBSERVATIONAL = "observational"
 MACHINE_CAUSED = "machine_caused"
@@ -45,6 +46,12 @@ _LINEAR_SCAN_MAX = 3
 _INDEX_CACHE_SIZE = 16
 """Indexes cached between batches. Building one costs about as much as a linear scan for one event."""
 
+
+_ORDERED_LAUNCH_RANK = -MAX_PRIORITY
+"""The launches of an ordered task run one group at a time, so each group must not wait behind the whole queue.
+
+Their calls wait in the queue as usual, with the task's own priority.
+"""
 
 VOID = "void"
 UNDECODABLE = "undecodable"
@@ -78,9 +85,7 @@ def effects_for_event(
     if attributes.machine_caused:
         return tuple(effects), MACHINE_CAUSED
     effects.extend(
-        _new_effect(event, LAUNCH, trace, subscription, again=again)
-        for subscription in subscriptions
-        if not subscription.began_after(event) and mismatch(subscription, attributes) is None
+        _new_effect(event, LAUNCH, trace, subscription, again=again) for subscription in receivers(event, subscriptions)
     )
     return tuple(effects), ""
 
@@ -185,7 +190,7 @@ class _Shard:
 
 def _subscription_values(subscription: Subscription, label_counts: Counter[str]) -> tuple[tuple[str, ...], ...]:
     """Return the accepted values for each term. All labels are required, so only the rarest is indexed."""
-    match = subscription.match
+    match = Match() if subscription.other_matches else subscription.match  # Several versions are not indexed.
     labels = _folded(match.labels)
     return (
         tuple(match.types),
@@ -436,8 +441,20 @@ def placement_of(runtime: Runtime, subscription: Subscription, event: Event, *, 
         # Until one of its workers has stored the route, a name like a task's keeps the order that it may need.
         route = task.route if task else subscription.route or Route(ordered="." in subscription.bot_id)
         key = OrderingKey(launch_order(subscription), blocks=False) if keyed and route.ordered else None
-        placement = Placement(route.queue, route.rank, key, event.seq)
+        rank = _ORDERED_LAUNCH_RANK if route.ordered else route.rank
+        placement = Placement(route.queue or named_default_queue(task, subscription), rank, key, event.seq)
     return placement if placement.queue or placement.rank or key else None
+
+
+def named_default_queue(task: TaskHandler | None, subscription: Subscription) -> str:
+    """Return the name of a task's default queue if its work must be stored under that name, and otherwise "".
+
+    The workers of every service claim from "". So beside another service, the stored route has the real name.
+    """
+    if task is None or subscription.route is None:
+        return ""
+    _name, default_queue = task.name_and_queue("")
+    return default_queue if subscription.route.queue == default_queue else ""
 
 
 def launch_order(subscription: Subscription) -> str:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import stored_card
@@ -19,8 +20,9 @@ from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Postponed, settlement
 from outbox_core.events.launching import check_launch, launch_task, read_context, remove_labels
 from outbox_core.events.matching import launch_order
-from outbox_core.events.subscriptions import DIRECT
+from outbox_core.events.subscriptions import DIRECT, mismatch
 from outbox_core.events.transaction import commit_outcomes, run_in_transaction
+from outbox_core.events.versions import declares
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantStore
 
 _GROUP = 50
+_OTHER_CODE_WAIT = timedelta(seconds=1)
 
 
 def is_ordered_launch(runtime: Runtime, job: EventJob) -> bool:
@@ -55,6 +58,8 @@ def launch_in_order(store: TenantStore, runtime: Runtime, job: EventJob) -> Outc
     others = [one for one in known if has_key and runtime.flow(one.bot_id).ordering_key]
     subscriptions = {one.sub_id: one for one in (*others, job.subscription)}
     outcomes = run_in_transaction(store, runtime, partial(_launch_group, store, runtime, job, subscriptions))
+    if outcomes is None:
+        return Postponed(_OTHER_CODE_WAIT, "an earlier event needs a worker with other code")
     own: Outcome | None = Postponed(timedelta(0), "earlier events come first") if outcomes else None
     for member, outcome in outcomes.items():
         if member.effect.effect_id == job.effect.effect_id:
@@ -72,11 +77,15 @@ def _launch_group(
     job: EventJob,
     subscriptions: Mapping[str, Subscription],
     opened: OutboxTransaction,
-) -> dict[Job, Outcome]:
+) -> dict[Job, Outcome] | None:
+    """Return the outcomes that were committed, or None if the first launch must be left to another worker."""
     keys = [launch_order(one) for one in subscriptions.values() if not one.delay]
     effects = _group(job, store.effects.ordered_launches(opened.transaction, subscriptions.keys(), keys, _GROUP))
     if not effects:
         return {}
+    effects = list(takewhile(lambda one: one is job.effect or _may_call(runtime, subscriptions, one), effects))
+    if not effects:
+        return None
     # A paused subscription's task is stored, so that it keeps its place among those of its key. The pause holds it.
     paused = {one.sub_id: replace(one, paused=False) for one in subscriptions.values() if one.paused}
     context = replace(read_context(store, effects, frozenset()), subscriptions={**subscriptions, **paused})
@@ -104,6 +113,14 @@ def _group(job: EventJob, waiting: Sequence[Effect]) -> list[Effect]:
     last = max((one.seq for one in waiting if one.sub_id == own.sub_id and not own.attempts), default=own.seq)
     chosen = [own] if own.attempts > 1 else [one for one in waiting if one.seq <= last]
     return [own if one.effect_id == own.effect_id else one for one in chosen]
+
+
+def _may_call(runtime: Runtime, subscriptions: Mapping[str, Subscription], launch: Effect) -> bool:
+    """The key functions in this process may not understand an event that only another version of `on` matches."""
+    subscription = subscriptions[launch.sub_id]
+    if not subscription.declared or declares(runtime.tasks.get(subscription.bot_id), launch.attributes):
+        return True
+    return mismatch(subscription, launch.attributes) is not None
 
 
 def _with_labels(store: TenantStore, job: EventJob, outcome: Outcome, transaction: Transaction) -> Outcome:

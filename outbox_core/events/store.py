@@ -311,12 +311,14 @@ class DeclarationState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Declaration:
-    """A stored declared subscription. `former` are the tokens of the versions that newer ones have replaced."""
+    """A stored declared subscription."""
 
     subscription: Subscription
     state: DeclarationState
-    former: tuple[str, ...] = ()
+    is_task_deleted: bool = False
+    """Whether its service runs without its task, and has handed over the events that were waiting then."""
     rev: int = 0
+    """The number of writes, by which `put` detects a concurrent change."""
 
 
 class DeclarationStore(Protocol):
@@ -336,3 +338,6 @@ class DeclarationStore(Protocol):
 
     def set_routes(self, routes: Mapping[str, Route]) -> None:
         """Store each task's route in all the subscriptions that name it."""
+
+    def name_default_queues(self, queues: Mapping[str, str]) -> None:
+        """Store the name of each task's default queue in those of its routes that name no queue."""

@@ -70,6 +70,17 @@ class Match:
             _require_strings(getattr(self, name), f"match: {name}")
 
 
+class CatchUp(StrEnum):
+    """Which events a declared subscription gets of those that were published, but not drained, before it was stored."""
+
+    NONE = ""
+    """Release 0.4.0 stored it, or it is a tenant's own."""
+    UNMATCHED = "unmatched"
+    """Those that no older subscription matches."""
+    ALL = "all"
+    """All, because it takes their types over from another task."""
+
+
 class Route(NamedTuple):
     """Where the launches of a task wait. They are `ordered` if the order of its calls matters."""
 
@@ -107,6 +118,10 @@ class Subscription:
     created_at: datetime | None = None
     paused: bool = False
     delay: timedelta = timedelta(0)
+    other_matches: tuple[Match, ...] = ()
+    """During a deployment, the earlier versions of its task's `on`. An event may match any version."""
+    catch_up: CatchUp = CatchUp.NONE
+    """Which earlier events it gets, if a task declares it."""
     route: Route | None = field(default=None, compare=False)
     version: str = field(init=False, compare=False)
 
@@ -132,8 +147,13 @@ class Subscription:
         """Whether a task declares it for all tenants."""
         return self.tenant_id == ALL_TENANTS
 
+    @property
+    def matches(self) -> tuple[Match, ...]:
+        """Every version of its terms, the newest first."""
+        return (self.match, *self.other_matches)
+
     def began_after(self, event: Event) -> bool:
-        """Return whether the event is too early to match. One that spans all logs begins at a time, not a horizon."""
+        """Return whether the event is older than it. One that spans all logs begins at a time, not a horizon."""
         if self.declared and self.created_at is not None:
             return event.recorded_at < self.created_at
         return self.horizon.covers(event.seq)
@@ -243,7 +263,9 @@ def _version_of(subscription: Subscription) -> str:
     parts = [getattr(subscription, name) for name in _VERSIONED_FIELDS]
     parts += [subscription.delay] if subscription.delay else []  # Stored digests predate this field.
     parts += [subscription.created_at] if subscription.declared else []
-    terms = [getattr(subscription.match, name) for name in Match.__slots__]
+    parts += [subscription.catch_up] if subscription.catch_up else []
+    parts += map(_terms, subscription.other_matches)
+    terms = _terms(subscription.match)
     try:
         text = json.dumps(
             [parts, terms, subscription.horizon.highest, subscription.horizon.holes], sort_keys=True, default=str
@@ -253,22 +275,39 @@ def _version_of(subscription: Subscription) -> str:
     return hashlib.blake2b(text.encode(), digest_size=VERSION_BYTES).hexdigest()
 
 
-def mismatch(  # noqa: PLR0911 - one return per term
-    subscription: Subscription, attributes: Attributes
-) -> Term | None:
+def _terms(match: Match) -> list[tuple[str, ...]]:
+    return [getattr(match, name) for name in Match.__slots__]
+
+
+def mismatch(subscription: Subscription, attributes: Attributes) -> Term | None:
     """Return the first term that fails to match the event, or None if all match.
 
     A tenant-wide subscription (repo "") matches events with or without a repo. Observational and machine-caused events
     never match. Only the drain checks the horizon.
     """
-    match = subscription.match
-    snapshot = attributes.snapshot
     if attributes.observational:
         return Term.OBSERVATIONAL
     if attributes.machine_caused:
         return Term.MACHINE
-    if subscription.repo and subscription.repo.casefold() != snapshot.repo.casefold():
+    if subscription.repo and subscription.repo.casefold() != attributes.snapshot.repo.casefold():
         return Term.REPO
+    for match in subscription.other_matches:
+        if failing_term(match, attributes) is None:
+            return None
+    return failing_term(subscription.match, attributes)
+
+
+def receivers(event: Event, subscriptions: Iterable[Subscription]) -> list[Subscription]:
+    """Return those of a tenant's enabled subscriptions to which a drain gives an event."""
+    matching = [one for one in subscriptions if mismatch(one, event.attributes) is None]
+    if all(one.began_after(event) for one in matching):
+        return [one for one in matching if one.catch_up]
+    return [one for one in matching if one.catch_up is CatchUp.ALL or not one.began_after(event)]
+
+
+def failing_term(match: Match, attributes: Attributes) -> Term | None:  # noqa: PLR0911 - one return per term
+    """Like `mismatch`, for one version of a subscription's terms."""
+    snapshot = attributes.snapshot
     if match.sources and attributes.source not in match.sources:
         return Term.SOURCE
     if match.types and attributes.type not in match.types:

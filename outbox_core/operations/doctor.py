@@ -10,7 +10,8 @@ from outbox_core.common.ids import TASKS
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import AccessDeniedError, OutboxError
-from outbox_core.events.declaring import IN_USE, declared_by, earlier_workers, hindrance
+from outbox_core.events.declaring import IN_USE, earlier_workers, hindrance
+from outbox_core.events.versions import declared_by
 from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.stores.mongo.admin import (

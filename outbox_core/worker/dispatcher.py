@@ -77,7 +77,7 @@ class Dispatcher:
         )
         poller.on_polled += [listener.note_polled, self.unblocker.note_polled, self.drainer.note_polled]
         self.leases = Leases(store, runtime, self.held, pool, poller.poll_now)
-        self._oversight = Oversight(store.workers, finder, runtime, self.held, pool, peers)
+        self.oversight = Oversight(store.workers, finder, runtime, self.held, pool, peers)
         self.loops: list[Loop | Watcher[Any]] = [
             poller.loop,
             self.claimer.loop,
@@ -86,7 +86,7 @@ class Dispatcher:
             self.unblocker.loop,
             self.relay.loop,
             self.drainer.loop,
-            self._oversight.loop,
+            self.oversight.loop,
             listener.watcher,
             self.drainer.watcher,
         ]
@@ -116,4 +116,4 @@ class Dispatcher:
                 retry_transient(clock, deadline, write, retry_denied=True)
         except OutboxError as error:
             _log.warning("the last outcomes could not be stored, so that work will run again: %s", error)
-        self._oversight.report_stopped()
+        self.oversight.report_stopped()

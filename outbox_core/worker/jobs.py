@@ -12,7 +12,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects import model as effects
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.job import Job, Result
-from outbox_core.effects.outcomes import Delivered, Failed, Hung, PassedOver, Refused
+from outbox_core.effects.outcomes import Delivered, Failed, Hung, PassedOver, Refused, Rerouted
 from outbox_core.effects.running import contended
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
 from outbox_core.events.batches import run_launches
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import Claim, Effect
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
+    from outbox_core.events.leaving import Leaving
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantGroup, TenantStore
 
@@ -53,7 +54,7 @@ _PAUSE_SCAN_LIMIT = 1_000
 """How many due effects one claim scans for those of paused subscriptions."""
 
 
-def accept_claim(
+def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatcher has
     stores: Stores,
     runtime: Runtime,
     held: HeldJobs,
@@ -61,6 +62,8 @@ def accept_claim(
     pauses: TenantPauses,
     group: TenantGroup | None = None,
     contexts: Mapping[str, ExecutionContext] | None = None,
+    *,
+    leaving: Leaving | None = None,
 ) -> list[Job]:
     """Add a claim's effects to `held`, finish those that must not run, and return the others in order.
 
@@ -74,13 +77,12 @@ def accept_claim(
         shared = contexts or (read_shared(group, claim.effects) if group else {})
         _read_contexts(stores, claim, jobs, pauses, shared)
         apply_subscriptions(stores, jobs, pauses, group)
+        outcomes = [_outcome_without_run(runtime, job, pauses[job.effect.tenant_id], leaving) for job in jobs]
     except BaseException:
         held.give_up(jobs)
         raise
     runnable = []
-    for job in jobs:
-        _set_policy(runtime, job)
-        outcome = check_effect(runtime, job, pauses[job.effect.tenant_id])
+    for job, outcome in zip(jobs, outcomes, strict=True):
         if outcome is None:
             runnable.append(job)
         else:
@@ -94,6 +96,18 @@ def accept_claim(
         for tenant_id, batch in batches.items():
             batch[0].has_rate = bool(runtime.controls.stored.applied(quota, tenant_id).rate)
     return [first for batch in batches.values() for first in held.join(batch)]
+
+
+def _outcome_without_run(
+    runtime: Runtime, job: Job, pauses: frozenset[Scope], leaving: Leaving | None
+) -> Outcome | None:
+    """Return the outcome of a job that this worker must not run, or None if it must."""
+    _set_policy(runtime, job)
+    outcome = check_effect(runtime, job, pauses)
+    returns_to_limit = isinstance(outcome, Rerouted) and job.effect.call is not None
+    if leaving is not None and (outcome is None or isinstance(outcome, PassedOver) or returns_to_limit):
+        return leaving.outcome(job) or outcome
+    return outcome
 
 
 def new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:

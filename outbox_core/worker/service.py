@@ -98,7 +98,10 @@ class WorkerService:
 
     def _start_when_ready(self) -> float:
         self.outbox.require_schema()
-        self.ticker.run_first("subscriptions")
+        if self.dispatcher is not None and self.outbox.tasks.keys():
+            # Before any drain, which would otherwise pass the events that only this worker's code subscribes to.
+            self.dispatcher.oversight.report()
+            self.ticker.run_first("subscriptions")
         if self.dispatcher is not None:  # Before any claim, so that a waiting task takes the calls staged meanwhile.
             unblock_tenants(self.outbox.store, self.outbox.runtime)
         self._starter.stop()

@@ -7,8 +7,10 @@ from celery import Celery, Task
 
 from outbox_core import ConfigurationError, DurableTask, InvalidInputError, Match, install
 from outbox_core.effects.workers import WorkerReport
-from outbox_core.events.declaring import SubscriptionSync, declared_by
+from outbox_core.events.declaring import SubscriptionSync
+from outbox_core.events.versions import declared_by
 from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.handover import Handovers
 
 pytestmark = pytest.mark.promise("E54")
 
@@ -20,9 +22,10 @@ PLACED = Match(types=["placed"])
 def seen(app, kit):
     tenants = []
     kit.publish("placed", tenant="early")
+    kit.drain_and_run_all()
     kit.advance(1)
     app.task(name="mail", bind=True, on=PLACED)(lambda self, _event: tenants.append(self.tenant))
-    kit.drain_and_run_all()
+    kit.outbox.declare_subscriptions()
     return tenants
 
 
@@ -120,7 +123,9 @@ class Fleet:
         declared = None if is_earlier else [one.version for one in declared_by(tasks).values()]
         fields = {"queues": (), "default_queue": "", "tasks": [task], "pool": "", "concurrency": 1, "running": 0}
         report = WorkerReport(worker_id=name, name=name, declared=declared, **fields)
-        sync = SubscriptionSync(self.kit.outbox.store, replace(self.kit.outbox.runtime, tasks=tasks))
+        store = self.kit.outbox.store
+        runtime = replace(self.kit.outbox.runtime, tasks=tasks, worker=name)
+        sync = SubscriptionSync(store, runtime, Handovers(store, runtime).carry_out)
         self.live[name] = (report, (lambda: None) if is_earlier else sync.sync)
         return self.run(0)
 
@@ -132,9 +137,9 @@ class Fleet:
         for step in range(seconds // 10 + 1):
             self.kit.advance(10 if step else 0)
             for report, sync in self.live.values():
-                sync()
                 self.kit.outbox.store.workers.record(report)
-        return [kind for one in self.kit.outbox.subscriptions("acme") for kind in one.match.types]
+                sync()
+        return [kind for one in self.kit.outbox.subscriptions("acme") for match in one.matches for kind in match.types]
 
 
 @pytest.fixture
@@ -142,14 +147,26 @@ def fleet(kit, app_settings):
     return Fleet(kit, app_settings)
 
 
-def test_a_new_version_applies_at_once_and_a_former_one_returns_after_a_minute(fleet):
+def test_the_versions_of_all_live_workers_match_and_the_last_one_stays(fleet):
     assert fleet.start("old", ["a"]) == ["a"]
-    assert fleet.start("new", ["b"]) == ["b"]
-    assert fleet.start("restarted", ["a"]) == fleet.run(120) == ["b"]
+    assert fleet.start("new", ["b"]) == fleet.run(120) == ["b", "a"]
     fleet.stop("new")
-    assert fleet.run(50) == ["b"]
-    assert fleet.run(10) == ["a"]
+    assert fleet.run(0) == ["a"]
+    fleet.stop("old")
+    assert fleet.start("other", task="other") == fleet.run(120) == ["a"]
     assert fleet.start("again", ["b"]) == ["b"]
+
+
+def test_an_outage_of_the_database_drops_no_version(fleet, kit):
+    fleet.start("old", ["a"])
+    fleet.start("new", ["b"])
+    late = fleet.live.pop("old")
+    kit.advance(300)
+    assert fleet.run(10) == ["b", "a"]
+    fleet.live["old"] = late
+    assert fleet.run(60) == ["b", "a"]
+    del fleet.live["old"]
+    assert fleet.run(60) == ["b"]
 
 
 def test_a_declared_subscription_survives_a_missing_task_and_ends_when_the_task_drops_on(fleet):

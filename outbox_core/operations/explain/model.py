@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from outbox_core.events.subscriptions import Term, mismatch
+from outbox_core.events.subscriptions import Term, mismatch, receivers
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.boards.model import Card
@@ -335,13 +335,21 @@ def skip_text(reason: str) -> str:
     return _SKIPS.get(reason, f"it was skipped: {reason}")
 
 
-def describe_match(subscription: Subscription, event: Event, *, drained: bool) -> SubscriptionMatch:
-    """Match an enabled subscription against an event, reporting the first term that fails."""
+def describe_match(
+    subscription: Subscription, event: Event, *, drained: bool, beside: Iterable[Subscription] = ()
+) -> SubscriptionMatch:
+    """Match an enabled subscription against an event, reporting the first term that fails.
+
+    `beside` are the subscriptions that are matched together with it.
+    """
     attributes = event.attributes
     term = mismatch(subscription, attributes)
     term_name = ""
+    is_too_late = subscription.began_after(event)
+    if is_too_late and subscription.catch_up:
+        is_too_late = subscription not in receivers(event, [subscription, *beside])
     # As in the drain, reasons that apply to every subscription take precedence.
-    if term not in {Term.OBSERVATIONAL, Term.MACHINE} and subscription.began_after(event):
+    if term not in {Term.OBSERVATIONAL, Term.MACHINE} and is_too_late:
         verdict = MatchOutcome.HORIZON
         text = "was created or enabled after the event was appended"
     elif term is not None:

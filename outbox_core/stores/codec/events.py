@@ -24,7 +24,7 @@ from outbox_core.events.model import (
     tombstone_id,
 )
 from outbox_core.events.store import Allocation, Cursor, JournalEntry
-from outbox_core.events.subscriptions import DIRECT, Match, Route, Subscription
+from outbox_core.events.subscriptions import DIRECT, CatchUp, Match, Route, Subscription
 from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, Whole, document_id, why_invalid
 
 if TYPE_CHECKING:
@@ -243,6 +243,9 @@ class StoredMatch(StoredDocument):
     subject_states: list[str] = []
     labels: list[str] = []
 
+    def to_domain(self) -> Match:
+        return Match(**{name: tuple(terms) for name, terms in self})
+
 
 class StoredRoute(StoredDocument):
     """`route` of a subscription."""
@@ -274,6 +277,8 @@ class SubscriptionDocument(StoredDocument):
     holes: list[list[int]] = []
     created_at: datetime | None = None
     delay: float = 0
+    other_matches: list[StoredMatch] = []
+    catch_up: Text = ""
     route: StoredRoute | None = None
     paused: bool = False
     paused_at: datetime | None = None
@@ -291,12 +296,16 @@ def encode_subscription(subscription: Subscription) -> dict[str, Any]:
         **_values(subscription, _SUBSCRIPTION_FIELDS),
         **encode_horizon(subscription.horizon),
         "match": _values(subscription.match, StoredMatch.model_fields),
+        "other_matches": [_values(match, StoredMatch.model_fields) for match in subscription.other_matches],
+        "catch_up": subscription.catch_up.value,
         "vars": dict(subscription.vars),
         "delay": subscription.delay.total_seconds(),
         "route": subscription.route and subscription.route._asdict(),
     }
     if not subscription.paused:
         del document["paused"]
+    if not subscription.declared:
+        del document["other_matches"], document["catch_up"]
     return document
 
 
@@ -310,7 +319,9 @@ def subscription_or_error(document: dict[str, Any]) -> Subscription | str:
     try:
         stored = SubscriptionDocument.model_validate(document)
         values = _values(stored, _SUBSCRIPTION_FIELDS)
-        values["match"] = Match(**{name: tuple(terms) for name, terms in stored.match})
+        values["match"] = stored.match.to_domain()
+        values["other_matches"] = tuple(match.to_domain() for match in stored.other_matches)
+        values["catch_up"] = CatchUp(stored.catch_up)
         values["consume_labels"] = tuple(stored.consume_labels)
         values["horizon"] = Horizon(stored.from_seq, tuple((first, last) for first, last in stored.holes))
         values["paused"] = any((stored.paused, stored.paused_at, stored.bot_paused_at, stored.everywhere_paused_at))

@@ -10,13 +10,14 @@ from pymongo import UpdateMany, UpdateOne
 from outbox_core.common.ids import ALL_TENANTS, is_id
 from outbox_core.events.store import Declaration, DeclarationState
 from outbox_core.events.subscriptions import Subscription
+from outbox_core.events.versions import versions_of
 from outbox_core.stores.codec.events import encode_subscription, subscription_or_error
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.inserts import write_unless_duplicate
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from pymongo.database import Database
 
@@ -37,13 +38,17 @@ class MongoDeclarations:
             if isinstance(subscription := subscription_or_error(one), Subscription):
                 with suppress(KeyError, TypeError, ValueError):
                     state = DeclarationState(one["state"])
-                    found[subscription.sub_id] = Declaration(subscription, state, tuple(one["former"]), int(one["rev"]))
+                    is_task_deleted = one.get("is_task_deleted") is True
+                    found[subscription.sub_id] = Declaration(subscription, state, is_task_deleted, int(one["rev"]))
         return found
 
     def put(self, declaration: Declaration) -> bool:
         fields = encode_subscription(declaration.subscription)
         fields["enabled"] = declaration.state is DeclarationState.ACTIVE
-        fields |= {"state": declaration.state.value, "former": list(declaration.former), "rev": declaration.rev + 1}
+        fields |= {"state": declaration.state.value, "is_task_deleted": declaration.is_task_deleted}
+        fields["rev"] = declaration.rev + 1
+        # A worker of release 0.4.0 that starts with one of these versions leaves the newest in place.
+        fields["former"] = list(versions_of(declaration.subscription))[1:]
         query = {"_id": fields.pop("_id"), "tenant_id": ALL_TENANTS, "rev": declaration.rev}
         return not write_unless_duplicate(self._subscriptions, [UpdateOne(query, {"$set": fields}, upsert=True)])
 
@@ -65,6 +70,15 @@ class MongoDeclarations:
         for bot_id, route in routes.items():
             stored = route._asdict()
             writes.append(UpdateMany({"bot_id": bot_id, "route": {"$ne": stored}}, {"$set": {"route": stored}}))
+        self._write(writes)
+
+    def name_default_queues(self, queues: Mapping[str, str]) -> None:
+        writes = []
+        for bot_id, queue in queues.items():
+            writes.append(UpdateMany({"bot_id": bot_id, "route.queue": ""}, {"$set": {"route.queue": queue}}))
+        self._write(writes)
+
+    def _write(self, writes: Sequence[UpdateMany]) -> None:
         if writes:
             with translated():
                 self._subscriptions.bulk_write(writes, ordered=False)

@@ -15,7 +15,7 @@ from pymongo.errors import BulkWriteError, PyMongoError
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.flow import broker_queue, is_left_queue, limited_bot
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.staged import EVENTS_KEY
 from outbox_core.effects.states import LIVE, State
@@ -248,7 +248,8 @@ class MongoMetricsStore:
         found = self._of("trigger_effects").aggregate(pipeline, hint="queued")
         due: Counter[str] = Counter()
         for one in found:
-            if not limited_bot(queue := str(one["_id"] or "")) or self._was_unknown(queue, query):
+            queue = str(one["_id"] or "")
+            if not limited_bot(queue) or is_left_queue(queue) or self._was_unknown(queue, query):
                 due[broker_queue(queue)] += one["count"]
         return due
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
-from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue
+from outbox_core.effects.flow import Placement, broker_queue, is_left_queue, limited_bot, limited_queue, unlimited_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.pauses import PauseKind, holds
@@ -57,9 +57,10 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
         return _unknown(effect.name)
     if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.
         return Hung()
-    if runtime.quota(effect.name) and not limited_bot(effect.queue) and not drop_reason(effect, job.now()):
-        # The sender did not know the limit. An expired call needs no permit.
-        return Rerouted(Placement(limited_queue(effect.queue, effect.name), effect.rank))
+    has_permit = limited_bot(effect.queue) and not is_left_queue(effect.queue)
+    if runtime.quota(effect.name) and not has_permit and not drop_reason(effect, job.now()):
+        # The sender did not know the limit, or another worker has left the call. An expired call needs no permit.
+        return Rerouted(Placement(limited_queue(unlimited_queue(effect.queue), effect.name), effect.rank))
     return None
 
 

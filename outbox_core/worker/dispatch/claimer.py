@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.model import Claim, DueEffect, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
 from outbox_core.errors import OutboxError
+from outbox_core.events.leaving import Leaving
 from outbox_core.worker.dispatch.admitted import AdmittedClaims
 from outbox_core.worker.dispatch.endpoints import Endpoints, endpoint_of
 from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
@@ -235,8 +236,10 @@ class Claimer:
         tenant_ids = list(dict.fromkeys(effect.tenant_id for effect in claim.effects))
         with suppress(OutboxError):  # `accept_claim` then reads them, or releases the effects.
             pauses = pauses or self._poller.pauses(tenant_ids)
+        group = self._store.group(tenant_ids)
+        leaving = Leaving(self._store, self._runtime)
         jobs = accept_claim(
-            self._store.tenant, self._runtime, self._held, claim, pauses, self._store.group(tenant_ids), contexts
+            self._store.tenant, self._runtime, self._held, claim, pauses, group, contexts, leaving=leaving
         )
         jobs = self.endpoints.admit(jobs)
         self.planner.note_submitted(jobs)

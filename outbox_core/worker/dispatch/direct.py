@@ -118,7 +118,8 @@ class DirectClaims:
             queue = _queue_of(effect)
             due = effect.kind == LAUNCH and effect.birth is MATERIALIZE and not (effect.not_before or effect.again)
             is_slowed = self._is_slowed(WorkKind(effect.tenant_id, queue, effect.bot_id))
-            if due and queue in duties.queues and not (limited_bot(queue) or is_slowed):
+            is_known = self._runtime.bots.get(effect.bot_id) or self._runtime.tasks.get(effect.bot_id)
+            if due and is_known and queue in duties.queues and not (limited_bot(queue) or is_slowed):
                 startable.append(effect)
         return sorted(startable, key=lambda effect: _claim_order(effect, duties))
 

@@ -9,6 +9,7 @@ from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.events.declaring import SubscriptionSync
 from outbox_core.events.drain import Step, drain_group
+from outbox_core.operations.handover import Handovers
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.stores.mongo.polling import SAMPLE
 from outbox_core.worker import timings
@@ -72,7 +73,7 @@ class Drainer:
         self._running_in_pool = False
         self._pool_steps: Mapping[str, Step] | None = None
         self._expects_events = any(runtime.bots)
-        self.subscriptions = SubscriptionSync(store, runtime)
+        self.subscriptions = SubscriptionSync(store, runtime, Handovers(store, runtime).carry_out)
         self.loop = Loop("looking for new events", self.step, on_demand=True)
         self.watcher = Watcher(
             Watched.EVENTS,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.effects.flow import broker_queue, limited_bot, limited_queue, unlimited_queue
+from outbox_core.effects.flow import broker_queue, is_left_queue, limited_bot, limited_queue, unlimited_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import Scope, Unrunnable
 from outbox_core.errors import AccessDeniedError
@@ -115,6 +115,8 @@ class UnrunnableTasks:
 
     def claim_size(self, queue: str, wanted: int) -> int:
         """Return how many effects to claim. The occasional claim of an unknown task's calls needs no process."""
+        if is_left_queue(queue) and self._runtime.controls.is_unknown(queue):
+            return 0
         if queue not in self._unknown_queues or self._runtime.tasks.get(limited_bot(queue)):
             return wanted
         if self._runtime.controls.is_unknown(queue):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.workers import RECORD_INTERVAL
 from outbox_core.errors import AccessDeniedError, OutboxError
-from outbox_core.events.declaring import declared_by
+from outbox_core.events.versions import declared_by
 from outbox_core.worker.loop import Loop
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class Oversight:
 
     def _step(self) -> float:
         self._terminate_requested()
-        self._report()
+        self.report()
         return _STEP_S
 
     def _terminate_requested(self) -> None:
@@ -86,7 +86,8 @@ class Oversight:
                 continue
             self._pool.terminate(job)
 
-    def _report(self) -> None:
+    def report(self) -> None:
+        """Store the worker's report, if it has changed or is due."""
         now = self._runtime.clock.monotonic()
         own = self._peers.own
         topics = () if self._pool.is_stopping() else tuple(sorted(own.topics))

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.pausing import end_timed_pauses
-from outbox_core.errors import OutboxError
+from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
@@ -63,10 +63,11 @@ class Ticker:
         self._ticks[name] = _Tick(run, interval)
 
     def run_first(self, name: str) -> None:
-        """Run a check, if there is one with this name, before the worker's threads start."""
-        if (tick := self._ticks.get(name)) and self._is_due(tick):
-            with suppress(OutboxError):
-                tick.run()
+        """Run a check before the worker's threads start. Raises TransientError, unless a privilege is missing."""
+        tick = self._ticks[name]
+        with suppress(AccessDeniedError):
+            tick.run()
+        tick.check_at = self._clock.monotonic() + tick.interval.total_seconds()
 
     def receive(self, name: str) -> None:
         """Note a tick from beat. Other names are ignored."""

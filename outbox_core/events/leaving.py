@@ -1,0 +1,118 @@
+"""Leave an event to the workers whose code subscribes to it.
+
+A worker can claim the work for an event that its own `on` does not match, or for a task that it lacks. It moves that
+work to a stored queue which is named after the code that is needed, and ignores that queue for a while. Each time that
+it looks again, it decides anew, so the work still runs if those workers have gone.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.flow import Placement, broker_queue, left_queue
+from outbox_core.effects.model import Attributes, Effect, Snapshot
+from outbox_core.effects.outcomes import Rerouted
+from outbox_core.errors import AccessDeniedError
+from outbox_core.events.model import Event
+from outbox_core.events.subscriptions import failing_term
+from outbox_core.events.versions import declares, reporting, versions_of
+from outbox_core.tasks.display import read_message
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.effects.job import Job
+    from outbox_core.effects.workers import Worker
+    from outbox_core.events.store import Declaration
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+
+
+class Leaving:
+    """The decisions for one claim. Work that this worker's code subscribes to usually costs no command."""
+
+    def __init__(self, store: Store, runtime: Runtime) -> None:
+        self._store = store
+        self._runtime = runtime
+
+    def outcome(self, job: Job) -> Rerouted | None:
+        """Return the outcome that leaves a job to other workers, or None if it stays. May raise TransientError."""
+        with suppress(AccessDeniedError):  # Without their reports, no other workers are known.
+            if code := self._needed_code(job):
+                queue = left_queue(job.effect.queue, code)
+                self._runtime.controls.note_unknown(queue, job.claimed_at)
+                return Rerouted(Placement(queue, job.effect.rank))
+        return None
+
+    def _needed_code(self, job: Job) -> str:
+        """Return the token of the `on`, or else the name of the task, that the job needs and this worker lacks."""
+        effect = job.effect
+        sub_id = _subscription_of(job)
+        if not sub_id or self._runtime.bots.get(effect.name):
+            return ""
+        task = self._runtime.tasks.get(effect.name)
+        if task is None:
+            workers = self._consumers(effect)
+            if effect.call is None:  # Passing a match over would delay it after its workers have restarted.
+                workers += [worker for worker in self._workers if not worker.alive]
+            return effect.name if any(effect.name in worker.tasks for worker in workers) else ""
+        if sub_id != effect.name:  # A tenant's own subscription has no version in the code.
+            return ""
+        attributes = self._event_attributes(job)
+        if attributes is None or declares(task, attributes):
+            return ""
+        return self._matching_version(effect, attributes)
+
+    def _matching_version(self, effect: Effect, attributes: Attributes) -> str:
+        declaration = self._declarations.get(effect.name)
+        if declaration is None or not declaration.subscription.enabled:
+            return ""
+        versions = versions_of(declaration.subscription)
+        tokens = [token for token, match in versions.items() if failing_term(match, attributes) is None]
+        served = [token for token in tokens if reporting(self._consumers(effect), token)]
+        # A version without a live worker is dropped soon, and its work may then be handed over to another task.
+        ending = [token for token in tokens if not any(worker.alive for worker in reporting(self._workers, token))]
+        return next(iter(served or ending), "")
+
+    def _event_attributes(self, job: Job) -> Attributes | None:
+        """A call has its event as its argument. The log is read only if that is large, or not JSON."""
+        effect = job.effect
+        if effect.call is None or effect.call.origin is None:
+            return effect.attributes
+        with suppress(LookupError, TypeError):
+            return _attributes_in(read_message(effect.call.message)["args"][0])
+        event_id = effect.call.origin.event_id
+        event = self._store.tenant(effect.tenant_id).log.get([event_id]).get(event_id)
+        return event.attributes if isinstance(event, Event) else None
+
+    def _consumers(self, effect: Effect) -> list[Worker]:
+        return [worker for worker in self._workers if worker.alive and worker.consumes(broker_queue(effect.queue))]
+
+    @cached_property
+    def _workers(self) -> Sequence[Worker]:
+        return self._store.workers.all()
+
+    @cached_property
+    def _declarations(self) -> Mapping[str, Declaration]:
+        return self._store.declarations.all()
+
+
+def _subscription_of(job: Job) -> str:
+    """Return the subscription that a job runs for, or "" if any worker may end it."""
+    call = job.effect.call
+    if call is None:
+        return job.effect.sub_id
+    return call.origin.sub_id if call.origin and not call.revoked else ""
+
+
+def _attributes_in(event: Mapping[str, Any]) -> Attributes:
+    """Read what subscriptions match from the dict that a task gets. A retry may have passed any other value."""
+    snapshot = Snapshot(
+        state=str(event["state"]),
+        labels=tuple(map(str, event["labels"])),
+        repo=str(event["repo"]),
+        author=str(event["author"]),
+    )
+    return Attributes(source=event["source"], type=event["type"], action=str(event["action"]), snapshot=snapshot)

@@ -1,0 +1,100 @@
+"""Give the events that wait for a task to the tasks that have taken over their types in a deployment."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.pauses import holds
+from outbox_core.events.model import Event
+from outbox_core.events.subscriptions import Subscription, mismatch
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
+from outbox_core.operations.tasks.query import TaskQuery
+from outbox_core.tasks.scan import KINDS, TaskScan
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.events.retiring import Handover
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+
+_PAGE = 200
+_log = logging.getLogger("outbox.subscriptions")
+
+
+class Handovers:
+    """The successors get an event before the former task's work is cancelled, and both writes can be repeated."""
+
+    def __init__(self, store: Store, runtime: Runtime) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._cursors: dict[str, str] = {}
+
+    def carry_out(self, handover: Handover) -> bool:
+        """Continue for about SLICE_TIME, and return whether it has finished. May raise TransientError."""
+        runtime = self._runtime
+        scan = TaskScan(
+            now=self._store.maintenance.now(),
+            states=(TaskState.WAITING, TaskState.SCHEDULED),
+            kinds=KINDS["all"],
+            subscription=handover.sub_id,
+            oldest_first=True,
+        )
+        query = TaskQuery(self._store, runtime, scan, None, ())
+        deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+        while runtime.clock.monotonic() < deadline:
+            page = query.page(after=self._cursors.pop(handover.token, ""), limit=_PAGE)
+            waiting = rows_by_id(self._store, [task.effect_id for task in page.tasks])
+            for tenant_id, rows in by_tenant(waiting).items():
+                self._hand_over(handover, self._store.tenant(tenant_id), rows)
+            if not page.next_after:
+                return True
+            self._cursors[handover.token] = page.next_after
+        return False
+
+    def _hand_over(self, handover: Handover, tenant: TenantStore, rows: Sequence[StoredEffect]) -> None:
+        subscriptions = {one.sub_id: one for one in tenant.subscriptions.enabled() if one.declared}
+        is_paused = holds(tenant.subscriptions.pauses(), handover.sub_id, handover.sub_id)
+        if is_paused or handover.sub_id not in subscriptions:  # The tenant's own subscription may replace it.
+            return
+        unstarted = [row for row in rows if _is_unstarted(row, handover.sub_id)]
+        stored = tenant.log.get({row.origin_event_id for row in unstarted}).values()
+        events = [event for event in stored if isinstance(event, Event) and not handover.stays(event)]
+        events.sort(key=lambda event: event.seq)
+        unwanted_ids = {event.event_id for event in events if handover.came_too_late(event)}
+        for successor in handover.successors:
+            taken = [event for event in events if mismatch(successor, event.attributes) is None]
+            if taken and successor.sub_id in subscriptions:
+                give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken)
+                unwanted_ids.update(event.event_id for event in taken)
+                _log.info("task %s takes over %d events of task %s", successor.sub_id, len(taken), handover.sub_id)
+        if handover.cancels:
+            self._cancel(tenant, [row for row in unstarted if row.origin_event_id in unwanted_ids])
+
+    def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> None:
+        request = operator_request(
+            "outbox", "the task no longer subscribes to its event", self._runtime.entropy.token()
+        )
+        TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request).change_unfinished(tenant, rows)
+
+
+def _is_unstarted(work: StoredEffect, name: str) -> bool:
+    """Return whether it is a match or call of a task that stands for one event, and has done nothing for it yet."""
+    has_begun = work.steps or work.is_replacement or work.retries
+    return work.name == name and not (has_begun or work.merged_calls or work.is_revoked)
+
+
+def give_events(tenant: TenantStore, runtime: Runtime, subscription: Subscription, events: Sequence[Event]) -> None:
+    """Store the launches."""
+    from outbox_core.events.matching import _new_effect, _placed
+
+    launches = [
+        _placed(runtime, _new_effect(e, "launch", e.trace, subscription, again=True), subscription, e) for e in events
+    ]
+    tenant.subscriptions.remember([subscription])
+    tenant.effects.materialize(launches, tenant.log.head().now)

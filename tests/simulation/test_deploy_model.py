@@ -1,0 +1,200 @@
+"""Two services deploy generated releases while events are published. No event is missed in silence."""
+
+import os
+import random
+from itertools import count
+from typing import NamedTuple
+
+import pytest
+
+from tests.simulation.workers.services import OPTIONS, simulated_site
+
+pytestmark = pytest.mark.promise("E54")
+
+TYPES = ("placed", "paid", "shipped", "returned", "rated")
+TENANTS = ("acme", "bolt", "core")
+CHANGES = ("add", "remove", "unsubscribe", "widen", "narrow", "split", "move", "rename")
+
+
+class Published(NamedTuple):
+    event_id: str
+    type: str
+    tenant: str
+    owed_to: frozenset[str]
+    """The services whose releases before and after the current deploy both subscribe to it."""
+    unchanged: frozenset[str]
+    """The tasks that subscribe to it in both releases."""
+
+
+class Service:
+    def __init__(self, name, queue):
+        self.name = name
+        self.queue = queue
+        self.before = {}
+        self.after = {}
+        self.workers = []
+        self.unsubscribed_later = set()
+        """The ids of the events after which a release without any subscriber of their type has started."""
+
+
+class Model:
+    def __init__(self, site, seed):
+        self.site = site
+        self.random = random.Random(seed)  # noqa: S311 - a seeded test
+        self.services = [Service("shop", "celery"), Service("billing", self.random.choice(["billing", "celery"]))]
+        self.events = []
+        self.history = []
+        self._numbers = count()
+
+    # Releases
+
+    def changed(self, service, change):
+        """Return the service's subscribers after a change."""
+        choice = self.random.choice
+        tasks = dict(service.after)
+        new_name = f"{service.name}.task{next(self._numbers)}_{choice(list(OPTIONS))}"
+        subscribed = [name for name, types in tasks.items() if types]
+        if change == "add" or not subscribed:
+            return {**tasks, new_name: frozenset(self.random.sample(TYPES, 2))}
+        name = choice(subscribed)
+        one_type = frozenset([choice(sorted(tasks[name]))])
+        match change:
+            case "remove":
+                del tasks[name]
+            case "unsubscribe":
+                tasks[name] = frozenset()
+            case "widen":
+                tasks[name] |= {choice(TYPES)}
+            case "narrow":
+                tasks[name] -= one_type
+            case "split":
+                tasks[name] -= one_type
+                tasks[new_name] = one_type
+            case "move":
+                tasks[name] -= one_type
+                tasks[choice(list(tasks))] |= one_type
+            case "rename":
+                tasks[new_name] = tasks.pop(name)
+        return tasks
+
+    # Deploys
+
+    def first_start(self):
+        for service in self.services:
+            for _ in range(2):
+                service.after = self.changed(service, "add")
+            self.publish()
+            self.start(service, service.after)
+            service.before = service.after
+
+    def deploy(self):
+        service = self.random.choice(self.services)
+        change = self.random.choice(CHANGES)
+        replace_workers = self.random.choice([self.rolling, self.stop_and_start, self.stop_everything])
+        is_rolled_back = self.random.random() < 0.3
+        service.after = self.changed(service, change)
+        self.history.append((round(self.site.now), change, replace_workers.__name__, is_rolled_back, service.after))
+        replace_workers(service)
+        if is_rolled_back:
+            service.before, service.after = service.after, service.before
+            replace_workers(service)
+        service.before = service.after
+        self.publish()
+        self.site.run_for(self.random.choice([1, 12, 75]))
+
+    def rolling(self, service):
+        for old in list(service.workers):
+            self.start(service, service.after)
+            self.stop(service, old)
+
+    def stop_and_start(self, service):
+        for old in list(service.workers):
+            self.stop(service, old)
+        for _ in range(self.random.randint(1, 2)):
+            self.start(service, service.after)
+
+    def stop_everything(self, _service):
+        for service in self.services:
+            for old in list(service.workers):
+                self.stop(service, old)
+        for service in self.random.sample(self.services, 2):
+            self.start(service, service.after)
+
+    def start(self, service, subscribers):
+        service.unsubscribed_later.update(
+            one.event_id for one in self.events if not subscribers_of(subscribers, one.type)
+        )
+        service.workers.append(self.site.start(subscribers, service.name, service.queue))
+        self.publish()
+
+    def stop(self, service, worker):
+        service.workers.remove(worker)
+        if self.random.random() < 0.15:
+            self.history.append((round(self.site.now), "killed", worker.name))
+            worker.kill()
+        else:
+            self.site.stop(worker)
+        self.publish()
+
+    def publish(self):
+        for event_type in self.random.sample(TYPES, 3):
+            owed_to = set()
+            unchanged = set()
+            for service in self.services:
+                before = subscribers_of(service.before, event_type)
+                after = subscribers_of(service.after, event_type)
+                unchanged |= before & after
+                if before and after:
+                    owed_to.add(service.name)
+            tenant = self.random.choice(TENANTS)
+            event_id = self.site.publish(event_type, tenant)
+            self.events.append(Published(event_id, event_type, tenant, frozenset(owed_to), frozenset(unchanged)))
+        self.site.run_for(self.random.choice([0.01, 0.5, 3]))
+
+    # The rules
+
+    def violations(self):
+        for event in self.events:
+            runs = self.site.runs_of(event.event_id)
+            for service in self.services:
+                has_run = any(run.worker.release.service == service.name for run in runs)
+                if service.name in event.owed_to and not has_run and not self.is_given_up(service, event):
+                    yield f"{service.name} has not run {event}"
+            completed = [run.task for run in runs if run.worker.name not in self.site.simulation.harmed]
+            if len(completed) != len(set(completed)):
+                yield f"a task has run twice for {event}"
+            for task in event.unchanged.difference(run.task for run in runs):
+                if not any(work.name == task for work in self.work_of(event)):
+                    yield f"{task} has missed {event}"
+
+    def work_of(self, event):
+        return list(self.site.outbox.find_tasks(event=event.event_id, tenant=event.tenant))
+
+    def is_given_up(self, service, event):
+        """A later release has deleted the event's last subscriber before it ran. Its work must then be listed."""
+        waits = any(work.name.startswith(service.name) and not work.finished_at for work in self.work_of(event))
+        return waits and event.event_id in service.unsubscribed_later
+
+
+def subscribers_of(release, event_type):
+    return {name for name, types in release.items() if event_type in types}
+
+
+def seeds():
+    if soak_seed := os.environ.get("OUTBOX_TEST_SOAK_SEED"):
+        return [int(soak_seed) + number for number in range(40)]
+    return [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))]
+
+
+@pytest.mark.varied
+@pytest.mark.parametrize("seed", seeds())
+def test_an_event_that_both_releases_subscribe_to_runs(seed):
+    with simulated_site(seed) as site:
+        model = Model(site, seed)
+        model.first_start()
+        for _ in range(4):
+            model.deploy()
+        site.run_for(120)
+        violations = list(model.violations())
+        assert not violations, "\n".join(map(str, [*violations, *model.history]))
+        assert len(site.runs) > 10

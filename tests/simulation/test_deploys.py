@@ -1,0 +1,149 @@
+"""Which code gets an event while simulated workers change from one release to another."""
+
+import pytest
+
+from tests.simulation.workers.services import OPTIONS, simulated_site
+
+pytestmark = [pytest.mark.promise("E54"), pytest.mark.long]
+
+BEFORE_SPLIT = {"send": {"placed", "shipped"}, "audit": {"placed", "shipped"}}
+AFTER_SPLIT = {"send": {"placed"}, "ship": {"shipped"}, "audit": {"placed", "shipped"}}
+
+
+@pytest.fixture
+def site():
+    with simulated_site() as site:
+        yield site
+
+
+def publish_spaced(site, types):
+    """Return the type of each event by its id, in order."""
+    published = {}
+    for event_type in types:
+        published[site.publish(event_type)] = event_type
+        site.run_for(0.3)
+    return published
+
+
+@pytest.mark.parametrize("option", OPTIONS)
+def test_each_type_runs_on_the_worker_whose_code_declares_it(site, option):
+    name = f"send_{option}"
+    workers = {"placed": site.start({name: {"placed"}}), "paid": site.start({name: {"paid"}})}
+    published = publish_spaced(site, ["placed", "paid", "paid", "placed"] * 3)
+    site.run_for(30 if option == "ordered" else 6)
+    assert {run.event_id: run.worker for run in site.runs} == {one: workers[kind] for one, kind in published.items()}
+    assert len(site.runs) == len(published)
+    if option == "ordered":
+        assert [run.event_id for run in site.runs] == list(published)
+
+
+@pytest.mark.parametrize("option", ["plain", "limited", "pickled"])
+def test_a_backlog_of_a_new_type_waits_for_the_new_worker_and_delays_no_other_type(site, option):
+    name = f"send_{option}"
+    site.start({name: {"placed"}})
+    new = site.start({name: {"placed", "paid"}})
+    backlog = [site.publish("paid", seconds=1) for _ in range(24)]
+    site.run_for(2)
+    other = site.publish("placed", tenant="bolt")
+    site.run_for(3)
+    assert site.tasks_of(other) == [name]
+    site.run_for(25)
+    assert [run.worker for event_id in backlog for run in site.runs_of(event_id)] == [new] * 24
+
+
+def test_work_that_was_left_to_a_worker_still_runs_after_that_has_stopped(site):
+    site.start({"send": {"placed"}})
+    new = site.start({"send": {"placed", "paid"}})
+    backlog = [site.publish("paid", seconds=1) for _ in range(12)]
+    site.run_for(2)
+    site.stop(new)
+    site.run_for(40)
+    assert sorted(run.event_id for run in site.runs) == sorted(backlog)
+
+
+def test_a_dropped_type_does_not_run_once_its_last_worker_has_stopped(site):
+    old = site.start({"send": {"placed", "paid"}})
+    site.start({"send": {"placed"}})
+    site.stop(old)
+    publish_spaced(site, ["paid"] * 3)
+    site.run_for(30)
+    assert site.runs == []
+    assert [one.matches[0].types for one in site.outbox.subscriptions("*") if not one.other_matches] == [("placed",)]
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_the_waiting_events_of_a_moved_type_run_only_in_its_new_task(site, is_drained, is_killed):
+    if is_drained:
+        site.start({"invoice": {"paid"}}, "billing", "billing")
+    old = site.start(BEFORE_SPLIT)
+    old.kill() if is_killed else site.stop(old)
+    placed, shipped = site.publish("placed"), site.publish("shipped")
+    site.run_for(8)
+    site.start(AFTER_SPLIT)
+    site.run_for(90 if is_killed else 3)
+    assert (site.tasks_of(placed), site.tasks_of(shipped)) == (["audit", "send"], ["audit", "ship"])
+    assert {row["state"] for row in site.simulation.rows()} == {"done"}
+    assert site.outbox.audit("acme").proven
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_renamed_task_gets_the_waiting_events_but_a_later_subscriber_does_not(site, caplog, is_drained):
+    if is_drained:
+        site.start({"invoice": {"paid"}}, "billing", "billing")
+    site.stop(site.start({"send": {"placed"}}))
+    event_id = site.publish("placed")
+    site.run_for(8)
+    site.start({"mail": {"placed"}})
+    site.run_for(12)
+    assert "`outbox subscriptions remove send`" in caplog.text
+    site.start({"mail": {"placed"}, "index": {"placed"}})
+    site.run_for(3)
+    assert site.tasks_of(event_id) == ["mail"]
+
+
+def test_a_new_subscriber_gets_the_undrained_events_that_no_older_one_matches(site):
+    first = site.publish("placed")
+    site.stop(site.start({"send": {"placed"}}))
+    placed, paid = site.publish("placed"), site.publish("paid")
+    site.start({"send": {"placed"}, "index": {"placed", "paid"}})
+    site.run_for(3)
+    assert list(map(site.tasks_of, (first, placed, paid))) == [["send"], ["send"], ["index"]]
+    verdicts = {one.sub_id: one.verdict.name for one in site.outbox.explain("acme", event=placed).rules}
+    assert (verdicts["send"], verdicts["index"]) == ("MATCHED", "HORIZON")
+    assert site.outbox.audit("acme").proven
+
+
+def test_another_service_claims_neither_a_match_nor_its_call(site):
+    site.start({"shop_ordered": {"placed"}})
+    site.start({"billing_plain": {"placed"}}, "billing", "billing")
+    published = publish_spaced(site, ["placed"] * 10)
+    site.run_for(2)
+    assert len(site.runs) == 2 * len(published)
+    claimed = [row for row in site.simulation.server.versions if row["state"] == "claimed"]
+    assert {(row["bot_id"], row["claimed_by"]) for row in claimed} == {
+        ("shop_ordered", "shop-0"),
+        ("billing_plain", "billing-1"),
+    }
+
+
+def test_a_service_with_the_same_queue_does_not_delay_events_after_a_restart(site):
+    site.start({"invoice": {"placed"}}, "billing")
+    site.stop(site.start({"send": {"placed"}}))
+    published = publish_spaced(site, ["placed"] * 5)
+    site.run_for(70)
+    site.start({"send": {"placed"}})
+    published |= publish_spaced(site, ["placed"] * 5)
+    site.run_for(3)
+    assert list(map(site.tasks_of, published)) == [["invoice", "send"]] * 10
+
+
+def test_ordered_matches_wait_only_once_in_a_busy_queue(site):
+    worker = site.start({"crawl": set(), "sync_ordered": {"placed"}})
+    for number in range(20):
+        worker.release.app.tasks["crawl"].apply_async([{"event_id": number, "data": {"seconds": 1}}], tenant="acme")
+    published = [site.publish("placed", subject=number) for number in range(60)]
+    site.run_for(7)
+    calls = [row for row in site.simulation.rows() if (row["kind"], row["bot_id"]) == ("task", "sync_ordered")]
+    assert len(calls) == len(published)
+    assert {run.task for run in site.runs} == {"crawl"}

@@ -1,0 +1,118 @@
+"""Services whose simulated workers run different releases of their subscribers."""
+
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import NamedTuple
+
+from celery import Celery
+
+from outbox_core import DurableTask, Match, install
+from outbox_core.settings import Settings
+from outbox_core.worker.pool import Duties
+from tests.simulation.workers.simulation import simulated
+from tests.simulation.workers.worker import SimulatedOutbox, Worker
+
+OPTIONS = {
+    "plain": {},
+    "ordered": {"ordering_key": lambda event: event["subject"]},
+    "limited": {"concurrency": 2},
+    "pickled": {"serializer": "pickle"},
+}
+"""A subscriber has the options that its name ends with."""
+
+
+class Run(NamedTuple):
+    event_id: str
+    task: str
+    worker: "ServiceWorker"
+    at: float
+
+
+class Release:
+    """One worker's code. It stands in for the simulation, whose application it replaces."""
+
+    def __init__(self, site, service, queue, subscribers):
+        self._site = site
+        self.service = service
+        self.queue = queue
+        self.subscribers = subscribers
+        """The types in each task's `on`. A task without any has no `on`."""
+        self.app = Celery(service, broker="memory://", task_cls=DurableTask, set_as_current=False)
+        self.app.conf.update(task_default_queue=queue, accept_content=["json", "pickle"])
+        install(self.app, Settings.model_construct())
+        for name, types in subscribers.items():
+            self._define(name, types)
+        self.outbox = SimulatedOutbox(self, "pool")
+
+    def __getattr__(self, name):
+        return getattr(self._site.simulation, name)
+
+    def _define(self, name, types):
+        on = Match(types=sorted(types)) if types else None
+
+        @self.app.task(name=name, shared=False, on=on, **OPTIONS.get(name.rpartition("_")[2], {}))
+        def subscriber(event):
+            self._site.runs.append(Run(event["event_id"], name, self.worker, self._site.now))
+            self.scheduler.sleep(event["data"].get("seconds", 0.02))
+
+
+class ServiceWorker(Worker):
+    def __init__(self, release, name):
+        self.release = release
+        release.worker = self
+        super().__init__(release, name)
+
+    def duties(self):
+        return Duties(["", self.release.queue], drains=True)
+
+    def describe(self, worker_id):
+        release = self.release
+        queues = () if self.stopping else (release.queue,)
+        return replace(super().describe(worker_id), app=release.service, default_queue=release.queue, queues=queues)
+
+
+class Site:
+    """The workers of all services, and what they have run."""
+
+    def __init__(self, simulation, cleanup):
+        self.simulation = simulation
+        self.outbox = simulation.outbox
+        self.run_for = simulation.scheduler.run_for
+        self.runs = []
+        self._cleanup = cleanup
+
+    @property
+    def now(self):
+        return self.simulation.scheduler.monotonic()
+
+    def start(self, subscribers, service="shop", queue="celery"):
+        """Start a worker. Like a real one, it declares its subscriptions before its threads start."""
+        release = Release(self, service, queue, subscribers)
+        self._cleanup.enter_context(release.app.outbox.redirected(release.outbox))
+        self.run_for(0.01)
+        release.outbox.declare_subscriptions()
+        worker = ServiceWorker(release, f"{service}-{len(self.simulation.workers)}")
+        self.simulation.workers.append(worker)
+        self.run_for(1)
+        return worker
+
+    def stop(self, worker):
+        worker.shut_down()
+        while not worker.process.is_dead:
+            self.run_for(0.2)
+
+    def publish(self, event_type, tenant="acme", subject="order", **data):
+        return self.outbox.publish(event_type, data, tenant=tenant, subject=subject)
+
+    def runs_of(self, event_id):
+        return [run for run in self.runs if run.event_id == event_id]
+
+    def tasks_of(self, event_id):
+        return sorted(run.task for run in self.runs_of(event_id))
+
+
+@contextmanager
+def simulated_site(seed=0):
+    with simulated(seed) as simulation, ExitStack() as cleanup:
+        yield Site(simulation, cleanup)
+        assert simulation.errors.lines == []
