@@ -25,7 +25,7 @@ def seen(app, kit):
     kit.drain_and_run_all()
     kit.advance(1)
     app.task(name="mail", bind=True, on=PLACED)(lambda self, _event: tenants.append(self.tenant))
-    kit.outbox.declare_subscriptions()
+    kit.advance(1)
     return tenants
 
 
