@@ -101,6 +101,8 @@ class Event:
     recorded_at: datetime
     erased: bool = False
     """Whether an operator has removed its subject and data."""
+    backfilled: tuple[str, ...] = ()
+    """The subscriptions that were given it by a backfill instead of its drain."""
 
     def copy(self) -> Event:
         """Return a copy that user code may modify without affecting other runs. Faster than `replace`."""
@@ -114,6 +116,7 @@ class Event:
             occurred_at=self.occurred_at,
             recorded_at=self.recorded_at,
             erased=self.erased,
+            backfilled=self.backfilled,
         )
 
 

@@ -42,6 +42,16 @@ class Head:
     now: datetime
 
 
+class EventRange(NamedTuple):
+    """Selects events by their `recorded_at` and type."""
+
+    since: datetime
+    until: datetime
+    """The end, which is not included."""
+    types: tuple[str, ...] = ()
+    """The accepted types. Empty accepts all."""
+
+
 class StagedEvent(NamedTuple):
     """The effect that holds a published event until that is in the log."""
 
@@ -136,6 +146,12 @@ class EventLog(Protocol):
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
         """Like `read_after`, but below `seq` and descending."""
+
+    def read_range(self, wanted: EventRange, after: int, upto: int, limit: int) -> Sequence[LogEntry]:
+        """Return the first `limit` wanted events with sequence numbers in (after, upto], without their `data`."""
+
+    def mark_backfilled(self, sub_id: str, seqs: Sequence[int]) -> None:
+        """Add a subscription to `Event.backfilled` of these events. Safe to repeat."""
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
         """Return up to `limit` board events of a card below sequence number `before`, newest first."""

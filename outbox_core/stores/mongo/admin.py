@@ -53,6 +53,7 @@ _APPLICATION = {
 _WORKER = {
     "changeStream": "trigger_effects board_events",
     "remove": "board_events lifecycle_outbox run_audit chunks",
+    "update": "board_events",
     "insert remove": "drain_journal",
     "insert update": "trigger_cursors tenant_slots runs ticks limiters lifecycle_consumer_cursors "
     "counters activity alarms workers",

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.events.model import Mark, Poison
+    from outbox_core.events.store import EventRange
 
 _BY_SEQ = ("tenant_id", "seq")
 _MAX_UNHINTED_IDS = 100
@@ -134,6 +135,21 @@ class MongoEventLog:
         query = {"tenant_id": self._tenant, "seq": {"$lt": seq}}
         return self._read(query, "by_seq", pymongo.DESCENDING, limit, bare=bare)
 
+    def read_range(self, wanted: EventRange, after: int, upto: int, limit: int) -> Sequence[LogEntry]:
+        query: dict[str, Any] = {
+            "tenant_id": self._tenant,
+            "seq": {"$gt": after, "$lte": upto},
+            "recorded_at": {"$gte": wanted.since, "$lt": wanted.until},
+        }
+        if wanted.types:
+            query["type"] = {"$in": list(wanted.types)}
+        return self._read_fields(query, "by_seq", pymongo.ASCENDING, limit, {"data": 0})
+
+    def mark_backfilled(self, sub_id: str, seqs: Sequence[int]) -> None:
+        query = {"tenant_id": self._tenant, "seq": {"$in": list(seqs)}, "backfilled": {"$ne": sub_id}}
+        with translated():
+            self._events.update_many(query, {"$push": {"backfilled": sub_id}}, hint="by_seq")
+
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
         query: dict[str, Any] = {"tenant_id": self._tenant, "source": BOARD, "subject": card_id}
         if before is not None:
@@ -142,6 +158,11 @@ class MongoEventLog:
 
     def _read(self, query: Mapping[str, Any], index: str, order: int, limit: int, *, bare: bool) -> list[LogEntry]:
         fields = {"data": 0, "trace": 0} if bare else None
+        return self._read_fields(query, index, order, limit, fields)
+
+    def _read_fields(
+        self, query: Mapping[str, Any], index: str, order: int, limit: int, fields: Mapping[str, int] | None
+    ) -> list[LogEntry]:
         with translated():
             found = raw(self._events).find(query, fields).sort("seq", order).hint(index)
             documents = list(found.limit(limit).batch_size(limit))
