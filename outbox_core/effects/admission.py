@@ -9,7 +9,7 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS, MAX_SHARED_TENANTS
-from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.flow import BACKFILL_RANK, limited_bot
 from outbox_core.effects.limits import (
     NOT_WAITING,
     TENANT_LIMIT,
@@ -198,7 +198,10 @@ class Admission:
     def _of_next_tenants(
         self, survey: Survey, count: int, paused: Collection[str] | None, known: set[str] | None
     ) -> Waiting:
-        """Return the effects of the first tenants, after the one that was served last, that can start any."""
+        """Return the effects of the first tenants, after the one that was served last, that can start any.
+
+        Tenants with live work precede those that have only a backfill.
+        """
         limiter = self.limits[0].limiter
         if known is None:
             known = set(() if survey.is_complete else self.store.limiters.due_tenants(self._queue, limiter.now))
@@ -209,6 +212,15 @@ class Admission:
             paused = self.read_paused_tenants()
         candidates = known.difference(paused, self._runtime.controls.filling_tenants(self._queue))
         remaining = sorted(candidates, key=lambda one: (one <= limiter.last_tenant, one))
+        chosen = self._of_first_tenants(survey, count, remaining, known)
+        has_backfill = any(rows[0].get("rank") == BACKFILL_RANK for rows in chosen.values())
+        if not has_backfill or len(remaining) == 1:
+            return chosen
+        live = self.store.limiters.with_live_work(self._queue, remaining)
+        return self._of_first_tenants(survey, count, [one for one in remaining if one in live], known) or chosen
+
+    def _of_first_tenants(self, survey: Survey, count: int, tenant_ids: Sequence[str], known: set[str]) -> Waiting:
+        remaining = list(tenant_ids)
         size = min(count + 1, self.group_size)
         while group := remaining[:size]:
             waiting = self._waiting(survey, group, count)

@@ -32,6 +32,12 @@ LAUNCH_KEYS = "#launch|"
 """Begins the ordering keys of the launches of tasks."""
 
 MAX_PRIORITY = 255
+BACKFILL_RANK = 1_000
+"""The rank of a backfill's launches and their calls, which follows that of every priority."""
+
+BACKFILL_POSITIONS = 2**62
+"""Added to their positions, so that live effects get an ordering key before them."""
+
 _MAX_ATTEMPTS = 1_000
 _MAX_DOUBLINGS = 64
 _MAX_KEY_CHARS = 200
@@ -119,8 +125,10 @@ class OrderingKey:
     name: str
     blocks: bool = True
 
-    def fields(self, position: int) -> dict[str, Any]:
+    def fields(self, position: int, rank: int = 0) -> dict[str, Any]:
         """Return the stored fields of an effect that starts to wait for the key."""
+        if rank == BACKFILL_RANK:
+            position += BACKFILL_POSITIONS
         return {"ordering_key": self.name, "position": position, "dead_blocks": self.blocks, "key_changed": True}
 
 
@@ -140,7 +148,8 @@ class Placement:
 
     def fields(self) -> dict[str, Any]:
         """Return the stored fields."""
-        return {"queue": self.queue or None, "rank": self.rank, **(self.key.fields(self.position) if self.key else {})}
+        key_fields = self.key.fields(self.position, self.rank) if self.key else {}
+        return {"queue": self.queue or None, "rank": self.rank, **key_fields}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -258,6 +258,9 @@ class LimiterStore(Protocol):
     def due_tenants(self, queue: str, now: datetime) -> Sequence[str]:
         """Return the tenants that have due pending effects in a stored queue."""
 
+    def with_live_work(self, queue: str, tenant_ids: Collection[str]) -> frozenset[str]:
+        """Return those of the tenants that have a due effect in a stored queue that is not part of a backfill."""
+
     def waiting(
         self, limiters: Sequence[Limiter], queue: str, limit: int, tenant_ids: Sequence[str]
     ) -> Sequence[Mapping[str, Any]]:

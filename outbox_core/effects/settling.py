@@ -200,6 +200,8 @@ class OutcomeWriter:
             elif settled.edge in (RETRY, RETRY_LATER, RETRY_TASK, SUSPEND):
                 queue = settled.retry.queue if settled.retry else effect.queue
                 hint_queue(runtime.hints, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
+            if settled.placement and one.committed:  # A backfill's launch has passed its former key to the next one.
+                hint_queue(runtime.hints, effect.tenant_id)
             if settled.edge is SUSPEND:  # A signal may have arrived during the run.
                 hint_queue(runtime.hints, effect.tenant_id, effect.queue)
             if one.follow_ons:

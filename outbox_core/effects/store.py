@@ -281,15 +281,28 @@ class EffectStore(EffectWriter, Protocol):
         """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""
 
     def ordered_launches(
-        self, transaction: Transaction, sub_ids: Collection[str], keys: Collection[str], limit: int
+        self,
+        transaction: Transaction,
+        sub_ids: Collection[str],
+        keys: Collection[str],
+        limit: int,
+        *,
+        backfill: bool = False,
     ) -> Sequence[Effect]:
         """Return these subscriptions' first ordered launches whose delay has passed, as a claim would read them.
 
-        Blocked ones are found if their key is held by one of those, or is in `keys`.
+        Blocked ones are found if their key is held by one of those, or is in `keys`. `backfill` selects the launches of
+        backfills instead of the live ones.
         """
 
     def join_claim(self, transaction: Transaction, claim: Claim, effect_ids: Sequence[str]) -> None:
         """Add unfinished launches to a claim, which fences out any other. The transaction must also settle them."""
+
+    def leave_key(self, transaction: Transaction, claim: Claim, effect_id: str, key: str) -> None:
+        """Take a claimed effect out of its ordering key, and give that to the next one. Raises ClaimLostError.
+
+        The effect must belong to a backfill, and the transaction must also settle it.
+        """
 
     def key_holder(self, key: str) -> StoredEffect | None:
         """Return the id and state of the effect that holds an ordering key."""

@@ -196,7 +196,7 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         **call_fields(task),
     }
     if task.key:
-        document |= task.key.fields(position)
+        document |= task.key.fields(position, task.rank)
     if task.unique:
         document |= key_fields(task, now)
     if task.place:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.effects.chunks import chunk_ids, is_large
-from outbox_core.effects.flow import large_queue
+from outbox_core.effects.flow import BACKFILL_POSITIONS, BACKFILL_RANK, large_queue
 from outbox_core.effects.staged import unmerged
 from outbox_core.effects.states import State
 from outbox_core.effects.unique import expiry, unique_fields, unique_of
@@ -54,6 +54,8 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     origin = waiting.get("origin") or {}
     if origin.get("shared") or origin.get("sub_id") != (call.origin and call.origin.sub_id):
         fields |= _shared(waiting, call)
+    if waiting.get("rank") == BACKFILL_RANK and call.rank != BACKFILL_RANK:
+        fields |= _as_live_work(waiting, call)
     if unique.debounce is not None:
         if call.origin:
             if call.origin.seq < origin.get("seq", 0):  # The newest event wins.
@@ -71,6 +73,14 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     if requested < waiting["not_before"]:
         fields["not_before"] = requested
     return fields
+
+
+def _as_live_work(waiting: Mapping[str, Any], call: NewTask) -> dict[str, Any]:
+    """Move a backfill's task ahead of the rest of the backfill, because it now runs for a live call too."""
+    position = waiting.get("position", 0)
+    if position < BACKFILL_POSITIONS:
+        return {"rank": call.rank}
+    return {"rank": call.rank, "position": position - BACKFILL_POSITIONS, "key_changed": True}
 
 
 def _shared(waiting: Mapping[str, Any], call: NewTask) -> dict[str, Any]:

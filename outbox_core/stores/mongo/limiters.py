@@ -8,7 +8,7 @@ from pymongo import UpdateOne
 
 from outbox_core.common.ids import is_id, split_key
 from outbox_core.effects.chunks import CHUNK_CHARS
-from outbox_core.effects.flow import limited_bot, unlimited_queue
+from outbox_core.effects.flow import BACKFILL_RANK, limited_bot, unlimited_queue
 from outbox_core.effects.limits import MAX_COUNTED, ROW_FIELDS, Limiter, QueueUse, Survey
 from outbox_core.effects.states import State
 from outbox_core.stores.codec import limiters as codec
@@ -36,10 +36,13 @@ _SECONDS_PER_MS = 0.001
 _FEW_DUE = 16
 """The most due effects in a complete survey. It reads one more, to detect a longer backlog."""
 
+_LIVE_SAMPLE = 500
+"""The most effects that a search for live work reads. The tenants that it misses still get their usual turns."""
+
 _MESSAGE = {"$cond": [{"$eq": [{"$type": "$message"}, "string"]}, "$message", ""]}
 _CHUNKS = {"$cond": [{"$isArray": "$chunks"}, {"$size": "$chunks"}, 0]}
 _WAITING_FIELDS = {
-    **dict.fromkeys((*ROW_FIELDS, "batch_limit", "error_class"), 1),
+    **dict.fromkeys((*ROW_FIELDS, "batch_limit", "error_class", "rank"), 1),
     "bytes": {"$add": [{"$strLenBytes": _MESSAGE}, {"$multiply": [_CHUNKS, CHUNK_CHARS]}]},
 }
 
@@ -98,6 +101,18 @@ class MongoLimiters:
 
     def due_tenants(self, queue: str, now: datetime) -> Sequence[str]:
         return [one.tenant_id for one in Polling(self._effects.database).due_tenants(queue, now)]
+
+    def with_live_work(self, queue: str, tenant_ids: Collection[str]) -> frozenset[str]:
+        query = {
+            "queue": queue or None,
+            "tenant_id": {"$in": list(tenant_ids)},
+            "state": State.PENDING.value,
+            "rank": {"$lt": BACKFILL_RANK},
+            "not_before": {"$lte": estimated_now(self._database)},
+        }
+        with translated():
+            found = self._effects.find(query, {"_id": 0, "tenant_id": 1}).hint("queued").limit(_LIVE_SAMPLE)
+            return frozenset(effect["tenant_id"] for effect in found.batch_size(_LIVE_SAMPLE))
 
     def waiting(
         self, limiters: Sequence[Limiter], queue: str, limit: int, tenant_ids: Sequence[str]

@@ -38,7 +38,7 @@ from outbox_core.effects.chords import ChordKept, check_call
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.coroutines import current_body
 from outbox_core.effects.ending import continuing, replacing_ids
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import BACKFILL_RANK, broker_queue
 from outbox_core.effects.outcomes import (
     Delivered,
     Dropped,
@@ -72,7 +72,7 @@ from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.internals import TIME_LIMITS
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.logs import RunLog
-from outbox_core.tasks.sending.calls import ChordResults
+from outbox_core.tasks.sending.calls import RANK, ChordResults
 from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.steps.numbers import OverlapError
 from outbox_core.tasks.steps.stored import StoredStepLog
@@ -185,6 +185,8 @@ class Attempt:
             return args
         options["tenant"] = effect.tenant_id
         options["retries"] = (options.get("retries") or 0) + self._earlier_retries
+        if effect.rank == BACKFILL_RANK:
+            options[RANK] = BACKFILL_RANK
         if self.run.call.debounce_key:
             self._new_arguments = repr((list(args or ()), kwargs or {})) != self._arguments
         stored = read_message(self.run.call.message)

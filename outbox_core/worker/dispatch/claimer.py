@@ -11,6 +11,7 @@ from collections import deque
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.model import Claim, DueEffect, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
 from outbox_core.errors import OutboxError
@@ -169,6 +170,17 @@ class Claimer:
             self.planner.note_started_first(len(claim.effects) if claim else 0)
         if claim is not None:
             self._accept(claim, pauses, starts_first=starts_first)
+            self._put_live_work_first(turn.queue, claim)
+
+    def _put_live_work_first(self, queue: str, claim: Claim) -> None:
+        """During a backfill of many tenants, a live effect would otherwise wait for a turn of each."""
+        if not any(effect.rank == BACKFILL_RANK for effect in claim.effects):
+            return
+        due = self.planner.due
+        tenant_ids = due.tenants(queue)
+        if len(tenant_ids) > 1:
+            live = self._store.limiters.with_live_work(queue, tenant_ids)
+            due.put_first(queue, [tenant_id for tenant_id in tenant_ids if tenant_id in live])
 
     def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], announced: Sequence[DueEffect]) -> Claim:
         runtime = self._runtime

@@ -90,6 +90,17 @@ class DueWork:
         self.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id not in served], this_round=True)
         self.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id in served])
 
+    def tenants(self, queue: str) -> list[str]:
+        """Return the tenants that wait for a turn in a stored queue, in order."""
+        rounds = self._queues.get(queue) or _Rounds()
+        return [*rounds.this_round, *rounds.next_round]
+
+    def put_first(self, queue: str, tenant_ids: Sequence[str]) -> None:
+        """Give the next turn of a stored queue to tenants that wait for one."""
+        rounds = self._queues[queue]
+        first = {tenant_id: rounds.round_of(tenant_id).pop(tenant_id) for tenant_id in tenant_ids}
+        rounds.this_round = first | rounds.this_round
+
     def add_effect(self, effect: DueEffect) -> None:
         """Add a new effect. Its id is of no use if the tenant has a backlog, which it must not overtake."""
         work = self._add_tenant(effect.queue, effect.tenant_id)
@@ -118,8 +129,7 @@ class DueWork:
 
     def newest(self, queue: str) -> list[str]:
         """Return the tenants that were last added to a stored queue."""
-        rounds = self._queues.get(queue) or _Rounds()
-        return [*rounds.this_round, *rounds.next_round][-MAX_SHARED_TENANTS:]
+        return self.tenants(queue)[-MAX_SHARED_TENANTS:]
 
     def first_queue(self, duties: Duties) -> str | None:
         """Return the stored queue whose turn is next. Queues that are not consumed are forgotten."""

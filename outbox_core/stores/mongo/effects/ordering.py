@@ -2,6 +2,9 @@
 
 Every write that adds an effect to a key or frees it also sets `key_changed`, which is cleared only after the key's
 first blocked effect has tried to take it. The sweep finds the flags that a crash leaves.
+
+A backfill's effect that holds a key takes the rank of a live effect that waits for the key. Otherwise that one would
+wait for most of the backfill.
 """
 
 from __future__ import annotations
@@ -15,13 +18,13 @@ from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.flow import LAUNCH_KEYS
+from outbox_core.effects.flow import BACKFILL_RANK, LAUNCH_KEYS
 from outbox_core.effects.model import DueEffect, Unblocked
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.staged import StagedKey, is_staging_key
 from outbox_core.effects.states import JOIN_CLAIM, UNBLOCK, State
 from outbox_core.effects.stored import StoredEffect
-from outbox_core.errors import TransientError
+from outbox_core.errors import ClaimLostError, TransientError
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.effects import EFFECTS, decode_effect
 from outbox_core.stores.codec.staged import next_positions, staged_filter
@@ -76,6 +79,8 @@ class Ordering(EffectCollections):
         with translated(), self._database.client.start_session(causal_consistency=True) as session:
             changed, staged = self._changed(named, session)
             heads = self._next_of_free_keys(changed, session)
+        behind_backfill = [one for one in heads if _must_watch_holder(one)]
+        heads = [one for one in heads if not one.get("holder")]
         behind_staged = {_key_of(one) for one in heads if StoredEffect(one).staged_key}
         staged.update(filter(None, (StoredEffect(one).staged_key for one in heads)))
         heads = [one for one in heads if _key_of(one) not in behind_staged]
@@ -85,9 +90,11 @@ class Ordering(EffectCollections):
         postponed = behind_staged | {_key_of(one) for one in heads if one["_id"] in locked}
         heads = [one for one in heads if _key_of(one) not in postponed]
         flagged = [one for one in changed if _key_of(one) not in postponed and one["_id"] not in locked]
+        watched = {one["_id"] for one in behind_backfill}
+        flagged = [one for one in flagged if one["_id"] not in watched]
         with nullcontext() if check_all else time_limit(LOCK_WAIT_S):
-            pending = self._pass_keys(heads, flagged, announce)
-        has_more = len(changed) == self._limits.command_rows and not postponed
+            pending = self._pass_keys(heads, flagged, behind_backfill, announce)
+        has_more = len(changed) == self._limits.command_rows and bool(flagged) and not postponed
         more = [self._tenant, *self._others] if has_more else []
         return Unblocked(frozenset(one.queue for one in pending), more, sorted(staged))
 
@@ -95,17 +102,19 @@ class Ordering(EffectCollections):
         self,
         heads: Sequence[Mapping[str, Any]],
         flagged: Sequence[Mapping[str, Any]],
+        behind_backfill: Sequence[Mapping[str, Any]],
         announce: Callable[[DueEffect], object],
     ) -> list[DueEffect]:
         """Give each head its key, and then clear the flags. Returns the heads that have become pending."""
         update = edge_update(UNBLOCK, TransitionValues())
-        writes = [UpdateOne(edge_filter(UNBLOCK, one["tenant_id"], [one["_id"]]), update, hint=_BY_ID) for one in heads]
+        writes = [UpdateOne(_still_waiting(one), update, hint=_BY_ID) for one in heads]
         held = write_unless_duplicate(self._effects, writes)
         pending = [_due_effect(one) for index, one in enumerate(heads) if index not in held]
         for one in pending:
             announce(one)
         cleared = {one.effect_id for one in pending}
-        self._clear_flags([one for one in flagged if str(one["_id"]) not in cleared])
+        still_blocked = [*behind_backfill, *(heads[index] for index in held)]
+        self._clear_flags([one for one in flagged if str(one["_id"]) not in cleared], still_blocked)
         return pending
 
     def _changed(self, named: Mapping[str, Any], session: ClientSession) -> tuple[list[Any], set[StagedKey]]:
@@ -128,6 +137,7 @@ class Ordering(EffectCollections):
             query["$nor"] = list(map(staged_filter, sorted(staged)))
 
     def _next_of_free_keys(self, changed: Sequence[Mapping[str, Any]], session: ClientSession) -> list[dict[str, Any]]:
+        """Return the first blocked effect of each key that is free, or whose `holder` belongs to a backfill."""
         keys = sorted({key for key in map(_key_of, changed) if all(key)})
         if not keys:
             return []
@@ -136,21 +146,26 @@ class Ordering(EffectCollections):
             {"$documents": {"$literal": [{"tenant_id": one, "ordering_key": key} for one, key in keys]}}
         ]
         if any(one.get("state") != State.DONE for one in changed):  # Far cheaper than the duplicate key errors.
-            stages.append(first_of_tenant(EFFECTS, "holder", joined, [{"$match": {"key_held": True}}], ["_id"]))
-            stages.append({"$match": {"holder": []}})
+            stages.append(
+                first_of_tenant(EFFECTS, "holder", joined, [{"$match": {"key_held": True}}], ["rank", "state"])
+            )
+            stages.append({"$match": {"$or": [{"holder": []}, {"holder.rank": BACKFILL_RANK}]}})
         in_order: list[dict[str, Any]] = [{"$match": {"state": State.BLOCKED.value}}, {"$sort": dict(_IN_ORDER)}]
-        stages.append(first_of_tenant(EFFECTS, "next", joined, in_order, ["queue", "unique_key", "state"]))
+        stages.append(first_of_tenant(EFFECTS, "next", joined, in_order, ["queue", "unique_key", "state", "rank"]))
         found = self._database.with_options(codec_options=TOLERANT).aggregate(
             stages, session=session, batchSize=len(keys) + 1
         )
         return [{**one, **head} for one in found for head in one["next"]]
 
-    def _clear_flags(self, changed: Sequence[Mapping[str, Any]]) -> None:
-        """Clear the flags that were read. An effect that has moved on since then has set its flag again."""
+    def _clear_flags(self, changed: Sequence[Mapping[str, Any]], still_blocked: Sequence[Mapping[str, Any]]) -> None:
+        """Clear the flags that were read. An effect that has moved on since then has set its flag again.
+
+        The same command raises the ranks of the holders for which effects are `still_blocked`.
+        """
         groups: dict[str, list[Mapping[str, Any]]] = defaultdict(list)
         for effect in changed:
             groups[repr((effect.get("state"), effect.get("claims"), effect.get("erased")))].append(effect)
-        writes = []
+        writes = list(map(_raise_holders_rank, still_blocked))
         for group in groups.values():
             unchanged = {name: {"$eq": group[0].get(name)} for name in ("state", "claims")}
             query = {"_id": {"$in": ids_of(group)}, "tenant_id": self._tenants, **unchanged}
@@ -161,10 +176,18 @@ class Ordering(EffectCollections):
                 self._effects.bulk_write(writes, ordered=False)
 
     def ordered_launches(
-        self, transaction: Transaction, sub_ids: Collection[str], keys: Collection[str], limit: int
+        self,
+        transaction: Transaction,
+        sub_ids: Collection[str],
+        keys: Collection[str],
+        limit: int,
+        *,
+        backfill: bool = False,
     ) -> Sequence[Effect]:
+        rank = BACKFILL_RANK if backfill else {"$ne": BACKFILL_RANK}
+
         def read(query: Mapping[str, Any], index: str) -> list[dict[str, Any]]:
-            own = {"tenant_id": self._tenant, "sub_id": {"$in": list(sub_ids)}, **query}
+            own = {"tenant_id": self._tenant, "sub_id": {"$in": list(sub_ids)}, "rank": rank, **query}
             effects = self._effects.with_options(codec_options=TOLERANT)
             with translated():
                 return list(effects.find(own, sort=_IN_ORDER, limit=limit, hint=index, session=session_of(transaction)))
@@ -187,6 +210,18 @@ class Ordering(EffectCollections):
         if effect_ids:
             update = edge_update(JOIN_CLAIM, TransitionValues(claim_id=claim.claim_id, worker=claim.worker))
             self._update_all(edge_filter(JOIN_CLAIM, self._tenant, effect_ids), update, transaction)
+
+    def leave_key(self, transaction: Transaction, claim: Claim, effect_id: str, key: str) -> None:
+        fields = ("ordering_key", "position", "dead_blocks", "key_held", "key_changed")
+        query = {"_id": effect_id, "tenant_id": self._tenant, "claim_id": claim.claim_id}
+        if not self._update(query, {"$unset": dict.fromkeys(fields, "")}, transaction):
+            raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
+        blocked = {"tenant_id": self._tenant, "ordering_key": key, "state": State.BLOCKED.value}
+        session = session_of(transaction)
+        with translated():
+            first = self._effects.find_one(blocked, ["_id"], sort=_IN_ORDER, hint="ordered", session=session)
+        if first is not None:
+            self._update(_still_waiting(blocked | first), edge_update(UNBLOCK, TransitionValues()), transaction)
 
     def _positions(
         self, tasks: Sequence[NewTask], transaction: Transaction | None, *, in_application: bool
@@ -224,6 +259,31 @@ class Ordering(EffectCollections):
 
 def _key_of(effect: Mapping[str, Any]) -> tuple[str, str]:
     return stored_text(effect, "tenant_id"), stored_text(effect, "ordering_key")
+
+
+def _must_watch_holder(head: Mapping[str, Any]) -> bool:
+    """Return whether a key's first blocked effect keeps its flag, because a backfill's effect holds the key.
+
+    A live one keeps it until the holder has its rank. Any keeps it while the holder is claimed, because `leave_key`
+    sets no flag, and its transaction may have begun before this effect was stored.
+    """
+    if not head.get("holder"):
+        return False
+    return StoredEffect(head).rank != BACKFILL_RANK or StoredEffect(head["holder"][0]).state == State.CLAIMED
+
+
+def _still_waiting(blocked: Mapping[str, Any]) -> dict[str, Any]:
+    """Match a blocked effect, unless it has moved to another key since it was read."""
+    tenant_id, key = _key_of(blocked)
+    return {**edge_filter(UNBLOCK, tenant_id, [blocked["_id"]]), "ordering_key": key}
+
+
+def _raise_holders_rank(blocked: Mapping[str, Any]) -> UpdateMany:
+    """A claimed holder is left alone, because a write would abort the transaction of its run."""
+    tenant_id, key = _key_of(blocked)
+    holder = {"tenant_id": tenant_id, "ordering_key": key, "key_held": True}
+    query = {**holder, "rank": BACKFILL_RANK, "state": {"$ne": State.CLAIMED.value}}
+    return UpdateMany(query, {"$set": {"rank": StoredEffect(blocked).rank}}, hint="key_held")
 
 
 def _due_effect(effect: Mapping[str, Any]) -> DueEffect:

@@ -36,6 +36,7 @@ RECEIPTS = 100
 
 TASK_FIELDS = [
     "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
+    "rank", "position",
     "revoked", "claims", "outcome", "done_at", "replaced_by", "origin", "ordering_key", "updated_at", "last_staged",
     *STARTED,
 ]  # fmt: skip
