@@ -14,6 +14,7 @@ from weakref import WeakSet
 
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.effects.admission import Admission
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import ConfigurationError
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscribing import NamedTask
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.local import BotsGiven, ProjectorsGiven
+    from outbox_core.operations.backfill.report import BackfillReport
 
 _START = datetime(2030, 1, 1, tzinfo=UTC)
 _PAGE = 1_000
@@ -176,6 +178,13 @@ class OutboxTest:
     def append(self, **event: Any) -> Appended:  # noqa: ANN401 - as Outbox.append
         """Append an event to the test's tenant; keywords as in `Outbox.append`."""
         return self.outbox.append(self.tenant, **event)
+
+    def backfill(self, sub_id: str, **options: Any) -> BackfillReport:  # noqa: ANN401 - as Outbox.backfill
+        """Give a subscription past events, by default all of every tenant; keywords as in `Outbox.backfill`."""
+        self._sql.collect()
+        self._declare()
+        defaults: dict[str, Any] = {"since": EPOCH, "by": "test", "why": "test"}
+        return self.outbox.backfill(sub_id, **(defaults | options))
 
     @property
     def now(self) -> datetime:

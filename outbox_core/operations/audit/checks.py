@@ -6,6 +6,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key, split_key
@@ -87,6 +88,7 @@ class LogAuditor:
         self._store = store
         self._first_seq = first_seq
         self._indexes: OrderedDict[str, SubscriptionIndex | None] = OrderedDict()
+        self._bot_of = lru_cache(maxsize=_CACHED_SUBSCRIPTIONS)(self._read_bot)
         self._reported_missing: set[str] = set()
         self._expected_counts: dict[str, int | None] = {}
 
@@ -186,9 +188,30 @@ class LogAuditor:
                 )
             if result.name and name in {"", UNPROVEN}:
                 name = result.name
+        if isinstance(entry, Event):
+            for launch in self._backfilled(entry):
+                expected.effects.setdefault(launch.effect_id, (launch, entry.recorded_at))
         if covering and not found.keys() - {Fault.RULES_MISSING}:
             self.numbers[name or UNPROVEN] += 1
         return expected, list(found.values())
+
+    def _backfilled(self, event: Event) -> Iterator[NewEffect]:
+        """Yield the launches that backfills have recorded in the event. No journal entry counts them."""
+        for sub_id in event.backfilled:
+            yield NewEffect(
+                tenant_id=event.tenant_id,
+                seq=event.seq,
+                event_id=event.event_id,
+                kind=LAUNCH,
+                attributes=event.attributes,
+                sub_id=sub_id,
+                bot_id=self._bot_of(sub_id),
+            )
+
+    def _read_bot(self, sub_id: str) -> str:
+        """A removed subscription has no bot, so its id stands in."""
+        subscription = self._store.subscriptions.get([sub_id]).get(sub_id)
+        return subscription.bot_id if isinstance(subscription, Subscription) else sub_id
 
     def _batch_result(self, entry: LogEntry, journaled: JournalEntry, reason: str) -> _BatchResult:  # noqa: PLR0911 - one return per case
         match entry:

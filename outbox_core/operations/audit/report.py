@@ -103,7 +103,7 @@ class AuditReport:
     - `ran`: removed, and its run record shows that the bot finished;
     - `left`: removed, and old enough to have expired;
     - `settled`: removed, and the audit log shows that an operator discarded it or rematched its event;
-    - `raced`: created from a stored subscription set by a batch that did not commit;
+    - `raced`: created from a stored subscription set by a batch that did not commit, or by a killed backfill;
     - `rematched`: created when an operator replayed a dead event.
 
     `found` counts findings by fault, `findings` lists the first ones and `more` counts the rest. After a repair,

@@ -335,7 +335,9 @@ def _explain_subscription(context: ExplainContext, sub_id: str, *, limit: int) -
 def _match_result(
     context: ExplainContext, sub_id: str, entry: LogEntry, journal: Sequence[JournalEntry]
 ) -> tuple[str, str]:
-    """Return a match if the entry matched in any batch, otherwise the result of its latest batch."""
+    """Return a match if the entry matched in a backfill or any batch, otherwise the result of its latest batch."""
+    if isinstance(entry, Event) and sub_id in entry.backfilled:
+        return "", ""
     batches: Sequence[JournalEntry | None] = context.covering(journal, entry.seq) or [None]
     results = [_batch_result(context, sub_id, entry, item) for item in batches]
     return next((item for item in results if not item[0]), results[-1])

@@ -136,7 +136,7 @@ class _EventExplainer:
     def _as_waiting(self, explanation: EventExplanation) -> EventExplanation:
         """Complete the explanation of an event that no drain has passed yet."""
         text = self._why_waiting()
-        matches = self._current_verdicts()
+        matches = self._with_backfills(self._current_verdicts())
         verdict = _waiting_summary(text, matches, explanation.rows, explanation.left)
         return replace(explanation, verdict=verdict, text=text, rules=matches)
 
@@ -156,7 +156,7 @@ class _EventExplainer:
         known_ids = {effect.effect_id for effect in effects} | {expired.effect_id for expired in explanation.left}
         entries = context.entries_of(self.seq)
         drained = self._drained(entries)
-        matches = self._drained_verdicts(entries, drained)
+        matches = self._with_backfills(self._drained_verdicts(entries, drained))
         absent = [*explanation.left, *self._absent(entries, matches, known_ids)]
         notes = {item.sub_id: item.text for item in absent if item.kind == LAUNCH}
         matches = tuple(replace(match, row=notes.get(match.sub_id, "")) for match in matches)
@@ -258,6 +258,21 @@ class _EventExplainer:
         return not self.context.card_exists(attributes.subject)
 
     # Subscriptions.
+
+    def _with_backfills(self, matches: Sequence[SubscriptionMatch]) -> tuple[SubscriptionMatch, ...]:
+        """Replace the drain's verdicts on the subscriptions that were given the event later."""
+        by_id = {match.sub_id: match for match in matches}
+        backfilled = self.entry.backfilled if isinstance(self.entry, Event) else ()
+        for sub_id in backfilled:
+            current = self.context.subscriptions.get(sub_id)
+            by_id[sub_id] = SubscriptionMatch(
+                sub_id=sub_id,
+                bot_id=current.bot_id if current else "",
+                verdict=MatchOutcome.MATCHED,
+                text="matched in a backfill",
+                since=() if current else ("removed since",),
+            )
+        return tuple(by_id.values())
 
     def _current_verdicts(self) -> tuple[SubscriptionMatch, ...]:
         """Match an undrained event against the current subscriptions."""

@@ -1,0 +1,95 @@
+"""Work out from the journal which events the drain has given to a subscription."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from enum import Enum
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from outbox_core.events.matching import POISON, UNDECODABLE, effects_for_event
+from outbox_core.events.subscriptions import name_of_set
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from outbox_core.events.model import Event
+    from outbox_core.events.store import JournalEntry
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.store import TenantStore
+
+_JOURNAL_PAGE = 1_000
+_CACHED_SETS = 8
+
+
+class PastMatch(Enum):
+    """What the drain has done with one event for one subscription, or will do if the event is undrained."""
+
+    MATCHED = "matched"
+    UNMATCHED = "unmatched"
+    UNKNOWN = "unknown"
+
+
+def drain_matches(event: Event, subscriptions: Sequence[Subscription], sub_id: str) -> bool:
+    """Return whether a drain with all these subscriptions launches one of them, which can depend on the others."""
+    effects, _skip = effects_for_event(event, subscriptions, frozenset(), {})
+    return any(effect.sub_id == sub_id for effect in effects)
+
+
+class PastMatches:
+    """Reads one tenant's journal for one subscription. The journal is kept as long as its events."""
+
+    def __init__(self, store: TenantStore, sub_id: str) -> None:
+        self._store = store
+        self._sub_id = sub_id
+        self._subscriptions = lru_cache(maxsize=_CACHED_SETS)(self._read_set)
+
+    def of(self, events: Sequence[Event]) -> dict[int, PastMatch]:
+        """Return the results by sequence number, for events in the order of the log. May raise TransientError."""
+        cursor = self._store.progress.look()
+        drained_seq = cursor.seq if cursor else 0
+        seqs = [event.seq for event in events]
+        results: dict[int, set[PastMatch]] = {seq: set() for seq in seqs}
+        for entry in self._entries(seqs):
+            skips = dict(entry.skips)
+            for event in events[bisect_left(seqs, entry.first_seq) : bisect_right(seqs, entry.last_seq)]:
+                results[event.seq].add(self._in_batch(event, entry, skips.get(event.seq, "")))
+        if undrained := [event for event in events if event.seq > drained_seq]:
+            enabled = self._store.subscriptions.enabled()
+            for event in undrained:
+                results[event.seq].add(self._among(event, enabled))
+        return {seq: _combined(found) for seq, found in results.items()}
+
+    def _entries(self, seqs: Sequence[int]) -> Iterator[JournalEntry]:
+        """Yield the entries that may cover these ascending numbers."""
+        while seqs:
+            entries = self._store.progress.journal(seqs[0] - 1, seqs[-1], _JOURNAL_PAGE)
+            yield from entries
+            if len(entries) < _JOURNAL_PAGE:
+                return
+            seqs = seqs[bisect_right(seqs, entries[-1].last_seq) :]
+
+    def _in_batch(self, event: Event, entry: JournalEntry, skip: str) -> PastMatch:
+        if skip in {POISON, UNDECODABLE}:  # The replay of a dead event leaves no journal entry.
+            return PastMatch.UNKNOWN
+        if skip:
+            return PastMatch.UNMATCHED
+        subscriptions = None if entry.rules is None else self._subscriptions(entry.rules)
+        return PastMatch.UNKNOWN if subscriptions is None else self._among(event, subscriptions)
+
+    def _among(self, event: Event, subscriptions: Sequence[Subscription]) -> PastMatch:
+        return PastMatch.MATCHED if drain_matches(event, subscriptions, self._sub_id) else PastMatch.UNMATCHED
+
+    def _read_set(self, name: str) -> Sequence[Subscription] | None:
+        """Return None for a missing or damaged set. One that lacks the subscription is not worth matching."""
+        subscriptions = self._store.subscriptions.remembered(name)
+        if subscriptions is None or name_of_set(subscriptions) != name:
+            return None
+        return subscriptions if any(one.sub_id == self._sub_id for one in subscriptions) else ()
+
+
+def _combined(results: set[PastMatch]) -> PastMatch:
+    """An event has several results if its cursor was rewound, and none if its journal entry is lost."""
+    if PastMatch.MATCHED in results:
+        return PastMatch.MATCHED
+    return PastMatch.UNMATCHED if results == {PastMatch.UNMATCHED} else PastMatch.UNKNOWN

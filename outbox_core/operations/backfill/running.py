@@ -1,0 +1,120 @@
+"""Run a backfill over tenants' logs, one page at a time, so that its memory does not depend on its size."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, TypeVar
+
+from outbox_core.effects.dead_letters import MAX_REPORTED_FAILURES
+from outbox_core.errors import AccessDeniedError, OutboxError, TransientError
+from outbox_core.events.backfill import EventGiver
+from outbox_core.events.model import Event, Undecodable
+from outbox_core.operations.backfill.report import BackfillReport
+from outbox_core.operations.backfill.selecting import subscription_in
+from outbox_core.operations.replay import with_retries
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.events.model import LogEntry
+    from outbox_core.events.store import EventRange
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+
+AUDIT_BACKFILLED = "subscription:backfilled"
+
+_T = TypeVar("_T")
+_PAGE = 200
+_SCANNED = 10_000
+"""The most log entries that one read examines, however few of them are in the range."""
+
+
+class Backfill:
+    """One run. Without a `request`, it is a dry run. `report` has the result so far."""
+
+    def __init__(
+        self, store: Store, runtime: Runtime, sub_id: str, wanted: EventRange, request: OperatorRequest | None
+    ) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._sub_id = sub_id
+        self._wanted = wanted
+        self._request = request
+        self._audited_tenant = ""
+        self.report = BackfillReport(since=wanted.since, until=wanted.until)
+
+    def run_tenant(self, tenant_id: str) -> Iterator[BackfillReport]:
+        """Backfill a tenant, and yield the report after each page. Damaged data ends only that tenant's part."""
+        try:
+            subscription = self._retried(subscription_in, self._store, tenant_id, self._sub_id)
+            if subscription is None or not subscription.enabled:
+                return
+            store = self._store.tenant(tenant_id)
+            giver = EventGiver(store, self._runtime, subscription)
+            for entries in self._pages(store):
+                self._give(store, giver, entries)
+                yield self.report
+            if self._retried(self._is_pruned, store):  # Checked last, because pruning may have overtaken the pages.
+                self.report = replace(self.report, pruned_tenants=self.report.pruned_tenants + 1)
+        except (TransientError, AccessDeniedError):
+            raise
+        except OutboxError as error:
+            self._add_failures({tenant_id: str(error)})
+
+    def _pages(self, store: TenantStore) -> Iterator[Sequence[LogEntry]]:
+        after = self._retried(_floor, store)
+        last_seq = self._retried(store.log.head).last_seq
+        while after < last_seq:
+            upto = min(after + _SCANNED, last_seq)
+            entries = self._retried(store.log.read_range, self._wanted, after, upto, _PAGE)
+            yield entries
+            after = entries[-1].seq if len(entries) == _PAGE else upto
+
+    def _give(self, store: TenantStore, giver: EventGiver, entries: Sequence[LogEntry]) -> None:
+        selection = self._retried(giver.select, [entry for entry in entries if isinstance(entry, Event)])
+        launches = self._retried(giver.build_behind_live_work, selection.new)
+        given = len(launches.effects)
+        if self._request is not None:
+            if launches.effects and self._audited_tenant != store.tenant_id:
+                self._retried(self._begin, store, self._request)
+            given = self._retried(giver.write, launches, selection.unrecorded)
+        self.report = replace(
+            self.report,
+            given=self.report.given + given,
+            already_had=self.report.already_had + selection.had + len(launches.effects) - given,
+            unknown=self.report.unknown + len(selection.unknown),
+        )
+        self._add_failures(launches.failures)
+        self._add_failures({entry.document_id: entry.error for entry in entries if isinstance(entry, Undecodable)})
+
+    def _begin(self, store: TenantStore, request: OperatorRequest) -> None:
+        """Write the tenant's audit record before its first launch, so that a killed backfill has one too."""
+        store.log.mark_backfilled(self._sub_id, [])  # Fails now if the database user lacks this privilege.
+        wanted = self._wanted
+        detail = {"since": wanted.since.isoformat(), "until": wanted.until.isoformat(), "types": ",".join(wanted.types)}
+        with store.transactions.begin() as transaction:
+            store.audit.note(AUDIT_BACKFILLED, self._sub_id, request, transaction, **detail)
+            transaction.commit()
+        self._audited_tenant = store.tenant_id
+
+    def _is_pruned(self, store: TenantStore) -> bool:
+        floor = _floor(store)
+        if not floor:
+            return False
+        oldest = store.log.read_after(floor, _PAGE, bare=True)
+        return not any(isinstance(entry, Event) and entry.recorded_at < self._wanted.since for entry in oldest)
+
+    def _add_failures(self, failures: Mapping[str, str]) -> None:
+        listed = dict(islice({**self.report.failures, **failures}.items(), MAX_REPORTED_FAILURES))
+        self.report = replace(self.report, failed=self.report.failed + len(failures), failures=listed)
+
+    def _retried(self, call: Callable[..., _T], *args: object) -> _T:
+        return with_retries(self._runtime, partial(call, *args))
+
+
+def _floor(store: TenantStore) -> int:
+    cursor = store.progress.look()
+    return cursor.floor if cursor else 0

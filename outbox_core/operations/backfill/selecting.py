@@ -1,0 +1,91 @@
+"""Validate what a backfill covers: its events, and its subscription in each tenant."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from difflib import get_close_matches
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import is_text
+from outbox_core.common.limits import parse_duration
+from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
+from outbox_core.events.store import EventRange
+from outbox_core.events.subscriptions import require_readable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.store import Store
+
+_NUMBER = re.compile(r"[0-9.]+")
+_MILLISECOND = timedelta(milliseconds=1)
+_EXAMPLES = "use an age such as 7d or 2h, or a time such as 2030-01-31T09:00:00Z"
+
+
+def event_range(since: object, until: object, types: object, now: datetime) -> EventRange:
+    """Build the range of a backfill. Without `until`, it includes the present. Raises InvalidInputError."""
+    start = _time("since", since, now)
+    end = now + _MILLISECOND if until is None else _time("until", until, now)
+    if start >= end:
+        bound = "now" if until is None else "until"
+        raise InvalidInputError(f"since: {start:%Y-%m-%dT%H:%M:%SZ} is not earlier than {bound}")
+    return EventRange(start, end, _types(types))
+
+
+def _time(name: str, value: object, now: datetime) -> datetime:
+    if isinstance(value, datetime) and value.tzinfo is None:
+        raise InvalidInputError(f"{name}: {value} has no time zone; use for example datetime(..., tzinfo=UTC)")
+    text = str(value).strip().removesuffix("ago").strip()
+    if _NUMBER.fullmatch(text):
+        raise InvalidInputError(f"{name}: {value!r:.60} has no unit; {_EXAMPLES}")
+    with suppress(ValueError, OverflowError):
+        moment = datetime.fromisoformat(text)
+        return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
+    with suppress(ValueError, OverflowError):
+        age = value if isinstance(value, timedelta) else parse_duration(text)
+        return now - age
+    raise InvalidInputError(f"{name}: {value!r:.60} is not a valid time; {_EXAMPLES}")
+
+
+def _types(given: object) -> tuple[str, ...]:
+    if given is None:
+        return ()
+    types = given if isinstance(given, list | tuple | set | frozenset) else [given]
+    if not all(isinstance(one, str) and one and is_text(one) for one in types):
+        raise InvalidInputError(f"type: {given!r:.60} is not an event type or a list of them")
+    return tuple(map(str, types))
+
+
+def subscription_in(store: Store, tenant_id: str, sub_id: str) -> Subscription | None:
+    """Return the subscription that applies to a tenant. Raises InvalidInputError if it is unreadable or a one-shot."""
+    found = store.tenant(tenant_id).subscriptions.get([sub_id]).get(sub_id)
+    if found is None:
+        return None
+    subscription = require_readable(found, tenant_id, sub_id)
+    if subscription.consume_labels:
+        raise InvalidInputError(
+            f"subscription {sub_id!r} of tenant {tenant_id} is a one-shot, which cannot be backfilled because it "
+            "consumes labels; add the label to a card again to run it"
+        )
+    return subscription
+
+
+def require_subscription(store: Store, sub_id: str, tenant_ids: Iterable[str], place: str) -> None:
+    """Raise unless a task declares the subscription or one of the tenants has it, and it can be backfilled."""
+    declarations = store.declarations.all()
+    exists = sub_id in declarations
+    is_enabled = exists and declarations[sub_id].subscription.enabled
+    for tenant_id in tenant_ids:
+        if subscription := subscription_in(store, tenant_id, sub_id):
+            exists = True
+            is_enabled |= subscription.enabled
+    if not exists:
+        similar = get_close_matches(sub_id, declarations, n=1, cutoff=0.8)
+        advice = f"did you mean {similar[0]!r}?" if similar else "for a new task with `on`, start its worker first"
+        raise SubscriptionNotFoundError(f"there is no subscription {sub_id!r} in {place}; {advice}")
+    if not is_enabled:
+        advice = "start a worker that declares it" if sub_id in declarations else "enable it first"
+        raise InvalidInputError(f"subscription {sub_id!r} is not enabled in {place}; {advice}")

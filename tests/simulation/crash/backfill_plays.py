@@ -1,0 +1,71 @@
+"""The plays of a backfill, and of the worker that moves its launches to their bot's ordering key."""
+
+from dataclasses import replace
+from functools import partial
+
+from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.flow import Flow
+from outbox_core.operations.backfill.running import Backfill
+from outbox_core.operations.backfill.selecting import event_range
+from outbox_core.worker.slice import run_slice
+from tests.effects.world import first_letter, run_queues
+from tests.simulation.crash.plays import THING, Play, appended, drained, nothing, rules, says, subscribe
+
+_ORDER = ("a2", "a1")
+
+
+def _history(scene):
+    appended(scene, *_ORDER)
+    drained(scene)
+    subscribe(scene)
+
+
+def _backfill(scene, store, runtime):
+    wanted = event_range("1d", None, None, scene.harness.now())
+    request = operator_request("ann", "history", runtime.entropy.token())
+    list(Backfill(store, runtime, "s", wanted, request).run_tenant(scene.tenant))
+
+
+def _backfilled_without_the_bot(scene):
+    _history(scene)
+    _backfill(scene, scene.harness.store, replace(scene.harness.runtime(), bots={}))
+
+
+def _move(_scene, actor):
+    for _ in _ORDER:
+        run_slice(actor.store, actor.runtime)
+
+
+def _run(scene, actor):
+    run_queues(actor.faulty, actor.runtime, scene.tenant)
+
+
+def _given_in_order(scene):
+    ran = [one.effect_id.split("|")[1] for one in scene.executions if one.ended]
+    if tuple(dict.fromkeys(ran)) != _ORDER:
+        yield f"the events ran as {ran}"
+    for event in scene.raw("board_events"):
+        if event.get("backfilled") != ["s"]:
+            yield f"{event['_id']} records the backfills {event.get('backfilled')}"
+    if not scene.raw("run_audit"):
+        yield "the backfill has no audit record"
+
+
+_play = partial(
+    Play,
+    promises=("E61", "E62"),
+    rules=rules(replace(THING, backfilled=True)),
+    bots=says(nothing, flow=Flow(queue="own", ordering_key=first_letter)),
+    check=_given_in_order,
+    recover=_run,
+)
+OF_BACKFILLS = (
+    _play(
+        name="backfill a subscription",
+        prepare=_history,
+        act=lambda scene, actor: _backfill(scene, actor.faulty, actor.runtime),
+        sent_again=True,
+        must_be_sent=True,
+    ),
+    _play(name="move backfilled launches", prepare=_backfilled_without_the_bot, act=_move),
+)

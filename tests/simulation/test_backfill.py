@@ -1,0 +1,51 @@
+"""A backfill beside live events, on real dispatchers and a virtual clock."""
+
+from dataclasses import replace
+
+import pytest
+
+from outbox_core.effects.dead_letters import operator_request
+from outbox_core.operations.backfill.running import Backfill
+from outbox_core.operations.backfill.selecting import event_range
+from tests.simulation.workers.simulation import simulated
+
+pytestmark = [pytest.mark.promise("E62"), pytest.mark.long]
+
+
+@pytest.mark.parametrize("options", [{}, {"ordering_key": lambda event: event["type"]}, {"concurrency": 2}])
+def test_a_live_event_does_not_wait_for_a_turn_of_every_tenant(options):
+    with simulated() as simulation:
+        scheduler = simulation.scheduler
+        outbox = simulation.outbox
+        started = []
+
+        @simulation.app.task(name="index", shared=False, **options)
+        def index(event):
+            started.append(event)
+            scheduler.sleep(0.5)
+
+        for tenant in range(50):
+            outbox.append_many(tenant, [{"type": "job"}] * 3)
+            outbox.subscribe(tenant, "index", index, args_var="event")
+        outbox.backfill("index", since="1h", by="ann", why="test")
+        simulation.start_workers(1)
+        scheduler.run_for(3)
+        assert started
+        for tenant in (0, 25, 49):
+            outbox.append(tenant, type="job", subject=f"live-{tenant}")
+            scheduler.run_for(5)
+            assert f"live-{tenant}" in [event["subject"] for event in started]
+        assert len(started) < 150
+
+
+def test_the_launches_of_a_bot_that_the_backfill_did_not_know_do_not_wait_for_polls():
+    with simulated() as simulation:
+        outbox = simulation.outbox
+        outbox.append_many("acme", [{"type": "job"}] * 40)
+        outbox.subscribe("acme", "new", "notify")
+        simulation.start_workers(2)
+        wanted = event_range("1h", None, None, outbox.store.maintenance.now())
+        request = operator_request("ann", "test", "operation")
+        list(Backfill(outbox.store, replace(outbox.runtime, bots={}), "new", wanted, request).run_tenant("acme"))
+        simulation.scheduler.run_for(6)
+        assert len(simulation.application.runs) == 40
