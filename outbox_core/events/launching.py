@@ -14,7 +14,7 @@ from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.coroutines import run_coroutine
-from outbox_core.effects.flow import DEFAULT_RETRIES, Placement, RetryPolicy, limited_bot
+from outbox_core.effects.flow import BACKFILL_RANK, DEFAULT_RETRIES, Placement, RetryPolicy, limited_bot
 from outbox_core.effects.holds import HoldTime, hold_limit
 from outbox_core.effects.job import Job
 from outbox_core.effects.model import PROJECTION, Origin
@@ -49,6 +49,7 @@ from outbox_core.errors import (
     TransientError,
     UnclearCommitError,
 )
+from outbox_core.events.backfill_launches import awaits_bots_place, move_to_bots_place, next_placement
 from outbox_core.events.bots import Run, event_argument, launch_arguments
 from outbox_core.events.matching import placement_of
 from outbox_core.events.model import Event
@@ -223,7 +224,7 @@ def _for_other_workers(runtime: Runtime, job: EventJob) -> Outcome:
     subscription = job.subscription
     if subscription.route and subscription.route.queue != job.effect.queue and not missing_event(job):
         placement = placement_of(runtime, subscription, job.event, keyed=not job.effect.ordering_key)
-        return Rerouted(placement or Placement())
+        return Rerouted(next_placement(job.effect, placement or Placement()))
     return PassedOver(f"this worker does not know the bot {subscription.bot_id!r}")
 
 
@@ -238,6 +239,8 @@ def prepare_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Launch | 
     effect = job.effect
     subscription = job.subscription
     misplaced = _check_placement(runtime, effect, subscription, job.event)
+    if isinstance(misplaced, Rerouted) and awaits_bots_place(runtime, effect, subscription):
+        move_to_bots_place(stores(effect.tenant_id), runtime, job, misplaced)
     if misplaced is not None:
         return misplaced
     if subscription.consume_labels and not effect.consume_marked:
@@ -263,16 +266,16 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
 
     Effects never move back, so workers with different options do not pass one between them.
     """
+    must_move = awaits_bots_place(runtime, effect, subscription)
     try:
-        wanted = placement_of(runtime, subscription, event, keyed=not effect.ordering_key)
+        wanted = placement_of(runtime, subscription, event, keyed=must_move or not effect.ordering_key)
     except Exception as error:  # noqa: BLE001 - the key function is user code
         failed = failure_from_exception(error)
         return replace(failed, error=f"ordering_key failed: {failed.error}", definitive=True)
-    if wanted is None:
-        return None
+    wanted = next_placement(effect, wanted or Placement())
     lacks_limit = limited_bot(wanted.queue) not in {"", limited_bot(effect.queue)}
     lacks_queue = wanted.queue and not effect.queue
-    return Rerouted(wanted) if wanted.key or lacks_limit or lacks_queue else None
+    return Rerouted(wanted) if must_move or wanted.key or lacks_limit or lacks_queue else None
 
 
 def _current_subscription(effect: Effect, context: ExecutionContext) -> Subscription | Outcome:
@@ -477,6 +480,8 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
         return outcome_from_exception(error)
     except Exception as error:  # noqa: BLE001 - routers and key functions are user code
         return replace(failure_from_exception(error), definitive=True)
+    if effect.rank == BACKFILL_RANK:
+        task = replace(task, rank=BACKFILL_RANK)
     dependent = not (subscription.declared or task.unique)  # Other calls may be merged into a unique task.
     origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent, provisional=provisional)
     job.result.follow_ons.append(replace(task, trace=effect.trace, origin=origin))

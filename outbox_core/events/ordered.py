@@ -14,9 +14,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import stored_card
-from outbox_core.effects.flow import LAUNCH_KEYS
+from outbox_core.effects.flow import BACKFILL_RANK, LAUNCH_KEYS
 from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Postponed, settlement
+from outbox_core.events.backfill_launches import record_backfilled
 from outbox_core.events.launching import check_launch, launch_task, read_context, remove_labels
 from outbox_core.events.matching import launch_order
 from outbox_core.events.subscriptions import DIRECT
@@ -74,12 +75,15 @@ def _launch_group(
     opened: OutboxTransaction,
 ) -> dict[Job, Outcome]:
     keys = [launch_order(one) for one in subscriptions.values() if not one.delay]
-    effects = _group(job, store.effects.ordered_launches(opened.transaction, subscriptions.keys(), keys, _GROUP))
+    backfill = job.effect.rank == BACKFILL_RANK
+    waiting = store.effects.ordered_launches(opened.transaction, subscriptions.keys(), keys, _GROUP, backfill=backfill)
+    effects = _group(job, waiting)
     if not effects:
         return {}
     # A paused subscription's task is stored, so that it keeps its place among those of its key. The pause holds it.
     paused = {one.sub_id: replace(one, paused=False) for one in subscriptions.values() if one.paused}
     context = replace(read_context(store, effects, frozenset()), subscriptions={**subscriptions, **paused})
+    record_backfilled(store, effects, context.events)
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     built: dict[EventJob, Outcome] = {}
     for effect in effects:  # No write precedes the application's code, so a process that it ends leaves no lock.

@@ -15,6 +15,7 @@ from outbox_core.effects.job import Job, Result
 from outbox_core.effects.outcomes import Delivered, Failed, Hung, PassedOver, Refused
 from outbox_core.effects.running import contended
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
+from outbox_core.events.backfill_launches import record_backfilled
 from outbox_core.events.batches import run_launches
 from outbox_core.events.launching import (
     EventJob,
@@ -130,6 +131,7 @@ def _read_contexts(
         store = stores(tenant_id)
         claimed = [job.effect for job in tenant_jobs]
         context = read_context(store, claimed, pauses[tenant_id], shared.get(tenant_id))
+        record_backfilled(store, claimed, context.events)
         if claim.more or limited_bot(claimed[0].queue):
             _pause_queued(store, claimed, context)
         for job in tenant_jobs:
