@@ -50,6 +50,7 @@ nav:
   - Events:
       - events/tasks.md
       - events/operate.md
+      - events/backfill.md
       - events/webhooks.md
       - events/boards.md
       - events/lifecycle.md

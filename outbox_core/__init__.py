@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.observers import Observer as Observer
     from outbox_core.lifecycle.observers import Reconciliation as Reconciliation
     from outbox_core.operations.audit.report import AuditReport as AuditReport
+    from outbox_core.operations.backfill.report import BackfillReport as BackfillReport
     from outbox_core.operations.dead_letters import DeadLetters as DeadLetters
     from outbox_core.operations.dead_letters import WholeLetter as WholeLetter
     from outbox_core.operations.explain.model import Explanation as Explanation
@@ -108,6 +109,7 @@ _EXPORTS = {
     "lifecycle.events": "LifecycleEvent",
     "lifecycle.observers": "Observation Observer Reconciliation",
     "operations.audit.report": "AuditReport",
+    "operations.backfill.report": "BackfillReport",
     "operations.dead_letters": "DeadLetters WholeLetter",
     "operations.explain.model": "Explanation",
     "outbox": "Outbox",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.cases import (
+    backfill,
     batches,
     chords,
     commands,
@@ -38,6 +39,7 @@ CASES = (
     *flow.CASES,
     *retention.CASES,
     *erasure.CASES,
+    *backfill.CASES,
     *commands.CASES,
     *history.CASES,
     *ticks.CASES,

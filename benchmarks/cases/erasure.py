@@ -16,7 +16,7 @@ _PAGE = 1_000
 _SELECTED = ("--tenant", "acme", "--rate", "100000")
 
 
-def _measure(stage: OutboxStage, *words: str) -> tuple[float, float]:
+def measure_command(stage: OutboxStage, *words: str) -> tuple[float, float]:
     """Run a command, and return its seconds and its peak RSS in MB."""
     command = [str(Path(sys.executable).with_name("outbox")), *words, "--why", "benchmark", "--yes"]
     began = time.monotonic()
@@ -36,10 +36,10 @@ def _round(stage: OutboxStage, count: int) -> dict[str, tuple[float, float]]:
         ids = map(str, range(first, first + _PAGE))
         calls = [NewTask(tenant_id="acme", task_id=one, bot_id="mail", message='{"args":["ada"]}') for one in ids]
         stage.outbox.tenant("acme").effects.enqueue(calls)
-    found = {"tasks move": _measure(stage, "tasks", "move", *_SELECTED, "--to", "reports")}
+    found = {"tasks move": measure_command(stage, "tasks", "move", *_SELECTED, "--to", "reports")}
     stage.observer.database["trigger_effects"].update_many({}, [{"$set": {"state": "done", "done_at": "$$NOW"}}])
-    found["tasks erase"] = _measure(stage, "tasks", "erase", *_SELECTED)
-    found["erase-tenant"] = _measure(stage, "erase-tenant", "acme")
+    found["tasks erase"] = measure_command(stage, "tasks", "erase", *_SELECTED)
+    found["erase-tenant"] = measure_command(stage, "erase-tenant", "acme")
     return found
 
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import click
 from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, ValidationError
 
+from outbox_core.cli.backfill import backfill
 from outbox_core.cli.opening import load_handlers, opened, warn_if_unknown_tenant
 from outbox_core.cli.options import declared_or_tenant_option, stacked, tenant_command
 from outbox_core.cli.output import print_json, print_result, print_table
@@ -56,6 +57,9 @@ _Terms = Annotated[tuple[StrictStr, ...], Field(max_length=1_000)]
 @click.group(short_help="Manage which events run which bots.")
 def subscriptions() -> None:
     """Manage subscriptions. A subscription runs a bot (your handler function) for each matching event."""
+
+
+subscriptions.add_command(backfill)
 
 
 def _terms(option: str, name: str, text: str) -> Decorator:

@@ -9,7 +9,7 @@ from flower.app import rewrite_handler
 from tornado.template import Loader, Template
 from tornado.web import url
 
-from outbox_core.flower import actions, limit_pages, pages, schedule_pages, task_pages
+from outbox_core.flower import actions, backfill_page, limit_pages, pages, schedule_pages, task_pages
 from outbox_core.flower.base import Background, StaticPage
 
 _ROUTES = {
@@ -30,6 +30,7 @@ _ROUTES = {
     "/dead": pages.DeadLettersPage,
     "/delivery": pages.DeliveryPage,
     "/subscriptions": pages.SubscriptionsPage,
+    "/backfill": backfill_page.BackfillPage,
     "/consumers": pages.ConsumersPage,
     "/pauses": pages.PausesPage,
     "/action": actions.ActionPage,

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 ROWS = 50
 
-_DETAILS = frozenset({"task", "effect", "event", "delivery", "schedule", "limit", "action", "progress"})
+_DETAILS = frozenset({"task", "effect", "event", "delivery", "schedule", "limit", "action", "backfill", "progress"})
 """The pages whose `tenant` is that of one item. They keep the tenant filter in the parameter `scope`."""
 
 _MENU_WAIT_S = 3

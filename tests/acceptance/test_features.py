@@ -201,6 +201,18 @@ def test_a_silent_webhook_endpoint_leaves_processes_for_other_work(shop):
         wait_until(lambda: len(set(silent.accepted)) == 12)
 
 
+@pytest.mark.promise("E61")
+def test_a_backfill_of_a_webhook(shop):
+    outbox = shop.app.outbox
+    with ExitStack() as stack:
+        receiver = Receiver()
+        stack.callback(receiver.stop)
+        outbox.append_many("history", [{"type": "past"}] * 5)
+        outbox.subscribe("history", "late", "webhook", vars={"url": receiver.url, "secret": "shop"})
+        assert [outbox.backfill("late", since="1h", **OPERATOR).given for _ in range(2)] == [5, 0]
+        wait_until(lambda: len(set(receiver.accepted)) == 5)
+
+
 def test_an_observer_and_a_follower(shop):
     outbox = shop.app.outbox
     outbox.consumers("apex").register("plain", start="beginning")

@@ -32,6 +32,7 @@ LISTS = ["", "/tasks", "/errors", "/workflows", "/workers", "/schedules", "/limi
 PAGES = [*LISTS, "/progress", "/action?do=replay-all", "/action?do=retry-tasks"]
 ROUTES = [
     *PAGES,
+    "/backfill?id=a",
     "/task?id=a",
     "/event?id=a",
     "/effect?id=a|b|c",

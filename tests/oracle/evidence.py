@@ -52,6 +52,8 @@ class Rule:
     rests: frozenset[Rest] = frozenset({DELIVERED})
     repeats: int = 0
     count: Callable[[str], int] | None = None
+    backfilled: bool = False
+    """Whether a backfill stores its rows, so that the journal must not count them."""
 
     def __post_init__(self) -> None:
         if (self.promise is Promise.EXACTLY_ONCE) is not (self.count is not None):

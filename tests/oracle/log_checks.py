@@ -54,9 +54,10 @@ def no_hole_behind_the_cursor(stored: Stored) -> Iterator[str]:
 
 
 def nothing_unmaterialized_behind_the_cursor(stored: Stored) -> Iterator[str]:
-    """Check every row that an event at or below the cursor owes is there."""
+    """Check every row that an event at or below the cursor owes, or records as backfilled, is there."""
     for key, (event, rule) in stored.owed().items():
-        if event["seq"] <= stored.reached and key not in stored.rows:
+        is_due = rule.sub_id in event.get("backfilled", ()) if rule.backfilled else event["seq"] <= stored.reached
+        if is_due and key not in stored.rows:
             yield (
                 f"the cursor stands at {stored.reached}, past event {event['event_id']} at {event['seq']}, "
                 f"and its row for {rule.sub_id} is not there"
@@ -94,7 +95,7 @@ def journal_covers_the_log(stored: Stored) -> Iterator[str]:
             return
         chain.append(entry)
         entry_id = entry.get("follows") or ""
-    owed = Counter(event["seq"] for event, _ in stored.owed().values())
+    owed = Counter(event["seq"] for event, rule in stored.owed().values() if not rule.backfilled)
     owed.update(document["seq"] for document in stored.owed_dead().values())
     expected = 1
     for entry in reversed(chain):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.simulation.crash.backfill_plays import OF_BACKFILLS
 from tests.simulation.crash.data_plays import OF_DATA
 from tests.simulation.crash.flow_plays import OF_FLOW
 from tests.simulation.crash.letter_plays import OF_LETTERS
@@ -24,4 +25,5 @@ PLAYS = (
     *OF_UNIQUE,
     *OF_STAGED,
     *OF_DATA,
+    *OF_BACKFILLS,
 )

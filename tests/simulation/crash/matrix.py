@@ -90,6 +90,8 @@ READS = frozenset(
         "effects.runs_of",
         "log.read_before",
         "log.of_card",
+        "log.read_range",
+        "limiters.with_live_work",
         "effects.counts",
         "effects.dead",
         "subscriptions.pauses",

@@ -35,7 +35,7 @@ from outbox_core.errors import (
     SubscriptionNotFoundError,
 )
 from outbox_core.events.model import Horizon
-from outbox_core.events.store import JournalEntry
+from outbox_core.events.store import EventRange, JournalEntry
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.lifecycle.consumers import ConsumerSnapshot
 from outbox_core.lifecycle.store import StreamPage
@@ -217,6 +217,11 @@ ATTACKS: dict[str, Attack] = {
     "log.read_after": (lambda acme, _: list(acme.log.read_after(0, 10)), []),
     "log.read_before": (lambda acme, _: list(acme.log.read_before(9, 10)), []),
     "log.of_card": (lambda acme, _: list(acme.log.of_card("c1")), []),
+    "log.read_range": (
+        lambda acme, _: list(acme.log.read_range(EventRange(EPOCH, EPOCH.replace(year=9999)), 0, 9, 10)),
+        [],
+    ),
+    "log.mark_backfilled": (lambda acme, _: acme.log.mark_backfilled("s", [1, 2]), None),
     "log.head": (lambda acme, _: acme.log.head().last_seq, 0),
     "log.horizon": (lambda acme, _: acme.log.horizon(0), Horizon(0)),
     "log.clear_undrained": (lambda acme, _: acme.log.clear_undrained(2), True),
@@ -425,6 +430,12 @@ ATTACKS: dict[str, Attack] = {
     "effects.ordered_launches": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.ordered_launches(t, ["#task"], ["free"], 10)),
         [],
+    ),
+    "effects.leave_key": (
+        lambda acme, v: _raises(
+            ClaimLostError, lambda: _in_transaction(acme, lambda t: acme.effects.leave_key(t, v.claim, _HELD, "free"))
+        ),
+        True,
     ),
     "effects.join_claim": (
         lambda acme, v: _in_transaction(acme, lambda t: acme.effects.join_claim(t, v.claim, [_HELD])),
