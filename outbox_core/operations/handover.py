@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.pauses import holds
+from outbox_core.events.backfill import give_events
 from outbox_core.events.model import Event
-from outbox_core.events.subscriptions import Subscription, mismatch
+from outbox_core.events.subscriptions import mismatch
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
 from outbox_core.operations.tasks.query import TaskQuery
@@ -87,14 +88,3 @@ def _is_unstarted(work: StoredEffect, name: str) -> bool:
     """Return whether it is a match or call of a task that stands for one event, and has done nothing for it yet."""
     has_begun = work.steps or work.is_replacement or work.retries
     return work.name == name and not (has_begun or work.merged_calls or work.is_revoked)
-
-
-def give_events(tenant: TenantStore, runtime: Runtime, subscription: Subscription, events: Sequence[Event]) -> None:
-    """Store the launches."""
-    from outbox_core.events.matching import _new_effect, _placed
-
-    launches = [
-        _placed(runtime, _new_effect(e, "launch", e.trace, subscription, again=True), subscription, e) for e in events
-    ]
-    tenant.subscriptions.remember([subscription])
-    tenant.effects.materialize(launches, tenant.log.head().now)

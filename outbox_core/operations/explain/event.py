@@ -136,7 +136,7 @@ class _EventExplainer:
     def _as_waiting(self, explanation: EventExplanation) -> EventExplanation:
         """Complete the explanation of an event that no drain has passed yet."""
         text = self._why_waiting()
-        matches = self._current_verdicts()
+        matches = self._with_backfills(self._current_verdicts())
         verdict = _waiting_summary(text, matches, explanation.rows, explanation.left)
         return replace(explanation, verdict=verdict, text=text, rules=matches)
 
@@ -156,7 +156,7 @@ class _EventExplainer:
         known_ids = {effect.effect_id for effect in effects} | {expired.effect_id for expired in explanation.left}
         entries = context.entries_of(self.seq)
         drained = self._drained(entries)
-        matches = self._drained_verdicts(entries, drained)
+        matches = self._with_backfills(self._drained_verdicts(entries, drained))
         absent = [*explanation.left, *self._absent(entries, matches, known_ids)]
         notes = {item.sub_id: item.text for item in absent if item.kind == LAUNCH}
         matches = tuple(replace(match, row=notes.get(match.sub_id, "")) for match in matches)
@@ -259,12 +259,29 @@ class _EventExplainer:
 
     # Subscriptions.
 
+    def _with_backfills(self, matches: Sequence[SubscriptionMatch]) -> tuple[SubscriptionMatch, ...]:
+        """Replace the drain's verdicts on the subscriptions that were given the event later."""
+        by_id = {match.sub_id: match for match in matches}
+        backfilled = self.entry.backfilled if isinstance(self.entry, Event) else ()
+        for sub_id in backfilled:
+            current = self.context.subscriptions.get(sub_id)
+            by_id[sub_id] = SubscriptionMatch(
+                sub_id=sub_id,
+                bot_id=current.bot_id if current else "",
+                verdict=MatchOutcome.MATCHED,
+                text="matched in a backfill",
+                since=() if current else ("removed since",),
+            )
+        return tuple(by_id.values())
+
     def _current_verdicts(self) -> tuple[SubscriptionMatch, ...]:
         """Match an undrained event against the current subscriptions."""
         if not isinstance(self.entry, Event) or self._card_is_gone():
             return ()
         enabled = [subscription for subscription in self.context.subscriptions.values() if subscription.enabled]
-        return tuple(describe_match(subscription, self.entry, drained=False) for subscription in enabled)
+        return tuple(
+            describe_match(subscription, self.entry, drained=False, beside=enabled) for subscription in enabled
+        )
 
     def _drained_verdicts(
         self, entries: Sequence[JournalEntry], drained: DrainBatch | None
@@ -277,7 +294,10 @@ class _EventExplainer:
         evaluated = (
             {key: subscription for key, subscription in now.items() if subscription.enabled} if then is None else then
         )
-        verdicts = [describe_match(subscription, self.entry, drained=True) for subscription in evaluated.values()]
+        verdicts = [
+            describe_match(subscription, self.entry, drained=True, beside=evaluated.values())
+            for subscription in evaluated.values()
+        ]
         if then is not None:
             verdicts = [
                 replace(item, since=_changes_since(then[item.sub_id], now.get(item.sub_id))) for item in verdicts
