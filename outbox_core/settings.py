@@ -318,6 +318,7 @@ class Settings(BaseSettings):
     traces: Annotated[str, _one_of("off", "app", "env")] = "off"
     task_retention: Annotated[timedelta, BeforeValidator(parse_task_retention)] = DONE_TTL
     failed_retention: Annotated[timedelta | None, BeforeValidator(_failed_retention)] = None
+    dead_letter_retention: Annotated[timedelta | None, BeforeValidator(_failed_retention)] = None
     event_retention: Annotated[timedelta | None, BeforeValidator(_retention)] = None
     audit_retention: Annotated[timedelta | None, BeforeValidator(_audit_retention)] = None
     health_file: str = ""

@@ -34,6 +34,7 @@ from outbox_core.events.subscribing import (
 )
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
 from outbox_core.handlers import registry
+from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -186,8 +187,9 @@ def list_subscriptions(*, tenant: str, as_json: bool) -> None:
 
     \b
     JSON: {"subscriptions": [{FILE's fields of `add`, "paused",
-      "from_seq", "created_at"}, ...]}
-    "paused" is true if the subscription or its bot is paused.
+      "from_seq", "created_at", "waiting", "failed", "exact"}, ...]}
+    "paused" is true if the subscription or its task or bot is paused.
+    The counts are lower bounds unless "exact", and null if unknown.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         subs = outbox.subscriptions(tenant)
@@ -195,19 +197,28 @@ def list_subscriptions(*, tenant: str, as_json: bool) -> None:
             raise click.UsageError("no task declares a subscription; give --tenant to list those of a tenant")
         if not subs:
             warn_if_unknown_tenant(outbox, tenant)
+        backlogs = backlogs_of(outbox.store, [dataclasses.replace(sub, tenant_id=tenant) for sub in subs])
     if as_json:
-        print_json({"subscriptions": [_subscription_document(sub) for sub in subs]})
+        print_json({"subscriptions": [_listed_document(sub, backlogs[tenant, sub.sub_id]) for sub in subs]})
         return
-    columns = ("subscription", "bot", "mode", "enabled", "from seq", "matches")
-    print_table(columns, map(_table_row, subs), folds=("subscription", "bot", "matches"))
+    columns = ("subscription", "runs", "mode", "enabled", "from seq", "matches", "waiting", "failed")
+    rows = [_table_row(sub, backlogs[tenant, sub.sub_id]) for sub in subs]
+    print_table(columns, rows, folds=("subscription", "runs", "matches"))
 
 
-def _table_row(sub: Subscription) -> tuple[object, ...]:
+def _listed_document(sub: Subscription, backlog: Backlog) -> Mapping[str, Any]:
+    waiting, failed = backlog
+    counts = {"waiting": waiting.number, "failed": failed.number, "exact": waiting.exact and failed.exact}
+    return {**_subscription_document(sub), **counts}
+
+
+def _table_row(sub: Subscription, backlog: Backlog) -> tuple[object, ...]:
     enabled = "not yet" if sub.declared else "no"
     if sub.enabled:
         enabled = "paused" if sub.paused else "yes"
     start = "all tenants" if sub.declared else sub.horizon.highest + 1
-    return sub.sub_id, sub.bot_id, sub.mode, enabled, start, _describe_filters(sub)
+    counts = (backlog.waiting.text, backlog.failed.text)
+    return sub.sub_id, sub.bot_id, sub.mode, enabled, start, _describe_filters(sub), *counts
 
 
 @tenant_command(subscriptions, "disable")

@@ -1,4 +1,4 @@
-"""`outbox tasks retry`, `run`, `cancel`, `terminate`, `move` and `erase`."""
+"""`outbox tasks retry`, `again`, `run`, `cancel`, `terminate`, `move` and `erase`."""
 
 from __future__ import annotations
 
@@ -36,6 +36,8 @@ _HELP = {
     TaskAction.MOVE: "Move waiting and failed tasks to another queue.\n\nThey keep their times, order and limits.",
     TaskAction.ERASE: "Remove the data of tasks that have ended.\n\nTheir arguments, results, steps, signals, errors "
     "and logs are removed, and their ids are kept. Failed ones can no longer be retried. It refuses --all.",
+    TaskAction.AGAIN: "Run succeeded tasks again, as new calls.\n\nThey keep their arguments, queue and order, but not "
+    "the rest of their chains. Each task runs again once for each --why.",
 }
 _SHARED_HELP = """
 
@@ -53,6 +55,7 @@ _DONE = {
     TaskAction.TERMINATE: "terminated",
     TaskAction.MOVE: "moved",
     TaskAction.ERASE: "erased",
+    TaskAction.AGAIN: "called again",
 }
 _INSTEAD = {
     TaskState.RUNNING: "; `outbox tasks terminate` stops it",
@@ -108,7 +111,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
     ) -> None:
         filters = TaskFilter(**terms)
         _require_selection(action, task_ids, filters, every=every)
-        if action is TaskAction.MOVE:  # The event of a subscribed task waits in that task's queue.
+        if action is TaskAction.MOVE:  # A queue that is given up may also hold bots.
             filters = replace(filters, kind=filters.kind or "all")
         if not dry_run:
             require_why(why)
@@ -128,9 +131,13 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
                 filters.report_unknown(outbox)
             if counts.settled and not dry_run:
                 if not yes and (action is TaskAction.ERASE or not task_ids):
-                    confirm(action, counted(counts.settled, "task"), _DONE[action])
-                with progress_bar(action, lambda: counts.settled, hidden=as_json) as progress, ctrl_c() as stopping:
+                    verb = "repeat" if action is TaskAction.AGAIN else action
+                    confirm(verb, counted(counts.settled, "task"), _DONE[action])
+                total = counts.seen if action is TaskAction.AGAIN else counts.settled
+                with progress_bar(action, lambda: total, hidden=as_json) as progress, ctrl_c() as stopping:
                     report = query.change(action, **options, as_of=counts.until, progress=progress, stopping=stopping)
+        if action is TaskAction.AGAIN and report.taken:
+            say(f"{counted(report.taken, 'task')} already had a new call for this reason; another --why makes another")
         if task_ids:
             report = replace(report, taken=len(named) - report.settled - report.failed)
             _explain_unchanged(action, named if report.taken else ())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from dataclasses import asdict, astuple, dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -10,15 +9,12 @@ import click
 
 from outbox_core.cli.options import parse_time, stacked
 from outbox_core.common.terminal import say
-from outbox_core.errors import TransientError
 from outbox_core.operations.tasks.names import unknown_terms
-from outbox_core.stores.mongo.features import lacks_index
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.tasks.scan import KINDS
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.outbox import Outbox
 
@@ -72,22 +68,12 @@ class TaskFilter:
         """Say so if other kinds of work would match too."""
         if self.kind or self.subscription or self.event:
             return
-        with _unless_index_is_pending():
-            if replace(self, kind="bot,projection").query(outbox).page(limit=1).tasks:
+        with UnlessIndexIsPending():
+            if replace(self, kind="bot-only,projection").query(outbox).page(limit=1).tasks:
                 say("matching bots or projections are left out; add --kind all to include them")
 
     def report_unknown(self, outbox: Outbox) -> None:
         """Say which terms match nothing that is known, and what may have been meant."""
-        with _unless_index_is_pending():
+        with UnlessIndexIsPending():
             for problem in unknown_terms(outbox.store, asdict(self)):
                 say(problem)
-
-
-@contextmanager
-def _unless_index_is_pending() -> Iterator[None]:
-    """Leave out a remark that needs an index which is still to be built, so that the command itself works."""
-    try:
-        yield
-    except TransientError as error:
-        if not lacks_index(error):
-            raise

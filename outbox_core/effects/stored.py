@@ -7,11 +7,12 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from outbox_core.common.ids import is_id
+from outbox_core.common.ids import is_id, task_key
 from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
 from outbox_core.effects.chords import ChordMember, stored_members
-from outbox_core.effects.model import SUSPECT_ATTEMPTS, TASK
-from outbox_core.effects.outcomes import CANCELLED, DISCARDED, UNSUCCESSFUL_OUTCOMES, DropReason
+from outbox_core.effects.matches import call_id_of
+from outbox_core.effects.model import LAUNCH, SUSPECT_ATTEMPTS, TASK, FirstCall, Origin
+from outbox_core.effects.outcomes import CANCELLED, DISCARDED, ENQUEUED, PROMOTED, UNSUCCESSFUL_OUTCOMES, DropReason
 from outbox_core.effects.places import Place, stored_place
 from outbox_core.effects.staged import EVENTS_KEY, UNMERGED, StagedKey
 from outbox_core.effects.states import UNFINISHED, State
@@ -46,6 +47,16 @@ class StoredEffect:
             return self
         return replace(self, is_reserved=True)
 
+    def with_subscribed(self, task_names: Container[str]) -> StoredEffect:
+        """Return a launch of one of these tasks as a match, even if it was stored without the id of its call."""
+        if self.kind != LAUNCH or self.name not in task_names or self.outcome == PROMOTED:
+            return self
+        return replace(self, document={**self.document, "call_id": call_id_of(self.effect_id)})
+
+    def with_message(self, message: str) -> StoredEffect:
+        """Return a match with the arguments to show for it."""
+        return replace(self, document={**self.document, "message": message})
+
     # What it is
 
     @property
@@ -74,9 +85,32 @@ class StoredEffect:
         return self.kind == TASK
 
     @property
+    def is_match(self) -> bool:
+        """Whether it is the launch of a subscribed task. See also `with_subscribed`."""
+        return bool(stored_text(self.document, "call_id"))
+
+    @property
+    def has_made_call(self) -> bool:
+        """Whether it is a match that has ended by calling its task."""
+        return self.is_match and self.outcome == ENQUEUED
+
+    @property
     def task_id(self) -> str:
-        """The id of a task, as Celery knows it."""
-        return stored_text(self.document, "event_id")
+        """The id of a task, as Celery knows it. A match has the id of its call."""
+        return stored_text(self.document, "call_id") or stored_text(self.document, "event_id")
+
+    @property
+    def call_key(self) -> str:
+        """The effect id of a task, or of the call that a match makes."""
+        return task_key(self.tenant_id, self.task_id)
+
+    @property
+    def first_call(self) -> FirstCall:
+        """The call of which a task is a copy, or else the task itself."""
+        first = self.document.get("copy_of")
+        if isinstance(first, dict):
+            return FirstCall(stored_text(first, "task_id"), stored_count(first, "position"))
+        return FirstCall(self.task_id, stored_count(self.document, "position"))
 
     @property
     def name(self) -> str:
@@ -110,6 +144,15 @@ class StoredEffect:
     def has_origin(self) -> bool:
         """Whether it is a task that a subscription has called."""
         return "origin" in self.document
+
+    @property
+    def origin(self) -> Origin | None:
+        """The subscription and event for which a task was called."""
+        if not self.has_origin:
+            return None
+        stored = self._origin()
+        flags = {name: stored.get(name) is True for name in ("dependent", "shared", "provisional")}
+        return Origin(self.origin_sub_id, self.origin_event_id, stored_count(stored, "seq"), **flags)
 
     @property
     def origin_sub_id(self) -> str:
@@ -235,6 +278,11 @@ class StoredEffect:
     def given_ordering_key(self) -> str:
         """Its ordering key as the application gave it."""
         return self.ordering_key.partition("|")[2]
+
+    @property
+    def blocks_when_failed(self) -> bool:
+        """Whether it keeps its ordering key while it is a dead letter."""
+        return bool(self.document.get("dead_blocks"))
 
     @property
     def unique_key(self) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 
 from outbox_core.common.redaction import redact_arguments, redact_text, redact_value, without_values
 from outbox_core.effects.steps import DELIVER
-from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored import EVENT_FIELDS, StoredEffect
 from outbox_core.effects.stored_entries import read_run_times
 from outbox_core.tasks.display import (
     EMBEDDED,
@@ -72,9 +72,30 @@ def call_for_display(effect: StoredEffect) -> dict[str, Any]:
     if isinstance(args, list) and effect.name == DELIVER:
         # The last argument is a signal's value, and this call does not say whether its recipient hides values.
         args[-1:] = [_HIDDEN]
-    if effect.has_origin and isinstance(args, list) and args and isinstance(args[0], dict) and "seq" in args[0]:
-        args[0] = {name: value for name, value in args[0].items() if value}  # Most fields of an event are empty.
+    if effect.has_origin or effect.is_match:
+        call |= _with_events_first(args, call.get("kwargs"))
     return without_secrets(call)
+
+
+def _with_events_first(args: object, kwargs: object) -> dict[str, object]:
+    """Return the arguments of a subscribed task so that a shortened line still says which event it runs for."""
+    shown: dict[str, object] = {}
+    if isinstance(args, list):
+        shown["args"] = [_event_for_display(value) if _is_event(value) else value for value in args]
+    if isinstance(kwargs, dict):
+        events = {name: _event_for_display(value) for name, value in kwargs.items() if _is_event(value)}
+        others = {name: value for name, value in kwargs.items() if name not in events}
+        shown["kwargs"] = events | others
+    return shown
+
+
+def _is_event(value: object) -> bool:
+    return isinstance(value, dict) and value.keys() >= {"event_id", "seq", "type"}
+
+
+def _event_for_display(event: Mapping[str, Any]) -> dict[str, Any]:
+    """Put the type, subject and data before the ids, and leave out the empty fields."""
+    return {name: event[name] for name in (*EVENT_FIELDS, "data", *event) if event.get(name)}
 
 
 def without_secrets(call: Mapping[str, Any]) -> dict[str, Any]:

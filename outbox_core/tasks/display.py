@@ -25,6 +25,9 @@ ENCODED = "outbox_body"
 EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
 """The fields of a request that hold signatures. As in Celery, they are encoded with the arguments."""
 
+WITHOUT_CANVAS = "outbox_without_canvas"
+"""Marks a copy of an ENCODED call. Only a worker can decode it, so the worker leaves out the EMBEDDED signatures."""
+
 PARAMETERS = "outbox_parameters"
 """The field of a stored call that names the parameters of its positional arguments."""
 

@@ -10,13 +10,25 @@ from outbox_core.effects.order import EPOCH
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from datetime import datetime
 
     from outbox_core.effects.stored import StoredEffect
 
 
-KINDS = {"task": (TASK,), "bot": (LAUNCH,), "projection": (PROJECTION,), "all": (TASK, LAUNCH, PROJECTION)}
-"""The stored kinds that each value of the filter `kind` selects."""
+MATCH = "match"
+"""In a scan, the launches of subscribed tasks. LAUNCH then stands for the other launches."""
+
+KINDS = {
+    "task": (TASK, MATCH),
+    "bot": (LAUNCH, MATCH),  # Programs that were written for release 0.4.0 select matches this way.
+    "bot-only": (LAUNCH,),
+    "projection": (PROJECTION,),
+    "all": (TASK, MATCH, LAUNCH, PROJECTION),
+}
+"""The kinds that each value of the filter `kind` selects."""
+
+_ONLY_OF_CALLS = frozenset({TaskState.SUCCEEDED, TaskState.RAISED, TaskState.SUSPENDED})
 
 WITH_ERRORS = (TaskState.FAILED, TaskState.RETRYING)
 UNKNOWN_PLACE = "unknown"
@@ -73,12 +85,24 @@ class TaskScan:
     kinds: tuple[str, ...] = (TASK,)
     subscription: str | None = None
     among: tuple[str, ...] | None = None
+    subscribed: frozenset[str] = frozenset()
+    """The names whose launches are matches."""
 
     def parts(self) -> list[TaskScan]:
         """Return a scan of its tasks and one of its other work, because each has indexes of its own."""
         tasks = tuple(kind for kind in self.kinds if kind == TASK)
         others = tuple(kind for kind in self.kinds if kind != TASK)
+        if others == (MATCH,) and not self._may_find_matches():
+            others = ()
         return [replace(self, kinds=kinds) for kinds in (tasks, others) if kinds]
+
+    def _may_find_matches(self) -> bool:
+        has_name = bool(self.subscribed) if self.name is None else self.name in self.subscribed
+        return has_name and not _ONLY_OF_CALLS.issuperset(self.states)
+
+    def has_kind_of(self, effect: StoredEffect) -> bool:
+        """Return whether an effect is of one of its kinds."""
+        return (MATCH if effect.is_match else effect.kind) in self.kinds
 
     @property
     def is_by_error(self) -> bool:
@@ -104,3 +128,12 @@ class ErrorCount(NamedTuple):
     first_at: datetime
     last_at: datetime
     example: str
+
+
+class CountsBySubscription(NamedTuple):
+    """The effects of one task or bot."""
+
+    counts: Mapping[tuple[str, str], int]
+    """Their numbers by tenant and subscription id."""
+    exact: bool
+    """False if the count stopped early."""

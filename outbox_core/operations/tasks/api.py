@@ -48,6 +48,7 @@ class TaskOperatorMethods(OperatorMethods):
         and place. Raises InvalidInputError for an invalid term, and EffectNotFoundError for an unknown id.
 
         `kind` is "task", "bot", "projection" or "all". With ids, a `subscription` or an `event`, the default is "all".
+        An event that waits for a subscribed task is a "task". "bot" also selects it, and "bot-only" does not.
         """
         from outbox_core.operations.dead_letters import dead_filter, require_line
         from outbox_core.operations.tasks.lookup import find_task
@@ -95,11 +96,13 @@ class TaskOperatorMethods(OperatorMethods):
         return (queue,)
 
     def _work_of(self, event_id: str, tenant_id: str | None) -> Iterator[str]:
-        """Yield the effect ids of an event's work, including a task into which its call was merged."""
+        """Yield the effect ids of an event's work, including a task into which its call was merged, and copies."""
+        from outbox_core.operations.tasks.again import with_copies
+
         for owner in self.store.search.locate([tenant_id] if tenant_id else list(self.tenants()), event_id):
             with suppress(EventNotFoundError):  # It is the id of a task.
                 explanation: Any = self.explain(owner, event=event_id)
-                yield from (row.effect_id for row in explanation.rows)
+                yield from with_copies(self.store.tenant(owner), [row.effect_id for row in explanation.rows])
 
     def task_names(self) -> Sequence[str]:
         """Return the names of the application's tasks that workers know, or that are unfinished or failed."""
@@ -122,7 +125,10 @@ class TaskOperatorMethods(OperatorMethods):
         """
         from outbox_core.operations.tasks.summary import task_summary
 
-        return task_summary(self.store.metrics, minutes, self._tenant_id(tenant), all_work=all_work)
+        tenant_id = self._tenant_id(tenant)
+        return task_summary(
+            self.store.metrics, minutes, tenant_id, all_work=all_work, default_queue=self.default_queue()
+        )
 
     def task(self, task_id: Id, tenant: Id | None = None) -> TaskDetail:
         """Describe a task and why it has not run, given its task id or effect id.

@@ -49,6 +49,7 @@ class TaskAction(StrEnum):
     TERMINATE = "terminate"
     MOVE = "move"
     ERASE = "erase"
+    AGAIN = "again"
 
 
 _LISTED_STEPS = 10
@@ -60,6 +61,7 @@ _STATES = {
     TaskAction.TERMINATE: (TaskState.RUNNING, *_NOT_RUNNING),
     TaskAction.MOVE: (*_NOT_RUNNING, TaskState.FAILED),
     TaskAction.ERASE: (TaskState.FAILED, TaskState.SUCCEEDED, TaskState.RAISED, TaskState.CANCELLED),
+    TaskAction.AGAIN: (TaskState.SUCCEEDED,),
 }
 
 
@@ -154,8 +156,10 @@ class TaskChanger:
     def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
         """Cancel the effects and, when terminating, stop those that are running."""
         effects = tenant.effects
-        effect_ids = [row.effect_id for row in rows]
-        task_ids = [row.task_id for row in rows if row.is_task]
+        match_ids = [row.effect_id for row in rows if row.is_match]
+        # A match may have made its call since it was listed.
+        effect_ids = [row.call_key if row.is_match else row.effect_id for row in rows]
+        task_ids = [row.task_id for row in rows if row.is_task or row.is_match]
         replaced = [row.effect_id for row in rows if row.is_continued]
         queue = self._consumed_queue(rows[0])
         entropy = self._runtime.entropy
@@ -163,6 +167,8 @@ class TaskChanger:
         def write(opened: OutboxTransaction) -> _Stopped:
             transaction = opened.transaction
             cancelled = effects.cancel_many(transaction, effect_ids, self._request)
+            if match_ids:
+                cancelled |= effects.cancel_matches(transaction, match_ids, self._request)
             if replaced:
                 cancelled |= effects.cancel_replaced(transaction, replaced, self._request)
             running = set(effect_ids) - cancelled if self._action is TaskAction.TERMINATE else set()
@@ -177,7 +183,8 @@ class TaskChanger:
                 else:
                     continue
                 stopped.dependents.extend(task.dependent_tasks)
-            if results := [_result_of(row) for row in rows if row.effect_id in cancelled and _has_result(row)]:
+            ended = [row for row in rows if not cancelled.isdisjoint({row.effect_id, row.call_key})]
+            if results := [_result_of(row) for row in ended if _has_result(row)]:
                 stopped.calls.append(storing_revoked(entropy, tenant.tenant_id, queue, results))
             if stopped.calls:
                 effects.enqueue(stopped.calls, transaction)
@@ -225,7 +232,7 @@ class TaskChanger:
 
 
 def _has_result(row: StoredEffect) -> bool:
-    return row.is_task and not read_message(row.message).get("ignore_result")
+    return (row.is_task or row.is_match) and not read_message(row.message).get("ignore_result")
 
 
 def _result_of(row: StoredEffect) -> list[str]:

@@ -11,6 +11,7 @@ from outbox_core.effects.states import State
 from outbox_core.operations.explain import explain_stored
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.tasks.lookup import find_task
+from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import arguments_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.display import hidden_in_task, hides_arguments, json_text, read_message
@@ -52,7 +53,7 @@ def task_detail(
     store: Store, limits: Limits, any_id: object, tenant_id: str | None, own_quotas: Mapping[str, Quota] | None = None
 ) -> TaskDetail:
     """Describe a task, given its task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
-    effect = find_task(store, as_id(any_id), tenant_id)
+    (effect,) = with_arguments(store, [find_task(store, as_id(any_id), tenant_id)])
     context = ExplainContext(store.tenant(effect.tenant_id), limits, store.pauses.all(), store)
     context.own_quotas = own_quotas or {}
     if effect.state == State.CLAIMED:

@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import TASKS, is_event_id, is_id, is_text, split_key
+from outbox_core.effects.model import LAUNCH
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.tasks.sql.merged import followed
@@ -30,9 +31,16 @@ def find_task(store: Store, any_id: object, tenant_id: str | None) -> StoredEffe
                 raise _not_found(task_id, tenant_id)
             return _find_in(store, task_id, owner)
         case [owner, kind, _, *_] if kind != TASKS and is_id(owner):
-            return StoredEffect(store.tenant(tenant_id or owner).effects.get(str(any_id)))
+            return recognized(store, StoredEffect(store.tenant(tenant_id or owner).effects.get(str(any_id))))
         case _:
             raise InvalidInputError(f"{any_id!r:.80} is not a task id")
+
+
+def recognized(store: Store, effect: StoredEffect) -> StoredEffect:
+    """Return an effect as a match if it is the launch of a task."""
+    if effect.kind != LAUNCH or effect.is_match:
+        return effect
+    return effect.with_subscribed(store.search.subscribed_tasks())
 
 
 def _find_in(store: Store, task_id: str, tenant_id: str | None) -> StoredEffect:
@@ -40,13 +48,16 @@ def _find_in(store: Store, task_id: str, tenant_id: str | None) -> StoredEffect:
     found = store.results.tasks([task_id], tenant_id)
     if not found and (merged := followed(store.results, task_id, tenant_id)):
         found = store.results.tasks([merged.task_id], merged.tenant_id)
+    if not found and (matches := store.search.matches([task_id], tenant_id)):
+        # A match may have made its call since the first read.
+        found = [match for match in matches if not match.has_made_call] or store.results.tasks([task_id], tenant_id)
     found = [task for task in found if is_id(task.tenant_id)]
     if len(found) > 1:
         tenants = ", ".join(sorted(task.tenant_id for task in found)[:_MAX_TENANTS_NAMED])
         raise InvalidInputError(f"{len(found)} tenants have a task {task_id!r}; name the tenant, such as {tenants}")
     for task in found:  # That read has only the fields of a result.
         if whole := store.tenant(task.tenant_id).effects.stored([task.effect_id]).get(task.effect_id):
-            return whole
+            return recognized(store, whole)
     raise _not_found(task_id, tenant_id)
 
 

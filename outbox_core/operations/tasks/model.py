@@ -100,7 +100,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "") -> Stor
     """Describe a task from its stored effect, which may be malformed."""
     state = task_state(effect, now)
     times = _times(effect, state, now)
-    kind = effect.kind or TASK
+    kind = TASK if effect.is_match else effect.kind or TASK
     # The attempt that made a task fail was not followed by a retry.
     retried_attempts = effect.attempts - 1 if state is TaskState.FAILED else effect.attempts
     call = call_for_display(effect)
@@ -157,7 +157,8 @@ def _latest_run(effect: StoredEffect, state: TaskState, now: datetime) -> _Times
     ran_to_end = state in {TaskState.SUCCEEDED, TaskState.RAISED, TaskState.FAILED}
     if ran_to_end and (measured := effect.run_times):
         return _Times(measured.started_at, finished_at, measured.duration)
-    started_at = None if effect.is_reserved else effect.claimed_at
+    is_waiting_match = effect.is_match and not ran_to_end and state is not TaskState.RUNNING
+    started_at = None if effect.is_reserved or is_waiting_match else effect.claimed_at
     run_time = None
     if started_at and state is TaskState.RUNNING:
         run_time = now - started_at

@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.common.ids import is_text
+from outbox_core.common.ids import is_text, require_event_id
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
@@ -20,13 +20,15 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
 from outbox_core.operations.replay import RateLimiter, with_retries
+from outbox_core.operations.tasks.again import Repeater
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, count_with_step, require_action, states_for
 from outbox_core.operations.tasks.data import DataChanger, stored_queue
 from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.lookup import rows_by_id
+from outbox_core.operations.tasks.matches import with_arguments, with_calls
 from outbox_core.operations.tasks.model import TaskPage, stored_task
 from outbox_core.operations.tasks.progress import progress_of
-from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition, TaskScan
+from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
@@ -107,6 +109,7 @@ class TaskQuery:
             del rows[limit:]
             position = TaskPosition.of(rows[-1])
         rows = [row.with_started(scan.started) for row in (*self._with_searched_id(scan), *rows)]
+        rows = with_arguments(self._store, rows)
         progress = progress_of(self._store, rows)
         tasks = [stored_task(row, scan.now, progress.get(row.effect_id, "")) for row in rows]
         cursor = "" if position is None else f"{in_ms(position.at)}@{position.effect_id}"
@@ -121,12 +124,17 @@ class TaskQuery:
         if self._ids or self._search or self._scan.workflows:
             raise InvalidInputError("errors cannot be grouped for ids, a search or workflows")
         states = tuple(state for state in WITH_ERRORS if state in self._scan.states)
-        return error_groups(self._store, replace(self._scan, now=self._store.maintenance.now(), states=states), limit)
+        scan = replace(self._scan, now=self._store.maintenance.now(), states=states, subscribed=self._subscribed())
+        return error_groups(self._store, scan, limit)
+
+    def _subscribed(self) -> frozenset[str]:
+        return frozenset() if self._scan.kinds == (TASK,) else self._store.search.subscribed_tasks()
 
     def _scan_now(self) -> TaskScan:
         now = self._store.maintenance.now()
         has_claimed = TaskState.RUNNING in self._scan.states or TaskState.WAITING in self._scan.states
-        return replace(self._scan, now=now, started=self._store.search.started(now) if has_claimed else None)
+        started = self._store.search.started(now) if has_claimed else None
+        return replace(self._scan, now=now, started=started, subscribed=self._subscribed())
 
     def _with_searched_id(self, scan: TaskScan) -> Sequence[StoredEffect]:
         """Return the tasks whose id was searched for. They precede the first page, and the scan leaves them out."""
@@ -144,6 +152,7 @@ class TaskQuery:
         from_start: bool = False,
         from_step: str | None = None,
         to: str | None = None,
+        new_id: str | None = None,
         dry_run: bool = False,
         as_of: datetime | None = None,
         progress: Callable[[SettleReport], object] | None = None,
@@ -155,39 +164,49 @@ class TaskQuery:
         running, and discards failed ones if they were selected by id or state. "terminate" also stops running tasks.
         "move" moves them `to` another queue. "erase" removes the data of ended tasks, and refuses unfinished ones.
 
+        "again" runs succeeded tasks again as new calls. It makes one call for each task and `why`, so repeating it
+        continues an interrupted change. For a single task, you can choose the call's `new_id` instead.
+
         A retry `from_step` forgets that finished step and those after it, and leaves alone the tasks without it.
 
         `dry_run` only counts, in `settled`. Pass its report's `until` as `as_of` to leave alone the tasks that were
         called, or that failed, after the count. The other arguments are as in `DeadLetters.replay`.
         """
         wanted = require_action(action)
-        request = replace(operator_request(by, why, self._runtime.entropy.token()), from_start=from_start)
-        if from_step is not None and (from_start or wanted is not TaskAction.RETRY):
-            raise InvalidInputError("from_step: applies only to a retry that is not from the start")
-        if from_step is not None:
-            request = replace(request, from_step=require_name(from_step, "from_step"))
+        request = operator_request(by, why, self._runtime.entropy.token())
+        request = _with_restart(request, wanted, from_start=from_start, from_step=from_step)
+        self._check_new_id(wanted, new_id)
         require_callbacks(progress=progress)
         runtime = stopped_by(stopping, self._runtime)
         limiter = RateLimiter(runtime, require_rate(rate))
         scan = self._scan_now()
         until = as_of or scan.now + _MILLISECOND
         report = SettleReport(until=until)
-        changer = self._changer(wanted, runtime, request, to)
         scan = self._scan_for(wanted, scan, until)
+        if not dry_run:
+            forbid_in_observer(f"{wanted} tasks")
+        if wanted is TaskAction.AGAIN:
+            repeater = Repeater(self._store, runtime, request, new_id)
+            report += repeater.select(self._pages(scan, _CHANGED_ROWS))
+            if dry_run:
+                return report
+            return _apply(repeater, repeater.pages(rate), limiter, replace(report, settled=0), progress)
+        changer = self._changer(wanted, runtime, request, to)
         if dry_run and from_step is not None:
             return sum((count_with_step(rows, from_step) for rows in self._pages(scan, _SEARCHED_ROWS)), report)
         if dry_run:
             return replace(report, settled=self._count(scan))
-        forbid_in_observer(f"{wanted} tasks")
         # Failed tasks are erased first, because their chords need the other members until then.
         scans = [replace(scan, states=(state,)) for state in scan.states] if wanted is TaskAction.ERASE else [scan]
-        for rows in (page for one in scans for page in self._pages(one, min(_CHANGED_ROWS, rate))):
-            if not limiter.wait(len(rows)):
-                return replace(report, ended=False)
-            report += changer.change(rows)
-            if progress is not None:
-                progress(report)
-        return report
+        pages = (page for one in scans for page in self._pages(one, min(_CHANGED_ROWS, rate)))
+        return _apply(changer, pages, limiter, report, progress)
+
+    def _check_new_id(self, action: TaskAction, new_id: str | None) -> None:
+        if new_id is None:
+            return
+        if action is not TaskAction.AGAIN or len(self._ids) != 1:
+            raise InvalidInputError("new_id: applies only when one task, given by its id, runs again")
+        require_event_id(new_id, "new_id")
 
     def _changer(
         self, action: TaskAction, runtime: Runtime, request: OperatorRequest, to: str | None
@@ -199,9 +218,10 @@ class TaskQuery:
         return TaskChanger(self._store, runtime, action, request)
 
     def _require_erasable(self, scan: TaskScan) -> None:
-        if not (self._ids or self._search) and scan == TaskScan(
-            now=scan.now, states=tuple(TaskState), started=scan.started
-        ):
+        unfiltered = TaskScan(
+            now=scan.now, states=tuple(TaskState), started=scan.started, kinds=scan.kinds, subscribed=scan.subscribed
+        )
+        if not (self._ids or self._search) and scan == unfiltered:
             raise InvalidInputError("erase needs task ids or a filter")
         ended = states_for(TaskAction.ERASE, discard=True)
         if count := self._count(replace(scan, states=tuple(state for state in scan.states if state not in ended))):
@@ -212,18 +232,19 @@ class TaskQuery:
 
     def _scan_for(self, action: TaskAction, scan: TaskScan, as_of: datetime) -> TaskScan:
         """Scan the oldest first, so that a task that changes meanwhile is still ahead."""
-        if action in {TaskAction.TERMINATE, TaskAction.ERASE}:
+        if action in {TaskAction.TERMINATE, TaskAction.ERASE, TaskAction.AGAIN}:
             if TASK not in scan.kinds:
                 raise InvalidInputError(f"{action} applies only to tasks")
-            scan = replace(scan, kinds=(TASK,))
+            scan = replace(scan, kinds=KINDS["task"])
         if action is TaskAction.ERASE:
             self._require_erasable(scan)
+            scan = replace(scan, kinds=(TASK,))  # The data of a match is in its event.
         chosen = bool(self._ids) or scan.states == (TaskState.FAILED,)
         states = tuple(state for state in states_for(action, discard=chosen) if state in scan.states)
         scan = replace(scan, states=states, oldest_first=True, delayed=action is TaskAction.RUN)
         scan = replace(scan, with_own=action is TaskAction.MOVE, with_erased=action is not TaskAction.ERASE)
         scan = replace(scan, with_merged=action not in {TaskAction.CANCEL, TaskAction.TERMINATE})
-        if action is TaskAction.RUN or states == (TaskState.FAILED,):
+        if action in {TaskAction.RUN, TaskAction.AGAIN} or states == (TaskState.FAILED,):
             # Otherwise a task that fails again would be found again.
             return replace(scan, until=min(scan.until or as_of, as_of - _MILLISECOND))
         return replace(scan, called_before=as_of)
@@ -270,18 +291,50 @@ class TaskQuery:
         most = max(limit, _SEARCHED_ROWS) if self._search else limit
         stretch = search.stretch(scan, size)
         rows = search.tasks(_ending_at(scan, stretch.last), most)
-        found = rows
+        call_keys = {row.effect_id for row in rows if row.is_task}
+        found = [row for row in rows if not (row.is_match and row.call_key in call_keys)]
         if words := self._search:
-            found = [row for row in rows if words.matches(row) and (row.kind, row.task_id) != (TASK, words.task_id)]
+            found = with_arguments(self._store, found)
+            found = [row for row in found if words.matches(row) and (row.kind, row.task_id) != (TASK, words.task_id)]
         if len(rows) == most:
             return _Read(found, len(rows), TaskPosition.of(rows[-1]))
         return _Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
 
     def _by_id(self, scan: TaskScan) -> _Read:
-        stored = rows_by_id(self._store, self._ids)
-        rows = [row.with_started(scan.started) for row in stored if row.kind in scan.kinds]
+        stored = [row.with_subscribed(scan.subscribed) for row in rows_by_id(self._store, self._ids)]
+        if TASK in scan.kinds:
+            stored = with_calls(self._store, stored)
+        rows = [row.with_started(scan.started) for row in stored if scan.has_kind_of(row)]
         found = [row for row in rows if _is_selected(scan, row)]
         return _Read(found, len(rows), None)
+
+
+def _with_restart(
+    request: OperatorRequest, action: TaskAction, *, from_start: bool, from_step: str | None
+) -> OperatorRequest:
+    """Return the request with the place from which a retry continues. Raises InvalidInputError."""
+    if from_step is None:
+        return replace(request, from_start=from_start)
+    if from_start or action is not TaskAction.RETRY:
+        raise InvalidInputError("from_step: applies only to a retry that is not from the start")
+    return replace(request, from_step=require_name(from_step, "from_step"))
+
+
+def _apply(
+    changer: TaskChanger | DataChanger | Repeater,
+    pages: Iterator[Sequence[StoredEffect]],
+    limiter: RateLimiter,
+    report: SettleReport,
+    progress: Callable[[SettleReport], object] | None,
+) -> SettleReport:
+    """Change the pages at the limiter's rate, and add their counts to the report."""
+    for rows in pages:
+        if not limiter.wait(len(rows)):
+            return replace(report, ended=False)
+        report += changer.change(rows)
+        if progress is not None:
+            progress(report)
+    return report
 
 
 def _is_selected(scan: TaskScan, task: StoredEffect) -> bool:

@@ -1,4 +1,4 @@
-"""Send a signal or a call for an operator."""
+"""Send a signal for an operator."""
 
 from __future__ import annotations
 
@@ -18,15 +18,13 @@ if TYPE_CHECKING:
     from outbox_core.wiring import Wiring
 
 
-def send_audited(
-    outbox: Wiring, task: StoredTask, send: Callable[..., None], request: OperatorRequest, code: str = AUDIT_SIGNALLED
-) -> None:
+def send_audited(outbox: Wiring, task: StoredTask, send: Callable[..., None], request: OperatorRequest) -> None:
     """Call `send` with the session of a transaction that also records it in the audit log."""
     store = outbox.tenant(task.tenant_id)
 
     def write(opened: OutboxTransaction) -> None:
         send(session=opened)
-        store.audit.note(code, task.effect_id, request, opened.transaction)
+        store.audit.note(AUDIT_SIGNALLED, task.effect_id, request, opened.transaction)
 
     retry_transaction(store, outbox.runtime, write)
 

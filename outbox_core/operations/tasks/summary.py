@@ -82,7 +82,9 @@ class TaskSummary:
     by_tenant: Sequence[TaskFigures] = ()
 
 
-def task_summary(store: MetricsStore, minutes: int, tenant_id: str | None, *, all_work: bool = False) -> TaskSummary:
+def task_summary(
+    store: MetricsStore, minutes: int, tenant_id: str | None, *, all_work: bool = False, default_queue: str = ""
+) -> TaskSummary:
     """Read the summary. Raises InvalidInputError if the period is not kept."""
     if type(minutes) is not int or not 1 <= minutes <= MAX_MINUTES:
         raise InvalidInputError(f"minutes: {minutes!r:.40} must be a whole number from 1 to {MAX_MINUTES}")
@@ -90,6 +92,12 @@ def task_summary(store: MetricsStore, minutes: int, tenant_id: str | None, *, al
     recent = _runs_by_series(store.recent_runs(found.now, minutes), all_work=all_work)
     counts = _without_healthy_built_ins(found.counts) if all_work else found.counts
     stored = _by_series(counts)
+    if default_queue:  # Its work may be stored with or without its name.
+        named = Series(By.QUEUE, default_queue)
+        unnamed = Series(By.QUEUE, "")
+        if named in stored or named in recent:
+            stored[unnamed] += stored.pop(named, Counter())
+            recent[unnamed] += recent.pop(named, [])
     inexact_names = {one.name or PROJECTION for one in found.counts if not one.exact}
     exact = found.complete and not inexact_names
     rows: dict[By, list[TaskFigures]] = {by: [] for by in By}

@@ -11,6 +11,7 @@ from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import stored_members
 from outbox_core.effects.flow import unlimited_queue
+from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import LAUNCH, TASK, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
@@ -70,6 +71,7 @@ class EffectDocument(StoredDocument):
     origin: StoredOrigin | None = None
     runs_alone: Any = False
     batch_size: int = 0
+    moved_to: str | None = None
 
 
 def decode_effect(document: dict[str, Any]) -> Effect:
@@ -153,6 +155,8 @@ def effect_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
         "created_at": now,
         "updated_at": now,
     }
+    if effect.is_match:
+        document["call_id"] = call_id_of(effect.effect_id)
     if effect.placement:
         document |= effect.placement.fields()
     if effect.holder:
@@ -201,8 +205,7 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document |= key_fields(task, now)
     if task.place:
         document |= task.place.fields()
-    if task.origin:
-        document["origin"] = task.origin._asdict()
+    document |= _cause_fields(task)
     if task.relayed or task.is_occurrence:  # Only this document keeps the call from being stored again.
         document["keeps_id"] = True
     if task.continues:
@@ -213,6 +216,18 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document |= {"revoked": True, "state": State.PENDING.value, "not_before": now}
         document["queue"] = unlimited_queue(task.queue) or None
     return document
+
+
+def _cause_fields(task: NewTask) -> dict[str, Any]:
+    """Return the fields of a call that a subscription or an operator has made."""
+    fields: dict[str, Any] = {}
+    if task.origin:
+        fields["origin"] = task.origin._asdict()
+    if task.matched_at:
+        fields["matched_at"] = task.matched_at
+    if task.copy_of:
+        fields["copy_of"] = task.copy_of._asdict()
+    return fields
 
 
 def revocation_times(documents: Iterable[Mapping[str, Any]]) -> dict[str, datetime]:

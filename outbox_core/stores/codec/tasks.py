@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
 from outbox_core.effects.flow import queue_prefixes
 from outbox_core.effects.model import ACCUMULATE, LAUNCH, PROJECTION, TASK
-from outbox_core.effects.outcomes import ENQUEUED, RAISED
+from outbox_core.effects.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import EVENT_FIELDS
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.tasks.display import ENCODED
-from outbox_core.tasks.scan import UNKNOWN_PLACE
+from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE
 from outbox_core.tasks.states import NEVER_FINISHED, STORED_STATES, TaskState
 
 if TYPE_CHECKING:
@@ -59,7 +59,8 @@ def _range(scan: TaskScan) -> dict[str, Any]:
         times = {"$gte": first, "$lte" if scan.after.effect_id else "$lt": scan.after.at}
     states = {one for state in scan.states for one in STORED_STATES[state]}
     stored = sorted(one.value for one in states if one is State.BLOCKED or not scan.blocked)
-    kind = TASK if TASK in scan.kinds else {"$in": list(scan.kinds)}
+    stored_kinds = {LAUNCH if kind == MATCH else kind for kind in scan.kinds}
+    kind = TASK if TASK in scan.kinds else {"$in": sorted(stored_kinds)}
     query: dict[str, Any] = {"kind": kind, "state": {"$in": stored}, "updated_at": times}
     if scan.among is not None:
         query["_id"] = {"$in": list(scan.among)}
@@ -78,7 +79,20 @@ def scan_index(scan: TaskScan, *, by_error: bool = False) -> str:
 
 def error_filter(scan: TaskScan) -> dict[str, Any]:
     """Return the keys of the error index that a scan of failed and retrying tasks reads."""
-    return {**_range(scan), "error_class": {"$gt": ""}, **_terms(scan)}
+    query = {**_range(scan), "error_class": {"$gt": ""}, **_terms(scan)}
+    if other_launches := _other_launches(scan):
+        query["$nor"] = other_launches
+    return query
+
+
+def _other_launches(scan: TaskScan) -> list[dict[str, Any]]:
+    """Return the launches to leave out if a scan has only matches, or only bots."""
+    names = sorted(scan.subscribed)
+    if MATCH in scan.kinds and LAUNCH not in scan.kinds:
+        return [{"kind": LAUNCH, "bot_id": {"$nin": names}}]
+    if LAUNCH in scan.kinds and MATCH not in scan.kinds:
+        return [{"bot_id": {"$in": names}}]
+    return []
 
 
 def error_stages(scan: TaskScan) -> list[dict[str, Any]]:
@@ -130,7 +144,8 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
         excluded.append({"$nor": [clause for queue in scan.queues for clause in in_queue(queue)]})
     excluded += [{"$nor": found} for pattern in scan.patterns if (found := _containing(pattern, scan))]
     if scan.called_before is not None:
-        excluded.append({"created_at": {"$gte": scan.called_before}})
+        not_matched_before = {"matched_at": {"$not": {"$lt": scan.called_before}}}
+        excluded.append({"created_at": {"$gte": scan.called_before}, **not_matched_before})
     if scan.delayed:
         query["not_before"] = {"$gt": scan.now}
     if excluded:
@@ -147,6 +162,10 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
         yield {"erased": True}
     if TASK not in scan.kinds:
         yield {"state": State.DONE.value, "outcome": ENQUEUED}  # Its task is listed instead.
+        yield {"bot_id": {"$in": sorted(scan.subscribed)}, "outcome": DELIVERED}  # It was matched a second time.
+        yield from _other_launches(scan)
+        if LAUNCH not in scan.kinds:
+            yield {"outcome": PROMOTED}
     elif scan.name is None and not scan.with_own:
         own_names = {"$regex": OWN_TASKS.pattern}
         # An erasure must reach the result of a task that a group has replaced, but a search does not cover results.
@@ -162,7 +181,8 @@ def _containing(pattern: str, scan: TaskScan) -> list[dict[str, Any]]:
         return [{"message": contains}, {"message": {"$regex": _ENCODED_LIST}}]
     if pattern.lower() in ("event", *EVENT_FIELDS):
         return []
-    return [{"event_id": contains}, *({f"attributes.{name}": contains} for name in EVENT_FIELDS)]
+    matches = {"bot_id": {"$in": sorted(scan.subscribed)}}  # Their arguments are in their events.
+    return [matches, {"event_id": contains}, *({f"attributes.{name}": contains} for name in EVENT_FIELDS)]
 
 
 def _in_state(state: TaskState, scan: TaskScan) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text
+from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS
@@ -12,6 +13,8 @@ from outbox_core.stores.codec.results import FORGET, RESULTS, TASK_FIELDS, forge
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.matches import MongoMatches
+from outbox_core.tasks.states import NEVER_FINISHED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -25,12 +28,16 @@ class MongoResults:
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
+        self._matches = MongoMatches(database)
 
     def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[StoredEffect]:
         query = tasks_filter(task_ids, tenant_id)
         with translated():
             found = self._database[EFFECTS].find(query, TASK_FIELDS, batch_size=len(task_ids) + 1)
-            return list(map(StoredEffect, found))
+            tasks = list(map(StoredEffect, found))
+        missing = set(task_ids) - {task.task_id for task in tasks}
+        matches = self._matches.with_ids(missing, tenant_id, is_poll=True)
+        return tasks + [match for match in matches if match.state == State.FAILED or match.outcome in NEVER_FINISHED]
 
     def forget(self, tenant_id: str, task_id: str) -> None:
         with translated():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +26,8 @@ from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import STATE_INDEX
-from outbox_core.tasks.scan import UNKNOWN_PLACE, ErrorCount, Stretch
+from outbox_core.stores.mongo.matches import MongoMatches
+from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, Stretch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -42,6 +44,18 @@ class MongoSearch:
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
+        self._matches = MongoMatches(database)
+
+    def subscribed_tasks(self) -> frozenset[str]:
+        return self._matches.task_names()
+
+    def matches(self, task_ids: Sequence[str], tenant_id: str | None) -> Sequence[StoredEffect]:
+        return self._matches.with_ids(task_ids, tenant_id)
+
+    def count_by_subscription(
+        self, name: str, tenant_ids: Sequence[str] | None, *, failed: bool
+    ) -> CountsBySubscription | None:
+        return self._matches.count_by_subscription(name, tenant_ids, failed=failed)
 
     def stretch(self, scan: TaskScan, size: int) -> Stretch:
         found = [self._stretch(part, size) for part in scan.parts()]
@@ -62,11 +76,11 @@ class MongoSearch:
         effects = raw(self._database[EFFECTS])
         rows: list[Mapping[str, Any]] = []
         with translated():
-            for part in scan.parts():
+            for part in reversed(scan.parts()):  # Launches first, so that a call that is made meanwhile is found.
                 found = effects.find(scan_filter(part), sort=scan_order(part), hint=scan_index(part))
                 rows += map(readable, found.limit(limit).batch_size(limit))
         rows.sort(key=lambda row: (row["updated_at"], str(row["_id"])), reverse=not scan.oldest_first)
-        return list(map(StoredEffect, rows[:limit]))
+        return [StoredEffect(row).with_subscribed(scan.subscribed) for row in rows[:limit]]
 
     def count_tasks(self, scan: TaskScan) -> int:
         count = self._database[EFFECTS].count_documents
@@ -74,9 +88,16 @@ class MongoSearch:
             return sum(count(scan_filter(part), hint=scan_index(part)) for part in scan.parts())
 
     def tasks_with_id(self, scan: TaskScan, task_id: str) -> Sequence[StoredEffect]:
+        query = {**scan_filter(replace(scan, kinds=(TASK,))), "event_id": task_id}
         with translated():
-            found = raw(self._database[EFFECTS]).find({**scan_filter(scan), "event_id": task_id}, hint="by_task_id")
-            return [StoredEffect(readable(document)) for document in found] if TASK in scan.kinds else []
+            found = raw(self._database[EFFECTS]).find(query, hint="by_task_id") if TASK in scan.kinds else ()
+            tasks = [StoredEffect(readable(document)) for document in found]
+        if tasks or MATCH not in scan.kinds:
+            return tasks
+        launch_ids = {match.effect_id for match in self.matches([task_id], scan.tenant_id)}
+        if scan.among is not None:
+            launch_ids &= set(scan.among)
+        return self.tasks(replace(scan, kinds=(MATCH,), among=tuple(launch_ids)), 1) if launch_ids else []
 
     def started(self, now: datetime) -> frozenset[str] | None:
         return read_claimed(self._database, now).started

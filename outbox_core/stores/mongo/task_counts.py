@@ -12,6 +12,7 @@ from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.mongo.claimed import Claimed, read_claimed
+from outbox_core.stores.mongo.matches import MongoMatches
 from outbox_core.tasks.states import TaskState, task_state
 from outbox_core.telemetry.task_runs import TaskCount, TaskCounts
 
@@ -59,11 +60,14 @@ class TaskCounter:
         The skipped names are counted again at the end, with equal shares of the budget.
         """
         claimed = read_claimed(self._effects.database, self._now)
-        counts = self._count_claimed(claimed)
+        subscribed = frozenset() if self._all_work else MongoMatches(self._effects.database).task_names()
+        counts = self._count_claimed(claimed, subscribed)
         complete = claimed.started is not None
         skipped: list[tuple[_Part, list[TaskCount]]] = []
-        for part in product(_INDEXED_STATES, _INDEXES if self._all_work else ["tasks_by_name"]):
-            names = {"$gte": ""}
+        for part in product(_INDEXED_STATES, _INDEXES if self._all_work or subscribed else ["tasks_by_name"]):
+            _state, index = part
+            among = {"$in": sorted(subscribed)} if subscribed and index == "bots_by_name" else {}
+            names: dict[str, Any] = {"$gte": "", **among}
             deadline = _clock.monotonic() + SECONDS_PER_KEY * self._budget
             pages = 0
             while pages < MIN_PAGES or _clock.monotonic() < deadline:
@@ -75,15 +79,16 @@ class TaskCounter:
                 last = max(one.name for one in page)
                 counts += [one for one in page if one.name != last]
                 skipped.append((part, [one for one in page if one.name == last]))
-                names = {"$gt": last}
+                names = {"$gt": last, **among}
             else:
                 complete = False
         return TaskCounts(self._now, counts + self._count_again(skipped), complete)
 
-    def _count_claimed(self, claimed: Claimed) -> list[TaskCount]:
+    def _count_claimed(self, claimed: Claimed, subscribed: frozenset[str]) -> list[TaskCount]:
         counted: Counter[tuple[str, str, str, str]] = Counter()
         for row in claimed.rows:
-            if row.get("kind") in self._kinds and self._tenant_id in {None, stored_text(row, "tenant_id")}:
+            is_counted = row.get("kind") in self._kinds or stored_text(row, "bot_id") in subscribed
+            if is_counted and self._tenant_id in {None, stored_text(row, "tenant_id")}:
                 effect = StoredEffect({**row, "state": State.CLAIMED})
                 state = task_state(effect.with_started(claimed.started), self._now)
                 tenant_id = stored_text(row, "tenant_id") if self._all_work else ""
@@ -104,7 +109,7 @@ class TaskCounter:
             counts += [one._replace(exact=exact) for one in found]
         return counts
 
-    def _count(self, part: _Part, names: dict[str, str], limit: int) -> list[TaskCount]:
+    def _count(self, part: _Part, names: dict[str, Any], limit: int) -> list[TaskCount]:
         state, index = part
         query: dict[str, Any] = {"state": state.value, "kind": _INDEXES[index], "bot_id": names}
         if self._tenant_id is not None:

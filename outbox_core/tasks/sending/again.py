@@ -1,57 +1,64 @@
-"""Make a new call from a task that has succeeded."""
+"""Make a new call from a task that has succeeded. Its arguments are copied as stored, so the app is not needed."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import json
+from typing import TYPE_CHECKING
 
-from kombu.exceptions import KombuError
-
-from outbox_core.effects.flow import broker_queue
+from outbox_core.common.ids import is_built_in
+from outbox_core.effects.chunks import KEPT, LARGE, OUTLINED_ARGS
+from outbox_core.effects.flow import OrderingKey, broker_queue, limited_bot
+from outbox_core.effects.model import NewTask
 from outbox_core.effects.outcomes import DELIVERED
-from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.canvas.collecting import store_calls
+from outbox_core.tasks.display import ENCODED, PARAMETERS, WITHOUT_CANVAS, read_message
 from outbox_core.tasks.headers import RESULTS_OF, context_headers
-from outbox_core.tasks.internals import default_options
-from outbox_core.tasks.sending.calls import build_call
-from outbox_core.tasks.serialization import decode_message, serializer_name
-from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
     from outbox_core.effects.stored import StoredEffect
 
+_ARGUMENTS = (LARGE, KEPT, OUTLINED_ARGS, ENCODED, PARAMETERS, "args", "kwargs", "argsrepr", "kwargsrepr")
+"""An outline is recognized by its first field, LARGE."""
 
-def call_again(app: Any, effect: StoredEffect, task_id: str, session: object) -> None:
-    """Call it with the same arguments, queue, key and context, but without its canvas. Raises InvalidInputError."""
-    handler = app.outbox.tasks.get(effect.name)
-    if effect.outcome != DELIVERED or effect.is_erased or not effect.has_message:
-        raise InvalidInputError("only a task that has returned, and whose arguments are kept, can run again")
-    if handler is None or not is_durable(handler.task):
-        raise InvalidInputError(f"this process has no durable task {effect.name}; start it with that task's app")
-    try:
-        request = decode_message(effect.message, app, handler.task.serializer)
-    except KombuError as error:
-        raise InvalidInputError(f"its arguments cannot be read here: {error}") from error
+_OPTIONS = ("timelimit", "delivery_info", "ignore_result", "scheduled_for")
+
+
+def why_not_again(effect: StoredEffect) -> str:
+    """Return why a task cannot be called again, or "" if it can."""
+    request = read_message(effect.message)
+    if effect.outcome != DELIVERED or effect.is_erased or not request:
+        return "only a task that has returned, and whose arguments are kept, can run again"
+    if is_built_in(effect.name):
+        return "it is one of the outbox's own tasks; call its workflow again"
     if RESULTS_OF in request:
-        raise InvalidInputError("its first argument is kept by its chord; call the chord again")
-    hard, soft = request.get("timelimit") or (None, None)
-    options = {
-        "serializer": serializer_name(effect.message, app, handler.task.serializer),
-        "queue": broker_queue(effect.queue) or app.conf.task_default_queue,
-        "ordering_key": effect.given_ordering_key,
-        "priority": request.get("delivery_info", {}).get("priority"),
-        "time_limit": hard,
-        "soft_time_limit": soft,
-        **{name: request.get(name) for name in ("argsrepr", "kwargsrepr")},
-    }
-    headers = context_headers({**request, "id": effect.task_id})
-    headers |= {name: request[name] for name in ("scheduled_for",) if name in request}
-    given = {name: value for name, value in options.items() if value is not None}
-    call = build_call(
-        handler.task,
-        effect.tenant_id,
-        request["args"],
-        request["kwargs"],
-        {**default_options(handler.task), **given, "headers": headers, "task_id": task_id},
-        chosen_id=True,
+        return "its first argument is kept by its chord; call the chord again"
+    return ""
+
+
+def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
+    """Return a call with the same arguments, queue, key, context and origin, but without the canvas."""
+    has_own_limit = limited_bot(effect.queue) == effect.name
+    origin = effect.origin
+    return NewTask(
+        tenant_id=effect.tenant_id,
+        task_id=task_id,
+        bot_id=effect.name,
+        message=_message(effect),
+        queue=effect.queue if has_own_limit else broker_queue(effect.queue),
+        rank=effect.rank,
+        key=OrderingKey(effect.ordering_key, effect.blocks_when_failed) if effect.ordering_key else None,
+        # An operator has asked for this call, so it runs even if its subscription is gone.
+        origin=origin._replace(dependent=False) if origin else None,
+        copy_of=effect.first_call,
     )
-    store_calls(app, [call], session)
+
+
+def _message(effect: StoredEffect) -> str:
+    stored = dict(json.loads(effect.message))
+    fields = {name: stored[name] for name in (*_ARGUMENTS, *_OPTIONS) if name in stored}
+    fields |= context_headers({**stored, "id": effect.task_id})
+    if LARGE in fields:
+        kept = {*fields, "args"}  # An outline has them under another name.
+        fields[LARGE] = [[field, key, chunk_ids] for field, key, chunk_ids in fields[LARGE] if field in kept]
+    if ENCODED in fields:
+        fields[WITHOUT_CANVAS] = True
+    return json.dumps(fields, separators=(",", ":"))

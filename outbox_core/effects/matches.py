@@ -1,0 +1,18 @@
+"""A match is the launch of a subscribed task. Until it has made its call, operators see it as that task."""
+
+from __future__ import annotations
+
+import re
+from uuid import NAMESPACE_URL, uuid5
+
+_UUID5 = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
+
+
+def call_id_of(launch_id: str) -> str:
+    """Return the task id of the call that a launch makes."""
+    return str(uuid5(NAMESPACE_URL, launch_id))
+
+
+def may_be_call_id(task_id: str) -> bool:
+    """Return whether a match could have this id. Celery's random ids cannot, so they cost no search for matches."""
+    return _UUID5.fullmatch(task_id) is not None
