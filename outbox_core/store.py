@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
     from outbox_core.tasks.data import TaskData
     from outbox_core.tasks.periodic.stored import TaskScheduleStore
-    from outbox_core.tasks.scan import ErrorCount, Stretch, TaskScan
+    from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, Stretch, TaskScan
 
     IdsByTenant = Mapping[str, Collection[str]]
 
@@ -319,6 +319,17 @@ class FirstEffect(NamedTuple):
 class Search(Protocol):
     """Every call may raise TransientError. Except for tasks, a call reads about one index key per tenant."""
 
+    def subscribed_tasks(self) -> frozenset[str]:
+        """Return the names of the tasks that may have matches."""
+
+    def matches(self, task_ids: Sequence[str], tenant_id: str | None) -> Sequence[StoredEffect]:
+        """Return the matches whose calls have or will have these ids, in one tenant or in all."""
+
+    def count_by_subscription(
+        self, name: str, tenant_ids: Sequence[str] | None, *, failed: bool
+    ) -> CountsBySubscription | None:
+        """Count the failed, or else the waiting, work of a task or bot. Returns None until its indexes are built."""
+
     def stretch(self, scan: TaskScan, size: int) -> Stretch:
         """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""
 
@@ -361,7 +372,10 @@ class ResultStore(Protocol):
     """As in Celery, a task's id is enough to find its result. Every call may raise TransientError."""
 
     def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[StoredEffect]:
-        """Return the state and result of the durable tasks with these ids, in one tenant or in all."""
+        """Return the state and result of the durable tasks with these ids, in one tenant or in all.
+
+        A match that has failed or was cancelled stands for its task.
+        """
 
     def forget(self, tenant_id: str, task_id: str) -> None:
         """Replace the result of a task that has ended by ""."""

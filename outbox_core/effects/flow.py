@@ -71,6 +71,11 @@ def large_queue(queue: str) -> str:
     return limited_queue(large, bot_id) if (bot_id := limited_bot(queue)) else large
 
 
+def moved_queue(queue: str, to: str) -> str:
+    """Return the stored queue that corresponds to this one within the application's queue `to`."""
+    return to + queue.removeprefix(broker_queue(queue))
+
+
 def queue_prefixes(queue: str) -> tuple[str, str]:
     """Return the beginnings of the other stored queues of an application's queue, in order."""
     return queue + _LARGE, queue + _LIMIT

@@ -212,6 +212,8 @@ class NewEffect:
     placement: Placement | None = None
     not_before: datetime | None = None
     holder: Holder | None = None
+    is_match: bool = field(default=False, compare=False)
+    """Whether it is known to be the launch of a task."""
     effect_id: str = field(init=False)
     """A deterministic key, so draining an event twice creates one effect."""
 
@@ -279,6 +281,8 @@ class Effect:
     """Whether its last lease expired, so that it was claimed by itself."""
     batch_size: int = 0
     """The number of calls in its batch, or 0 if it was not claimed for a batch."""
+    moved_to: str | None = None
+    """The queue to which an operator has moved a match, and in which its call is stored. "" is the default queue."""
 
     @property
     def task_id(self) -> str:
@@ -401,6 +405,14 @@ class Origin(NamedTuple):
     provisional: bool = False
 
 
+class FirstCall(NamedTuple):
+    """The call from which `outbox tasks again` has made a copy, directly or through other copies."""
+
+    task_id: str
+    position: int
+    """Its position in its ordering key, or 0."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewTask:
     """A call to be stored."""
@@ -449,6 +461,10 @@ class NewTask:
     """How it is merged with other calls."""
     origin: Origin | None = None
     """The subscription and event that have made the call."""
+    matched_at: datetime | None = None
+    """When its match was stored. Operators have seen the task since then."""
+    copy_of: FirstCall | None = None
+    """The call that it repeats for an operator."""
     place: Place | None = field(default=None, compare=False)
     """Its place in a workflow, for operators."""
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)

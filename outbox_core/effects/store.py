@@ -406,6 +406,11 @@ class EffectStore(EffectWriter, Protocol):
     ) -> frozenset[str]:
         """Make pending effects due, unless they already are. Otherwise like `cancel_many`."""
 
+    def cancel_matches(
+        self, transaction: Transaction, effect_ids: Sequence[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        """Like `cancel_many`, for matches. A claimed one is cancelled too, and its worker cannot store the call."""
+
     def cancel_replaced(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:

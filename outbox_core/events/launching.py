@@ -7,16 +7,16 @@ from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
-from uuid import NAMESPACE_URL, uuid5
 
 from outbox_core.boards.model import without_labels
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.coroutines import run_coroutine
-from outbox_core.effects.flow import DEFAULT_RETRIES, Placement, RetryPolicy, limited_bot
+from outbox_core.effects.flow import DEFAULT_RETRIES, Placement, RetryPolicy, limited_bot, moved_queue
 from outbox_core.effects.holds import HoldTime, hold_limit
 from outbox_core.effects.job import Job
+from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import PROJECTION, Origin
 from outbox_core.effects.outcomes import (
     ENQUEUED,
@@ -221,7 +221,8 @@ def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
 def _for_other_workers(runtime: Runtime, job: EventJob) -> Outcome:
     """Move the launch of an unknown task to that task's queue, if it was stored before the queue was known."""
     subscription = job.subscription
-    if subscription.route and subscription.route.queue != job.effect.queue and not missing_event(job):
+    is_elsewhere = subscription.route and subscription.route.queue != job.effect.queue
+    if is_elsewhere and job.effect.moved_to is None and not missing_event(job):
         placement = placement_of(runtime, subscription, job.event, keyed=not job.effect.ordering_key)
         return Rerouted(placement or Placement())
     return PassedOver(f"this worker does not know the bot {subscription.bot_id!r}")
@@ -270,6 +271,8 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
         return replace(failed, error=f"ordering_key failed: {failed.error}", definitive=True)
     if wanted is None:
         return None
+    if effect.moved_to is not None:
+        wanted = replace(wanted, queue=moved_queue(wanted.queue, effect.moved_to))
     lacks_limit = limited_bot(wanted.queue) not in {"", limited_bot(effect.queue)}
     lacks_queue = wanted.queue and not effect.queue
     return Rerouted(wanted) if wanted.key or lacks_limit or lacks_queue else None
@@ -466,7 +469,7 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
     handler = runtime.tasks.get(subscription.bot_id)
     if handler is None:
         return PassedOver(f"this worker does not know the task {subscription.bot_id!r}")
-    task_id = str(uuid5(NAMESPACE_URL, effect.effect_id))
+    task_id = call_id_of(effect.effect_id)
     now = job.now()
     args = [event_argument(job.event)] if subscription.declared else []
     headers = {name: value for name, value in job.event.trace.items() if name == SCHEMA_HEADER}
@@ -477,9 +480,11 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
         return outcome_from_exception(error)
     except Exception as error:  # noqa: BLE001 - routers and key functions are user code
         return replace(failure_from_exception(error), definitive=True)
+    if effect.moved_to is not None:
+        task = replace(task, queue=moved_queue(task.queue, effect.moved_to))
     dependent = not (subscription.declared or task.unique)  # Other calls may be merged into a unique task.
     origin = Origin(effect.sub_id, effect.event_id, effect.seq, dependent, provisional=provisional)
-    job.result.follow_ons.append(replace(task, trace=effect.trace, origin=origin))
+    job.result.follow_ons.append(replace(task, trace=effect.trace, origin=origin, matched_at=effect.created_at))
     run = RunRecord(
         bot_id=task.bot_id, args=subscription.vars, started_at=now, finished_at=now, result={"task_id": task.task_id}
     )

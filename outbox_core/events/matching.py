@@ -99,6 +99,7 @@ def _new_effect(
         trace=trace,
         paused=subscription is not None and subscription.paused,
         again=again,
+        is_match=subscription is not None and subscription.calls_task,
         not_before=event.recorded_at + subscription.delay if subscription and subscription.delay else None,
     )
 

@@ -132,6 +132,11 @@ class Subscription:
         """Whether a task declares it for all tenants."""
         return self.tenant_id == ALL_TENANTS
 
+    @property
+    def calls_task(self) -> bool:
+        """Whether its target is known to be a task."""
+        return self.mode == DIRECT and (self.declared or self.route is not None)
+
     def began_after(self, event: Event) -> bool:
         """Return whether the event is too early to match. One that spans all logs begins at a time, not a horizon."""
         if self.declared and self.created_at is not None:

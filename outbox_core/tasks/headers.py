@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from celery.app.task import Context
-
 from outbox_core.effects.chunks import LARGE, MOVED_BYTES, OUTLINED_ARGS
 from outbox_core.effects.model import DISCARDED_CALL
 from outbox_core.tasks.display import EMBEDDED, ENCODED, PARAMETERS
@@ -27,8 +25,18 @@ INTERNAL_FIELDS = frozenset(
     {*EMBEDDED, ENCODED, LARGE, OUTLINED_ARGS, RESULTS_OF, MEMBER, DISCARDED_CALL, "delivery_info"}
 )
 RESERVED_HEADERS = frozenset({*INTERNAL_FIELDS, "expires", "timelimit"})
+_OF_CELERY = (
+    "_children", "_filter_x_death_headers", "_get_custom_headers", "_protected", "args", "as_execution_options",
+    "callbacks", "called_directly", "chain", "children", "chord", "clear", "correlation_id", "delivery_info",
+    "errbacks", "eta", "expires", "get", "group", "group_index", "headers", "hostname", "id", "ignore_result",
+    "is_eager", "kwargs", "logfile", "loglevel", "origin", "parent_id", "properties", "replaced_task_nesting",
+    "reply_to", "retries", "root_id", "shadow", "soft_time_limit", "stamped_headers", "stamps", "taskset",
+    "time_limit", "timelimit", "update", "utc",
+)  # fmt: skip
+"""The attributes of Celery's `Context`. They are listed, because operators' commands do not import Celery."""
+
 _NOT_CUSTOM = frozenset(
-    {*RESERVED_HEADERS, *dir(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression", PARAMETERS}
+    {*RESERVED_HEADERS, *_OF_CELERY, "lang", "task", "argsrepr", "kwargsrepr", "compression", PARAMETERS}
 )
 _HEADER_TYPES = (str, int, float, list, dict)
 
@@ -82,7 +90,7 @@ def common_headers(first: Mapping[str, Any], *others: Mapping[str, Any]) -> dict
     return {name: value for name, value in first.items() if all(name in one and one[name] == value for one in others)}
 
 
-def inherited_headers(request: Context) -> dict[str, Any]:
+def inherited_headers(request: Any) -> dict[str, Any]:
     """Return the fields that tell a chord's check about a member: its short headers, id and name."""
     headers = short_headers(custom_headers(vars(request))) if request.headers else {}
     return {**as_fields(headers), MEMBER: [request.id, request.get("task")]}

@@ -233,7 +233,7 @@ class OutboxBackend(KeyValueHooks):
             return _meta(states.PENDING)
         outcome = row.outcome if row.state == State.DONE else DISCARDED
         done = {"date_done": row.updated_at.isoformat() if row.updated_at else None}
-        if outcome in _REVOKED:
+        if outcome in _REVOKED or (row.is_match and outcome != DISCARDED):
             return _meta(states.REVOKED, TaskRevokedError(outcome), **done)
         stored = self._decoded(row.result)
         if outcome == DELIVERED:

@@ -16,7 +16,7 @@ from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_CALL_BYTES, MAX_C
 from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
 from outbox_core.effects.chunks import Encoded, is_large, joined, listed_chunks, split, without_moved
 from outbox_core.errors import DefinitiveError, InvalidInputError
-from outbox_core.tasks.display import EMBEDDED, ENCODED
+from outbox_core.tasks.display import EMBEDDED, ENCODED, WITHOUT_CANVAS
 from outbox_core.tasks.internals import has_kombus_json
 
 if TYPE_CHECKING:
@@ -152,6 +152,8 @@ def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
     content_type, encoding, data = request.pop(ENCODED)
     body = serialization.loads(base64.b64decode(data), content_type, encoding, accept=accepted)  # type: ignore[no-untyped-call]
     args, kwargs, embedded = body
+    if request.pop(WITHOUT_CANVAS, False):
+        embedded = {}
     # Every signature comes from the body, because only the body may be signed.
     return {**request, **{name: embedded.get(name) for name in EMBEDDED}, "args": args, "kwargs": kwargs}
 

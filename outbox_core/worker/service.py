@@ -10,6 +10,7 @@ from outbox_core.effects.model import DueEffect
 from outbox_core.effects.workers import RECORD_INTERVAL
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
+from outbox_core.operations.letter_retention import discard_old_letters
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker.dispatch.messages import PermitFreed
@@ -29,9 +30,9 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.retention import Pass
     from outbox_core.effects.staged import StagedKey
+    from outbox_core.outbox import Outbox
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.tasks.periodic.firing import Entries
-    from outbox_core.worker.api import WorkerMethods
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.pool import Pool
 
@@ -47,7 +48,7 @@ class WorkerService:
 
     def __init__(
         self,
-        create_outbox: Callable[[WorkerService], WorkerMethods],
+        create_outbox: Callable[[WorkerService], Outbox],
         pool: Pool,
         *,
         drain_in_pool: bool,
@@ -87,6 +88,10 @@ class WorkerService:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
             if settings.hints and not (settings.postgres_url and settings.postgres_table):
                 self._loops.append(self._watch_cards(finder, self.dispatcher.peers))
+        if settings.dead_letter_retention:
+            discard = partial(discard_old_letters, outbox, settings.dead_letter_retention)
+            step = after_step(outbox.store, "bots", discard) if settings.uses_mongo else discard
+            self._loops.append(Loop("discarding old dead letters", step))
         self._locator = Loop("asking PostgreSQL whether it holds the consumers", self._locate_consumers)
         if settings.postgres_url:
             self._loops += [self._locator, schema_completion_loop(outbox.postgres)]

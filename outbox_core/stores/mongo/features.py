@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo.errors import OperationFailure
 
-from outbox_core.errors import ConfigurationError
+from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET, is_stand_in
 from outbox_core.stores.mongo.errors import REFUSALS, translated
 
@@ -54,6 +54,16 @@ def required_features() -> Iterator[None]:
 def lacks_index(error: BaseException) -> bool:
     """Return whether a translated error is that of a query whose index does not exist, or is still being built."""
     return _UNKNOWN_HINT in str(error.__cause__)
+
+
+class UnlessIndexIsPending:
+    """Skips the rest of a `with` block if it needs an index that is still to be built."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        return isinstance(error, TransientError) and lacks_index(error)
 
 
 def require_fit(database: Database[dict[str, Any]]) -> None:

@@ -570,6 +570,14 @@ _BOTS = (
     ),
 )
 
+_MATCHES = (
+    Collection(
+        name="trigger_effects",
+        # The match of a subscribed task, by the id of its call.
+        indexes=(_index("by_call_id", "call_id", partialFilterExpression={"call_id": {"$exists": True}}),),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -597,6 +605,8 @@ STEPS = (
     SchemaStep(number=21, name="retention", collections=_RETENTION, needed=False),
     # Only operators list and count the work of events.
     SchemaStep(number=22, name="bots", collections=_BOTS, needed=False),
+    # Until this is applied, a match is found by computing the ids of launches.
+    SchemaStep(number=23, name="matches", collections=_MATCHES, needed=False),
 )
 
 

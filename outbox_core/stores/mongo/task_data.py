@@ -12,7 +12,7 @@ import pymongo
 from outbox_core.common.ids import ID_PATTERN, OWN_TASKS, join_key, split_key, task_key
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.effects.chunks import CHUNK_CHECK
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import moved_queue
 from outbox_core.effects.model import ACCUMULATE, TASK
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.outcomes import DELIVERED, DISCARDED, TransitionValues
@@ -110,11 +110,13 @@ class MongoTenantTasks:
     def move(self, rows: Sequence[StoredEffect], queue: str, transaction: Transaction) -> int:
         by_queue = defaultdict(list)
         for row in rows:
-            by_queue[row.queue].append(row)
+            by_queue[row.queue, row.is_match].append(row)
         moved = 0
-        for old, some in by_queue.items():
+        for (old, is_match), some in by_queue.items():
             query = {**self._with_ids(some), "queue": old or None, "state": {"$nin": [State.CLAIMED.value, _DONE]}}
-            update = {"$set": {"queue": queue + old.removeprefix(broker_queue(old)) or None}}
+            update = {"$set": {"queue": moved_queue(old, queue) or None}}
+            if is_match:
+                update["$set"]["moved_to"] = queue
             with translated():
                 moved += self._effects.update_many(
                     query, update, hint=BY_ID, session=transaction.session

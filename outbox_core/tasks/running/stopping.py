@@ -5,15 +5,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS, task_key
+from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.ending import storing_revoked
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.matches import may_be_call_id
+from outbox_core.effects.model import Revoked
 from outbox_core.effects.unread import report_unread_signals
+from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.sql.merged import merged_into
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.effects.model import Revoked
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
@@ -45,10 +51,12 @@ def _revoke(
 ) -> list[Revoked]:
     # First, for the steps of a chain that are not stored yet.
     store.maintenance.remember_revoked([task_key(tenant_id or ALL_TENANTS, task_id) for task_id in task_ids])
+    # Before the tasks, because a match may make its call meanwhile.
+    revoked = _revoke_matches(store, runtime, task_ids, tenant_id)
     tenants = store.maintenance.unfinished_tenants() if tenant_id is None else [tenant_id]
     size = max(1, _KEYS_PER_REVOKE // len(task_ids))
     groups = (store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
-    revoked = [task for group in groups for task in group.effects.revoke(task_ids, terminate=terminate)]
+    revoked += [task for group in groups for task in group.effects.revoke(task_ids, terminate=terminate)]
     others = list(set(task_ids).difference(task.task_id for task in revoked))
     for merged in set(merged_into(store.results, others, tenant_id).values()):
         revoked += store.tenant(merged.tenant_id).effects.revoke([merged.task_id], terminate=terminate)
@@ -60,3 +68,24 @@ def _revoke(
             report_unread_signals(tenant, [task.task_id])
         hint_queue(runtime.hints, task.tenant_id, task.queue)
     return revoked
+
+
+def _revoke_matches(store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None) -> list[Revoked]:
+    """Cancel the unfinished matches whose calls would have these ids."""
+    call_ids = list(filter(may_be_call_id, task_ids))
+    if not call_ids:
+        return []
+    called = {task.task_id for task in store.results.tasks(call_ids, tenant_id)}
+    matches = store.search.matches([call_id for call_id in call_ids if call_id not in called], tenant_id)
+    cancelled = [match for match in matches if match.is_unfinished and _cancel_match(store, runtime, match)]
+    return [Revoked(match.tenant_id, match.task_id, broker_queue(match.queue), claimed=False) for match in cancelled]
+
+
+def _cancel_match(store: Store, runtime: Runtime, match: StoredEffect) -> bool:
+    tenant = store.tenant(match.tenant_id)
+    request = operator_request("outbox", "its task was revoked", runtime.entropy.token())
+
+    def write(opened: OutboxTransaction) -> bool:
+        return bool(tenant.effects.cancel_matches(opened.transaction, [match.effect_id], request))
+
+    return retry_transaction(tenant, runtime, write)

@@ -19,7 +19,8 @@ from outbox_core.effects.dead_letters import (
     REPAIRED,
     repaired_detail,
 )
-from outbox_core.effects.model import DEAD_EVENT, TASK
+from outbox_core.effects.matches import call_id_of
+from outbox_core.effects.model import DEAD_EVENT, LAUNCH, TASK
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import FailedSteps
@@ -124,6 +125,20 @@ class Changes(EffectCollections):
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
         return self._audited(transaction, effect_ids, AuditedChange(states.CANCEL, AUDIT_CANCELLED, request, CANCELLED))
+
+    def cancel_matches(
+        self, transaction: Transaction, effect_ids: Sequence[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        # A worker stores the call in one transaction with the fenced outcome, so ending its claim prevents both.
+        claimed = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenant, "state": State.CLAIMED.value}
+        for match in self._read({**claimed, "kind": LAUNCH}, ["claim_id"], transaction):
+            held = edge_filter(states.RELEASE, self._tenant, [match["_id"]], match["claim_id"])
+            self._update_all(held, edge_update(states.RELEASE, TransitionValues()), transaction)
+        cancelled = self.cancel_many(transaction, effect_ids, request)
+        # A result finds its match by this field, which release 0.4.0 does not store.
+        call_ids = [{"_id": one, "tenant_id": self._tenant, "call_id": call_id_of(one)} for one in cancelled]
+        self._set_in(transaction, EFFECTS, call_ids)
+        return cancelled
 
     def cancel_replaced(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest

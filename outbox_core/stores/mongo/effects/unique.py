@@ -303,7 +303,7 @@ def _receipts(tasks: Sequence[NewTask], merged: Mapping[str, str], now: datetime
     return [
         receipt_document(call, merged[call.task_id], now, RUN_TTL)
         for call in tasks
-        if call.relayed and merged.get(call.task_id, call.task_id) != call.task_id
+        if (call.relayed or call.matched_at) and merged.get(call.task_id, call.task_id) != call.task_id
     ]
 
 
