@@ -194,7 +194,7 @@ def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
     if not page.letters:
         say("no dead letters found")
     print_table(
-        ("tenant", "kind", "bot or consumer", "attempts", "failed at", "error class", "error", "id"),
+        ("tenant", "kind", "name", "attempts", "failed at", "error class", "error", "id"),
         (
             (
                 letter.tenant_id,
@@ -208,7 +208,7 @@ def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
             )
             for letter in page.letters
         ),
-        folds=("bot or consumer", "error class", "error", "id"),
+        folds=("name", "error class", "error", "id"),
     )
     if page.next_after:
         say(f"there may be more: {filters.command('list', after=page.next_after, limit=limit)}")
@@ -424,9 +424,7 @@ def _print_report(settling: Settling, report: SettleReport, found: _Found | None
         print_json({**document, **fields_of(report, fields), "found": found})
         return
     if found is not None:
-        print_table(
-            ("tenant", "kind", "bot or consumer", "error class", "count"), (tuple(group.values()) for group in found)
-        )
+        print_table(("tenant", "kind", "name", "error class", "count"), (tuple(group.values()) for group in found))
         echo(f"{counted(report.settled, 'dead letter')} would be {_DONE[settling]}")
         return
     parts = [f"{counted(report.settled, 'dead letter')} {_DONE[settling]}"]

@@ -15,7 +15,6 @@ from tornado.web import RequestHandler
 from outbox_core.common.limits import DEFAULT_RATE, as_duration
 from outbox_core.effects.controls import OVERRIDABLE
 from outbox_core.effects.dead_letters import (
-    AUDIT_CALLED_AGAIN,
     SettleReport,
     delivery_of,
     operator_request,
@@ -23,7 +22,6 @@ from outbox_core.effects.dead_letters import (
 )
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.steps import require_name
-from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import ActionRun, Page
 from outbox_core.flower.pages import DEAD_FILTERS
@@ -34,7 +32,6 @@ from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
-from outbox_core.tasks.sending.again import call_again
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
@@ -42,7 +39,17 @@ if TYPE_CHECKING:
 
 
 _PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
-_TASKS_DONE = {"retry": "retried", "run": "made due", "cancel": "cancelled", "terminate": "terminated"}
+_TASKS_DONE = {
+    "retry": "retried",
+    "run": "made due",
+    "cancel": "cancelled",
+    "terminate": "terminated",
+    "again": "called again",
+}
+_TASKS_UNCHANGED = {
+    "cancel": "no longer in that state, or reserved by a worker",
+    "again": "already called again for this reason",
+}
 _SCHEDULE_DONE = {"pause": "Paused.", "resume": "Resumed.", "run": "The task will be called now."}
 _LIMIT_DONE = {"set": "Changed.", "hold": "Held.", "release": "Released.", "reset": "Reset."}
 
@@ -118,7 +125,7 @@ class ActionPage(Page):
         match verb := self.given("do"):
             case "replay-all" | "discard-all":
                 return self._settle_all(verb.removesuffix("-all"))
-            case "retry-tasks" | "run-tasks" | "cancel-tasks" | "terminate-tasks" | "cancel" | "run":
+            case "retry-tasks" | "run-tasks" | "cancel-tasks" | "terminate-tasks" | "again-tasks" | "cancel" | "run":
                 return self._change_tasks(verb.removesuffix("-tasks"))
             case "replay" | "discard":
                 return self._settle_one(verb)
@@ -226,11 +233,10 @@ class ActionPage(Page):
             if "id" in filters and not (job.report.settled or job.report.taken or job.report.failed):
                 state = self.outbox.task(filters["id"], filters.get("tenant")).task.state
                 return f"0 {_TASKS_DONE[verb]}. Unchanged: the task is {state}."
-            reserved = ", or reserved by a worker" if verb == "cancel" else ""
-            return _summary(_TASKS_DONE[verb], job.report, taken=f"no longer in that state{reserved}")
+            return _summary(_TASKS_DONE[verb], job.report, taken=_TASKS_UNCHANGED.get(verb, "no longer in that state"))
 
         noun = "a task" if "id" in filters else "tasks"
-        title = f"{verb.title()} {noun}{' now' if verb == 'run' else ''}"
+        title = {"run": f"Run {noun} now", "again": f"Run {noun} again"}.get(verb, f"{verb.title()} {noun}")
         back = self.link(
             "task" if "id" in filters else "tasks", **(dict(parse_qsl(self.given("list"))) if rows else filters)
         )
@@ -252,8 +258,11 @@ class ActionPage(Page):
         new_id = self.given("new_id") or str(uuid4())  # With its id in the form, a second click calls nothing more.
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
-            send = partial(call_again, self.capp, StoredEffect(self.outbox.effect(task.effect_id)), new_id)
-            send_audited(self.outbox, task, send, operator_request(by, why, new_id), AUDIT_CALLED_AGAIN)
+            report = self.outbox.find_tasks(task.effect_id).change("again", by=by, why=why, new_id=new_id)
+            if not (report.settled or report.taken):
+                raise InvalidInputError(
+                    report.failures.get(task.effect_id, "only a task that has returned can run again")
+                )
             return "The new call is stored."
 
         return _Action("Run a task again", {**target, "new_id": new_id}, self.task_url(new_id, task.tenant_id), run)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +12,7 @@ from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import LetterNotFoundError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
+from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 
 if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import LetterGroup
@@ -80,7 +82,7 @@ class DeliveryPage(Page):
 
 
 class SubscriptionsPage(PerTenantPage):
-    """Subscriptions and whether they are paused."""
+    """Subscriptions, their waiting and failed work, and whether they are paused."""
 
     template = section = "subscriptions"
 
@@ -91,7 +93,11 @@ class SubscriptionsPage(PerTenantPage):
             tenant = self.given("tenant") or ALL_TENANTS
             declared = [one for one in self.outbox.subscriptions(tenant) if one.declared]
             listing["rows"][:0] = [replace(one, tenant_id=tenant) for one in declared]
-        return {**listing, "paused": paused}
+        keys = [(one.tenant_id, one.sub_id) for one in listing["rows"]]
+        backlogs = self.count(("backlogs", *keys), partial(backlogs_of, self.outbox.store, listing["rows"]))
+        if backlogs is None:
+            return {**listing, "paused": paused, "backlogs": dict.fromkeys(keys, Backlog()), "refresh": 1}
+        return {**listing, "paused": paused, "backlogs": backlogs}
 
 
 class ConsumersPage(PerTenantPage):

@@ -166,12 +166,13 @@ class OperatorMethods(Wiring):
 
     def _intervene(self, effect_id: str, by: str, why: str, *, cancel: bool) -> bool:
         from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+        from outbox_core.operations.tasks.lookup import recognized
 
         forbid_in_observer("change an effect")
         store = self._store_of(effect_id)
         request = _operator_request(self.runtime, by, why)
-        effect = StoredEffect(store.effects.get(effect_id))
-        if not cancel and effect.is_suspended:
+        effect = recognized(self.store, StoredEffect(store.effects.get(effect_id)))
+        if effect.has_made_call or (not cancel and effect.is_suspended):
             return False
         changer = TaskChanger(self.store, self.runtime, TaskAction.CANCEL if cancel else TaskAction.RUN, request)
         return changer.change_unfinished(store, [effect]).settled == 1

@@ -177,7 +177,7 @@ def explain_stored(
         event = replace(event, rules=(), rows=(), left=())
     status = ""
     reasons: tuple[str, ...] = ()
-    if stored is not None and stored.is_task:
+    if stored is not None and (stored.is_task or (stored.is_match and not stored.has_made_call)):
         outside = obstacles(context, stored)
         effect = describe_effect(stored, context.now, outside, run)
         status = task_status(context, stored)

@@ -75,6 +75,11 @@ class ExplainContext:
         declared = [one for one in self.store.subscriptions.enabled() if one.declared]
         return {subscription.sub_id: subscription for subscription in (*own, *declared)}
 
+    @cached_property
+    def subscribed_tasks(self) -> frozenset[str]:
+        """The names of the tasks that the current subscriptions call."""
+        return frozenset(one.bot_id for one in self.subscriptions.values() if one.calls_task)
+
     def tasks_of(self, runs: Mapping[str, Mapping[str, Any]]) -> dict[str, StoredEffect]:
         """Return the stored tasks that these run records of launches have enqueued, by the launch's id."""
         keys = {
@@ -208,6 +213,8 @@ class ExplainContext:
     def _describe_pause(self, applies: Callable[[Pause], bool]) -> str:
         for pause in self._pauses:
             if pause.scope.applies_to(self.store.tenant_id) and applies(pause):
-                what = f"{pause.scope.kind.value} {pause.scope.name or pause.scope.tenant_id}"
+                is_task = pause.scope.kind is PauseKind.BOT and pause.scope.name in self.subscribed_tasks
+                kind = "task" if is_task else pause.scope.kind.value
+                what = f"{kind} {pause.scope.name or pause.scope.tenant_id}"
                 return f"{what} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
         return ""

@@ -106,6 +106,7 @@ class _EventExplainer:
         """Return the explanation, given the event's stored effects and runs."""
         context = self.context
         entry = self.entry
+        stored = [effect.with_subscribed(context.subscribed_tasks) for effect in stored]
         effects = [
             describe_effect(effect, context.now, self._waits(effect), runs.get(effect.effect_id)) for effect in stored
         ]
@@ -467,6 +468,8 @@ def _effect_text(effect: EffectSummary) -> str:
         return f"the board's projection: {effect.text}"
     if effect.kind == TASK:
         return f"subscription {effect.sub_id}, task {effect.bot_id}[{split_key(effect.effect_id)[-1]}]: {effect.text}"
+    if effect.call_id:
+        return f"subscription {effect.sub_id}, task {effect.bot_id}[{effect.call_id}]: {effect.text}"
     return f"subscription {effect.sub_id}, bot {effect.bot_id}: {effect.text}"
 
 

@@ -96,6 +96,7 @@ def describe_effect(
     """
     has_due_time = effect.is_unfinished and not effect.waits_forever
     return EffectSummary(
+        call_id=effect.task_id if effect.is_match else "",
         effect_id=effect.effect_id,
         kind=effect.kind,
         sub_id=effect.sub_id,

@@ -154,6 +154,8 @@ class EffectSummary:
     asked: tuple[OperatorAction, ...] = ()
     run: RunSummary | None = None
     traceback: str = ""
+    call_id: str = ""
+    """For the match of a subscribed task, the id of its call."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
-from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot
 from outbox_core.effects.limits import TENANT_LIMIT
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import capacity_of
@@ -74,6 +74,8 @@ def _pauses(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
 
 
 def _ordering(context: ExplainContext, effect: StoredEffect) -> str:
+    if effect.ordering_key.startswith(LAUNCH_KEYS):
+        return "it keeps the order of its subscription's events, so a worker takes the earlier ones first"
     key = f"its ordering key {effect.given_ordering_key!r}"
     holder = context.store.effects.key_holder(effect.ordering_key)
     if holder is None:

@@ -71,8 +71,8 @@ def _ending_text(effect: StoredEffect, task: StoredTask, now: datetime) -> str:
         return f"terminated{ago}"
     if effect.is_continued:
         return "replaced by a canvas that has not reached its last task"
-    if outcome in _ENDINGS:
-        return _ENDINGS[outcome] + ago
+    if outcome in _ENDINGS or task.state is TaskState.CANCELLED:
+        return _ENDINGS.get(outcome, f"dropped ({outcome.replace('_', ' ')})") + ago
     if effect.state != State.DONE:
         return f"in an unknown state: {effect.stored_state!r:.80}"
     return f"succeeded{ago}" + ("" if task.run_time is None else f", in {span(task.run_time)}")
