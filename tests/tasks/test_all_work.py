@@ -5,9 +5,7 @@ import json
 import pytest
 from kombu import serialization
 
-from outbox_core import DefinitiveError, InvalidInputError, Match
-from outbox_core.effects.stored import StoredEffect
-from outbox_core.tasks.sending.again import call_again
+from outbox_core import DefinitiveError, Match
 from outbox_core.testing import OutboxTest
 
 WHO = {"by": "ada", "why": "test"}
@@ -88,11 +86,10 @@ def test_a_task_runs_again_once_and_without_its_chain(app, kit):
     )
     first = task.si("first").set(task_id="first", headers={"shop": "north"}, argsrepr="(hidden)", ordering_key="key")
     (first | task.si("second")).apply_async(tenant="acme")
-    with pytest.raises(InvalidInputError, match="has returned"):
-        call_again(app, StoredEffect(app.outbox.effect("acme|#task|first")), "again", None)
+    assert app.outbox.find_tasks("first").change("again", **WHO, new_id="again").seen == 0
     kit.drain_and_run_all()
     for _ in range(2):
-        call_again(app, StoredEffect(app.outbox.effect("acme|#task|first")), "again", None)
+        app.outbox.find_tasks("first").change("again", **WHO, new_id="again")
         kit.drain_and_run_all()
     assert runs[2:] == [("first", "acme", "north")]
     assert app.outbox.task("again").task.arguments == "hidden"

@@ -8,6 +8,7 @@ from outbox_core.effects.retention import Pass, prune_events
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.events.drain import drain_tenant
 from outbox_core.operations.erasure import TenantErasure
+from outbox_core.operations.tasks.again import Repeater
 from outbox_core.operations.tasks.data import DataChanger, Retention
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import said
@@ -51,6 +52,30 @@ def _ran_in_the_new_queue(scene):
     yield from _ran_once(scene)
     if _task(scene, "first").get("queue") != "moved":
         yield "the task was not moved"
+
+
+# Running again
+
+
+def _succeeded_tasks(scene):
+    for task_id in ("first", "second"):
+        scene.store.effects.enqueue(_call(scene, task_id=task_id))
+    scene.actor("earlier").to_rest()
+
+
+def _run_again(scene, actor):
+    """Like the command, also select the copies that have succeeded."""
+    repeater = Repeater(actor.faulty, actor.runtime, REQUEST)
+    repeater.select([[StoredEffect(row) for row in scene.raw(EFFECTS) if row["state"] == "done"]])
+    for rows in repeater.pages(1):
+        repeater.change(rows)
+
+
+def _each_has_one_copy(scene):
+    copied = sorted(row["copy_of"]["task_id"] for row in scene.raw(EFFECTS) if "copy_of" in row)
+    records = len(scene.raw("run_audit"))
+    if copied != ["first", "second"] or records != len(copied):
+        yield f"the copies are of {copied}, with {records} audit records"
 
 
 # Erasing
@@ -172,6 +197,7 @@ def _play(name, promise, prepare, act, check, *, repeated=True, **more):
 OF_DATA = (
     _play("move tasks", "T26", _stored(), _move, _ran_in_the_new_queue, recover=_run_moved),
     _play("move tasks beside a worker", "T26", _stored(), _move, _ran_once, repeated=False, recover=_run_moved),
+    _play("run tasks again", "E65", _succeeded_tasks, _run_again, _each_has_one_copy),
     _play("erase tasks", "T25", _ended_tasks, _erase_tasks, _only_the_marker_is_gone),
     _play(
         "erase a tenant", "T25", _tasks_and_events, _erase_tenant, _only_the_audit_record_remains, deletes_events=True

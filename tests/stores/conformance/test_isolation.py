@@ -300,6 +300,12 @@ ATTACKS: dict[str, Attack] = {
     "effects.merge_at_once": (lambda acme, _: acme.effects.merge_at_once(replace(_TASK, unique=Unique(key="k"))), None),
     "effects.newer_call": (lambda acme, _: acme.effects.newer_call("t", "k"), None),
     "effects.count_in_key": (lambda acme, _: acme.effects.count_in_key("k"), 0),
+    "effects.cancel_matches": (
+        lambda acme, v: _in_transaction(
+            acme, lambda t: acme.effects.cancel_matches(t, [one.effect_id for one in v.effects()], said())
+        ),
+        frozenset(),
+    ),
     "effects.cancel_replaced": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel_replaced(t, ["other|#task|t"], said())),
         frozenset(),
