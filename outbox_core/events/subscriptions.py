@@ -152,6 +152,11 @@ class Subscription:
         """Every version of its terms, the newest first."""
         return (self.match, *self.other_matches)
 
+    @property
+    def calls_task(self) -> bool:
+        """Whether its target is known to be a task."""
+        return self.mode == DIRECT and (self.declared or self.route is not None)
+
     def began_after(self, event: Event) -> bool:
         """Return whether the event is older than it. One that spans all logs begins at a time, not a horizon."""
         if self.declared and self.created_at is not None:
