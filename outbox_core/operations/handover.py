@@ -5,7 +5,10 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import launch_key, task_key
 from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.matches import call_id_of
+from outbox_core.effects.outcomes import CANCELLED, TransitionValues
 from outbox_core.effects.pauses import holds
 from outbox_core.events.backfill import give_events
 from outbox_core.events.model import Event
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
     from outbox_core.store import Store, TenantStore
 
 _PAGE = 200
+_BY = "outbox"
+_WHY_CANCELLED = "the task no longer subscribes to its event"
 _log = logging.getLogger("outbox.subscriptions")
 
 
@@ -72,15 +77,27 @@ class Handovers:
             taken = [event for event in events if mismatch(successor, event.attributes) is None]
             if taken and successor.sub_id in subscriptions:
                 give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken)
+                self._undo_cancellations(tenant, successor.sub_id, taken)
                 unwanted_ids.update(event.event_id for event in taken)
                 _log.info("task %s takes over %d events of task %s", successor.sub_id, len(taken), handover.sub_id)
         if handover.cancels:
             self._cancel(tenant, [row for row in unstarted if row.origin_event_id in unwanted_ids])
 
+    def _undo_cancellations(self, tenant: TenantStore, sub_id: str, events: Sequence[Event]) -> None:
+        """After a rollback, events return to a task whose work for them an earlier handover has cancelled."""
+        launch_ids = [launch_key(tenant.tenant_id, event.event_id, sub_id) for event in events]
+        call_ids = [task_key(tenant.tenant_id, call_id_of(launch_id)) for launch_id in launch_ids]
+        stored = tenant.effects.stored([*launch_ids, *call_ids])
+        cancelled = [effect_id for effect_id, work in stored.items() if _was_handed_over(work)]
+        if not cancelled:
+            return
+        cause = TransitionValues(by=_BY, why="the task subscribes to its event again")
+        with tenant.transactions.begin() as transaction:
+            tenant.effects.rerun(transaction, cancelled, (), cause)
+            transaction.commit()
+
     def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> None:
-        request = operator_request(
-            "outbox", "the task no longer subscribes to its event", self._runtime.entropy.token()
-        )
+        request = operator_request(_BY, _WHY_CANCELLED, self._runtime.entropy.token())
         TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request).change_unfinished(tenant, rows)
 
 
@@ -88,3 +105,8 @@ def _is_unstarted(work: StoredEffect, name: str) -> bool:
     """Return whether it is a match or call of a task that stands for one event, and has done nothing for it yet."""
     has_begun = work.steps or work.is_replacement or work.retries
     return work.name == name and not (has_begun or work.merged_calls or work.is_revoked)
+
+
+def _was_handed_over(work: StoredEffect) -> bool:
+    last_reasons = [entry.why for entry in work.history[-1:]]
+    return work.outcome == CANCELLED and last_reasons == [_WHY_CANCELLED]

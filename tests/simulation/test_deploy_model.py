@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
+from outbox_core.operations.explain.model import DrainStatus
 from tests.simulation.workers.services import OPTIONS, simulated_site
 
 pytestmark = pytest.mark.promise("E54")
@@ -124,8 +125,18 @@ class Model:
         service.unsubscribed_later.update(
             one.event_id for one in self.events if not subscribers_of(subscribers, one.type)
         )
+        self.events = [self.as_drained_by(service, subscribers, event) for event in self.events]
         service.workers.append(self.site.start(subscribers, service.name, service.queue))
         self.publish()
+
+    def as_drained_by(self, service, subscribers, event):
+        """An event that has waited undrained through a deploy is not owed to what that deploy has unsubscribed."""
+        if self.site.outbox.explain(event.tenant, event=event.event_id).stands is DrainStatus.DRAINED:
+            return event
+        staying = subscribers_of(subscribers, event.type)
+        gone = {task for task in event.unchanged if task.startswith(service.name)} - staying
+        owed_to = event.owed_to if staying else event.owed_to - {service.name}
+        return event._replace(owed_to=owed_to, unchanged=event.unchanged - gone)
 
     def stop(self, service, worker):
         service.workers.remove(worker)
@@ -183,7 +194,7 @@ def subscribers_of(release, event_type):
 def seeds():
     if soak_seed := os.environ.get("OUTBOX_TEST_SOAK_SEED"):
         return [int(soak_seed) + number for number in range(40)]
-    return [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))]
+    return [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 12), 109, 116))]
 
 
 @pytest.mark.varied

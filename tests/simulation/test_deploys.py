@@ -87,6 +87,18 @@ def test_the_waiting_events_of_a_moved_type_run_only_in_its_new_task(site, is_dr
     assert site.outbox.audit("acme").proven
 
 
+def test_the_moved_events_that_still_wait_return_with_a_rollback(site):
+    site.start({"invoice": {"paid"}}, "billing", "billing")
+    site.stop(site.start({"send": {"placed", "shipped"}}))
+    backlog = [site.publish("shipped", seconds=1) for _ in range(16)]
+    site.run_for(8)
+    site.stop(site.start({"send": {"placed"}, "ship": {"shipped"}}))
+    site.start({"send": {"placed", "shipped"}})
+    site.run_for(20)
+    assert sorted(run.event_id for run in site.runs) == sorted(backlog)
+    assert {run.task for run in site.runs} == {"send", "ship"}
+
+
 @pytest.mark.parametrize("is_drained", [False, True])
 def test_a_renamed_task_gets_the_waiting_events_but_a_later_subscriber_does_not(site, caplog, is_drained):
     if is_drained:
