@@ -18,6 +18,7 @@ from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.errors import OutboxError, RowsRefusedError, TransientError, UnreachableError
 from outbox_core.events.matching import match_events
 from outbox_core.events.model import Mark, contiguous_length, missing_between, over_age, with_mark
+from outbox_core.events.notices import report_drained
 from outbox_core.events.store import JournalEntry
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Alarm, Count
@@ -200,6 +201,7 @@ def _materialize(
     if not advanced:
         return DrainReport(Step.AGAIN, cursor.seq, len(new_ids))
     runtime.meters.count(Count.EVENTS_DRAINED, matched.length)
+    report_drained(runtime, entries, matched)
     caught_up = at_log_end and matched.length == len(entries)
     return DrainReport(Step.CAUGHT_UP if caught_up else Step.ADVANCED, reached_seq, len(new_ids))
 
@@ -357,6 +359,8 @@ def _apply(
     )
     moved = group.commit({tenant_id: (plan.matched.cursor, plan.entry) for tenant_id, plan in plans.items()})
     runtime.meters.count(Count.EVENTS_DRAINED, sum(plans[tenant_id].matched.length for tenant_id in moved))
+    for tenant_id in moved:
+        report_drained(runtime, plans[tenant_id].read.entries, plans[tenant_id].matched)
     behind = group.clear_undrained({tenant_id: plans[tenant_id].entry.last_seq for tenant_id in moved})
     steps = dict.fromkeys(plans, Step.AGAIN)
     steps |= dict.fromkeys(moved, Step.CAUGHT_UP)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import require_event_id
 from outbox_core.common.limits import MAX_MARKS
 from outbox_core.common.payload import copy_json, to_json
+from outbox_core.effects.causes import Cause, read_cause
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -101,6 +102,8 @@ class Event:
     recorded_at: datetime
     erased: bool = False
     """Whether an operator has removed its subject and data."""
+    backfilled: tuple[str, ...] = ()
+    """The subscriptions that were given it by a backfill instead of its drain."""
 
     def copy(self) -> Event:
         """Return a copy that user code may modify without affecting other runs. Faster than `replace`."""
@@ -114,7 +117,13 @@ class Event:
             occurred_at=self.occurred_at,
             recorded_at=self.recorded_at,
             erased=self.erased,
+            backfilled=self.backfilled,
         )
+
+    @property
+    def cause(self) -> Cause | None:
+        """The event whose subscriber has published this one, if any."""
+        return read_cause(self.trace)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,53 +1,19 @@
-"""The tab's read-only pages about events, and the pauses."""
+"""The tab's read-only pages about dead letters, subscriptions, consumers and pauses."""
 
 from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS
-from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import LetterNotFoundError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
 
 if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import LetterGroup
 
-_END = 2**62
 DEAD_FILTERS = ("tenant", "kind", "bot", "consumer", "error_class", "since", "until")
-
-
-class EventsPage(Page):
-    """A tenant's log, newest first, or the newest event of each tenant."""
-
-    template = section = "events"
-
-    def _variables(self) -> dict[str, Any]:
-        after = self.given("after")
-        tenants = [self.scope] if self.scope else list(islice(self.outbox.tenants(after=after), ROWS))
-        variables = {"overview": self.count("overview", self.outbox.overview), "refresh": self.auto_refresh}
-        if not self.scope and (after or len(tenants) != 1):
-            logs = {one: self.outbox.tenant(one).log.read_before(_END, 1, bare=True) for one in tenants}
-            return {**variables, "logs": logs, "owner": "", "after": tenants[-1] if len(tenants) == ROWS else ""}
-        entries = self.outbox.tenant(tenants[0]).log.read_before(self.number("after", _END), ROWS, bare=True)
-        last = entries[-1].seq if len(entries) == ROWS else ""
-        return {**variables, "logs": {tenants[0]: entries}, "owner": tenants[0], "after": last}
-
-
-class EventPage(Page):
-    """One event, by its id or sequence number, with what each subscription made of it."""
-
-    template = "event"
-    section = "events"
-
-    def _variables(self) -> dict[str, Any]:
-        tenant = self.given("tenant") or DEFAULT_TENANT
-        found: Any = self.outbox.explain(tenant, event=self.given("id") or self.number("seq", 0), data=True)
-        listed = self.outbox.find_tasks(tenant=tenant, event=found.event_id) if found.event_id else ()
-        work = {one.effect_id: one for one in listed}
-        return {"found": found, "work": work, "refresh": self.auto_refresh}
 
 
 class DeadLettersPage(Page):

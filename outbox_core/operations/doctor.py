@@ -12,6 +12,7 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.events.declaring import IN_USE, declared_by, earlier_workers, hindrance
 from outbox_core.handlers import load_bots, registry
+from outbox_core.operations.events.unmatched import unmatched_types
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.stores.mongo.admin import (
     bots_in_use,
@@ -20,6 +21,7 @@ from outbox_core.stores.mongo.admin import (
     storage_in_use,
     unfinished_chords,
 )
+from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.schema import background_steps
 from outbox_core.stores.mongo.store import driver_database
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
@@ -136,6 +138,7 @@ class Doctor:
                 break
         else:
             named_queues = self._in_use.queues if mongo else ()
+            yield from self._event_types()
         if checks_relay:
             yield "relay", self._relay()
         yield "queues", self._queues(named_queues)
@@ -244,6 +247,18 @@ class Doctor:
         missing = sorted(declared_by(self._outbox.tasks).keys() - active)
         fix = "start a worker that has these tasks, or run `celery -A APP outbox schema`"
         return _finding(missing, "not active:", fix) or CheckResult("ok", f"all {len(active)} declared ones are active")
+
+    def _event_types(self) -> Iterator[tuple[str, CheckResult]]:
+        """Yield a result only if there is something to report. It is a warning, because such a type may be intended."""
+        try:
+            unmatched = unmatched_types(self._outbox.store) if self._outbox.settings.uses_mongo else []
+        except OutboxError as error:
+            if not lacks_index(error):  # The check of the schema reports that.
+                yield "event types", CheckResult("warning", f"they cannot be read: {error}", "check the server")
+            return
+        fix = "unless that is intended, correct the type or subscribe to it; see `outbox events list --type TYPE`"
+        if finding := _finding(unmatched, "no subscription matched", fix, "warning"):
+            yield "event types", finding
 
     def _storage(self) -> CheckResult:
         try:

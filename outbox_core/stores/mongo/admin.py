@@ -58,7 +58,7 @@ _WORKER = {
     "counters activity alarms workers",
     "insert update remove": "rule_sets rule_versions pauses lifecycle_dead_letters",
 }
-_ERASER = {"remove": " ".join(name for name in _COLLECTIONS if name != "schema_versions")}
+_ERASER = {"remove": " ".join(name for name in _COLLECTIONS if name != "schema_versions"), "update": "board_events"}
 ROLES = {
     "monitor": (),
     "application": (_APPLICATION,),

@@ -18,6 +18,7 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.common.system import SystemClock
+from outbox_core.effects.causes import SOURCE
 from outbox_core.effects.limits import LIMITER_TTL
 from outbox_core.effects.model import BOARD, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
@@ -570,6 +571,35 @@ _BOTS = (
     ),
 )
 
+_OF_EVENT = (f"trace.{SOURCE}", "origin.event_id")
+_EVENT_LISTS = (
+    Collection(
+        name="board_events",
+        # Lists of events, newest first. The last keys let a second term be checked without reading the event.
+        indexes=(
+            _index("by_time", "recorded_at", "seq", "tenant_id"),
+            _index("by_tenant", "tenant_id", "recorded_at", "seq", "type"),
+            _index("by_type", "type", "recorded_at", "seq", "tenant_id"),
+            _index(
+                "by_subject",
+                *("subject", "recorded_at", "seq", "tenant_id", "type"),
+                partialFilterExpression={"subject": {"$gt": ""}},
+            ),
+        ),
+    ),
+    Collection(
+        name="trigger_effects",
+        # Erasure: the tasks that an event has led to. Other tasks are not in it.
+        indexes=(
+            _index(
+                "by_event",
+                *_OF_EVENT,
+                partialFilterExpression={"$or": [{field: {"$exists": True}} for field in _OF_EVENT]},
+            ),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -597,6 +627,8 @@ STEPS = (
     SchemaStep(number=21, name="retention", collections=_RETENTION, needed=False),
     # Only operators list and count the work of events.
     SchemaStep(number=22, name="bots", collections=_BOTS, needed=False),
+    # Only operators list and erase events.
+    SchemaStep(number=23, name="events", collections=_EVENT_LISTS, needed=False),
 )
 
 

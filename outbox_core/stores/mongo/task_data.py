@@ -11,6 +11,7 @@ import pymongo
 
 from outbox_core.common.ids import ID_PATTERN, OWN_TASKS, join_key, split_key, task_key
 from outbox_core.common.payload import stored_ids, stored_text
+from outbox_core.effects.causes import SOURCE
 from outbox_core.effects.chunks import CHUNK_CHECK
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import ACCUMULATE, TASK
@@ -41,12 +42,24 @@ if TYPE_CHECKING:
 
 SCAN_S = 86_400
 _DONE = State.DONE.value
-_DATA = ("steps", "set_aside", "signals", "last_error", "traceback", "log", "history", "trace", "chunks", "review_at")
+_DATA = (
+    "steps",
+    "set_aside",
+    "signals",
+    "last_error",
+    "traceback",
+    "log",
+    "history",
+    "waits_for",
+    "chunks",
+    "review_at",
+)
 _ERASED_MESSAGE = '{"args":[],"kwargs":{},"argsrepr":"(erased)"}'
 _ERASE = {
     **dict.fromkeys(_DATA, "$$REMOVE"),
     "message": _ERASED_MESSAGE,
     "result": "",
+    "trace": {"$cond": [f"$trace.{SOURCE}", {SOURCE: f"$trace.{SOURCE}"}, "$$REMOVE"]},
     "ordering_key": {"$cond": ["$key_changed", "$ordering_key", "$$REMOVE"]},
     "erased": True,
 }
@@ -65,7 +78,7 @@ _RELATIONS = [
 _SUCCESS = r'^\{"status": ?"SUCCESS"'
 """Matches a successful result in JSON. The store cannot read the output of other serializers."""
 
-_SENDING = timedelta(minutes=5)
+SENDING = timedelta(minutes=5)
 """A chunk that was written this recently may belong to another call that is about to be stored."""
 
 
@@ -317,7 +330,7 @@ class MongoTenantTasks:
             for user in collection.find({CHUNKS: {"$in": list(ids), "$exists": True}}, [CHUNKS], session=session):
                 ids.difference_update(user[CHUNKS])
         if ids:
-            written_by = max(ended_at, estimated_now(self._database) - _SENDING)
+            written_by = max(ended_at, estimated_now(self._database) - SENDING)
             query = {"_id": {"$in": list(ids)}, "check_at": {"$lte": written_by + CHUNK_CHECK}}
             self._database[CHUNKS].delete_many(query, session=session)
 

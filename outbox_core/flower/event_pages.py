@@ -1,0 +1,74 @@
+"""The tab's pages that list events and show one."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.errors import EventNotFoundError, InvalidInputError
+from outbox_core.flower.base import ROWS, Page
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.operations.events.query import EventQuery
+
+_FILTERS = ("type", "subject", "search", "since", "until", "event", "tenant")
+
+
+def event_filters(page: Page) -> dict[str, str]:
+    """Return the parameters that select events. `event` is an id."""
+    return {name: text for name in _FILTERS if (text := page.given(name))}
+
+
+def event_query(page: Page, filters: Mapping[str, str]) -> EventQuery:
+    """Return the events that the result of `event_filters` selects."""
+    terms = dict(filters)
+    event_ids = [terms.pop("event")] if "event" in terms else []
+    return page.outbox.find_events(*event_ids, **terms)
+
+
+class EventsPage(Page):
+    """The events of one tenant or of all, newest first."""
+
+    template = section = "events"
+
+    def _variables(self) -> dict[str, Any]:
+        filters = event_filters(self)
+        after = self.given("after")
+        if "@" not in after:  # A link from release 0.4.0 has a number or a tenant here.
+            after = ""
+        page = event_query(self, filters).page(after=after, limit=ROWS)
+        is_costly = "search" in filters or page.stopped_early
+        return {
+            "filters": filters,
+            "page": page,
+            "overview": self.count("overview", self.outbox.overview),
+            "refresh": 0 if is_costly else self.auto_refresh,
+        }
+
+
+class EventPage(Page):
+    """One event, by its id or sequence number, with its causes and what each subscription made of it."""
+
+    template = "event"
+    section = "events"
+
+    def _variables(self) -> dict[str, Any]:
+        tenant = self.given("tenant") or DEFAULT_TENANT
+        event_id = self.given("id")
+        found: Any = None
+        detail = None
+        try:
+            found = self.outbox.explain(tenant, event=event_id or self.number("seq", 0))
+        except EventNotFoundError:
+            if not event_id:
+                raise
+            detail = self.outbox.event(event_id, tenant)  # It may be staged.
+        work = {}
+        if found and found.event_id:
+            work = {one.effect_id: one for one in self.outbox.find_tasks(tenant=tenant, event=found.event_id)}
+            with suppress(EventNotFoundError, InvalidInputError):  # Only its explanation can describe a damaged event.
+                detail = self.outbox.event(found.event_id, tenant)
+        return {"found": found, "detail": detail, "work": work, "refresh": self.auto_refresh}

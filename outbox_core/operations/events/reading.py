@@ -1,0 +1,129 @@
+"""Read the events that match a filter, newest first, in steps that each take a short time.
+
+Staged events come first. One that a worker moves to the log meanwhile is then found there.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, NamedTuple
+
+from outbox_core.effects.order import EPOCH, in_ms
+from outbox_core.errors import InvalidInputError
+from outbox_core.events.numbering import number_events
+from outbox_core.events.search import FoundEvent, LogPosition, StagedPosition
+from outbox_core.events.staged import read_staged
+from outbox_core.events.store import Allocation
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from outbox_core.events.search import EventFilter, EventSearch
+    from outbox_core.events.store import StagedEvent
+    from outbox_core.operations.tasks.searching import ArgumentSearch
+
+Position = StagedPosition | LogPosition
+
+_EVENTS_PER_READ = 100
+_SEARCHED_PER_SCAN = 1_000
+_FIRST_SCAN = 1_000
+_MAX_SCAN = 16_000
+_CURSOR = re.compile(r"(staged|-?[0-9]{1,15})@([0-9]{1,18})@([\w.-]*)", re.ASCII)
+
+
+class Progress(NamedTuple):
+    """A point at which reading can stop."""
+
+    position: Position
+    """Where it would continue."""
+    found: FoundEvent | None
+    """The event at that position, if it matches."""
+    looked: int = 1
+    """The number of events that were examined since the previous point."""
+
+
+class EventReader(NamedTuple):
+    """Its methods may raise TransientError."""
+
+    store: EventSearch
+    terms: EventFilter
+    search: ArgumentSearch | None = None
+
+    def matches(self) -> Iterator[FoundEvent]:
+        """Yield all matching events."""
+        return (progress.found for progress in self.read(None, _EVENTS_PER_READ) if progress.found)
+
+    def read(self, after: Position | None, wanted: int) -> Iterator[Progress]:
+        """Yield everything after a position. `wanted` is the number of matches that the caller is likely to take."""
+        staged_keys = set()
+        if not isinstance(after, LogPosition):
+            for progress in self._staged(after):
+                if progress.found is None or progress.found.key in staged_keys:
+                    yield progress._replace(found=None)
+                else:
+                    staged_keys.add(progress.found.key)
+                    yield progress
+            after = None
+        for progress in self.log(after, wanted):
+            if progress.found is None or progress.found.key not in staged_keys:
+                yield progress
+
+    def _staged(self, after: StagedPosition | None) -> Iterator[Progress]:
+        while staged := self.store.staged(self.terms.tenant_id, after, _EVENTS_PER_READ):
+            matches = {position: self._if_found(self._decoded(one)) for position, one in staged.items()}
+            duplicates = self.store.logged([found.key for found in matches.values() if found])
+            for position, found in matches.items():
+                yield Progress(position, None if found and found.key in duplicates else found)
+            after = min(staged)
+
+    def _decoded(self, staged: StagedEvent) -> FoundEvent | None:
+        published = read_staged(staged)
+        if published is None:
+            return None
+        unnumbered = Allocation(0, 1, staged.published_at or EPOCH, was_undrained=True)
+        (event,) = number_events(staged.tenant_id, [published], unnumbered)
+        return FoundEvent(event) if self.terms.accepts(event) else None
+
+    def log(self, after: LogPosition | None, wanted: int) -> Iterator[Progress]:
+        """Like `read`, without the staged events."""
+        size = _FIRST_SCAN
+        while True:
+            scanned = self.store.scan(self.terms, after, size, _SEARCHED_PER_SCAN if self.search else wanted)
+            for start in range(0, len(scanned.matches), _EVENTS_PER_READ):
+                positions = scanned.matches[start : start + _EVENTS_PER_READ]
+                events = self.store.at(positions)
+                for position in positions:
+                    yield Progress(position, self._if_found(events.get(position)))
+            if scanned.last is None:
+                return
+            yield Progress(scanned.last, None, scanned.looked - len(scanned.matches))
+            after = scanned.last
+            if after not in scanned.matches:
+                size = min(4 * size, _MAX_SCAN)
+
+    def _if_found(self, found: FoundEvent | None) -> FoundEvent | None:
+        if found and self.search and not self.search.matches_event(found.event):
+            return None
+        return found
+
+
+def cursor_of(position: Position) -> str:
+    """Return the text with which a later page continues."""
+    if isinstance(position, StagedPosition):
+        return f"staged@{position.position}@{position.tenant_id}"
+    return f"{in_ms(position.recorded_at)}@{position.seq}@{position.tenant_id}"
+
+
+def parse_cursor(after: object) -> Position | None:
+    """Read the result of `cursor_of`, or "" for the first page. Raises InvalidInputError."""
+    if after == "":
+        return None
+    if isinstance(after, str) and (found := _CURSOR.fullmatch(after)):
+        time, number, tenant_id = found.groups()
+        if time == "staged":
+            return StagedPosition(int(number), tenant_id)
+        with suppress(OverflowError):
+            return LogPosition(EPOCH + timedelta(milliseconds=int(time)), int(number), tenant_id)
+    raise InvalidInputError(f"after: {after!r:.80} is not the start of a page; use the previous page's next_after")

@@ -1,0 +1,37 @@
+"""Find the types of recent events that no subscription wants, which may be misspelt."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.model import BOARD
+from outbox_core.events.notices import MAX_TYPES, with_nearest
+from outbox_core.events.search import EventFilter
+from outbox_core.operations.events.started import UNMATCHED, describe_events
+
+if TYPE_CHECKING:
+    from outbox_core.store import Store
+
+_RECENT = timedelta(days=7)
+_SAMPLE = 50
+"""A subscription that names no type can match any. This many of a type's newest events show whether one has."""
+
+
+def unmatched_types(store: Store) -> list[str]:
+    """Describe each such type. Those that resemble a declared type come first. Raises TransientError."""
+    types = store.events.types(store.maintenance.now() - _RECENT, MAX_TYPES)
+    declared = store.events.declared_types()
+    texts = {
+        name: with_nearest(name, declared) for name in types if name not in declared and _is_unmatched(store, name)
+    }
+    likeliest_first = sorted(texts, key=lambda name: texts[name] == with_nearest(name, ()))
+    return [texts[name] for name in likeliest_first]
+
+
+def _is_unmatched(store: Store, event_type: str) -> bool:
+    newest = store.events.scan(EventFilter(type=event_type), None, _SAMPLE, _SAMPLE).matches
+    events = describe_events(store, list(store.events.at(newest).values()))
+    if any(event.started for event in events):
+        return False
+    return any(event.status == UNMATCHED and event.source != BOARD for event in events)

@@ -1,0 +1,281 @@
+"""Read the events of all tenants, and their work. A page takes the same commands for one tenant as for many."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import dead_event_key, is_id, join_key, split_key, task_key
+from outbox_core.common.limits import MAX_EVENT_BATCH
+from outbox_core.common.payload import stored_ids, stored_text
+from outbox_core.effects.causes import SOURCE
+from outbox_core.effects.model import Attributes
+from outbox_core.effects.places import root_key
+from outbox_core.effects.staged import EVENTS_KEY
+from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
+from outbox_core.events.model import Event, Undecodable
+from outbox_core.events.search import DrainHistory, FoundEvent, LaunchRun, LogPosition, Scanned, StagedPosition
+from outbox_core.stores.codec.base import prefix_range
+from outbox_core.stores.codec.chords import CHORDS
+from outbox_core.stores.codec.effects import EFFECTS, RUNS
+from outbox_core.stores.codec.events import decode_journal
+from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.documents import decode_leniently, raw, whole_number
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.events import decode_entry
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.staged_events import staged_event
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from pymongo.database import Database
+
+    from outbox_core.events.search import EventFilter
+    from outbox_core.events.store import StagedEvent
+
+_EVENTS = "board_events"
+_SOURCE = f"trace.{SOURCE}"
+_NEWEST_FIRST = dict.fromkeys(LogPosition._fields, -1)
+_INDEXES = {"subject": "by_subject", "tenant_id": "by_tenant", "type": "by_type"}
+"""The index that begins with each term. The most selective term usually comes first."""
+
+_WITHOUT_CONTENT = dict.fromkeys(("message", "result", "steps", "signals", "set_aside", "traceback", "log"), 0)
+
+
+class MongoEventSearch:
+    """An `EventSearch` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+
+    def scan(self, terms: EventFilter, after: LogPosition | None, size: int, limit: int) -> Scanned:
+        """No index has several terms. So each term's index is tried, and the one that gets furthest counts."""
+        values = {"subject": terms.subject, "tenant_id": terms.tenant_id, "type": terms.type}
+        given = {name: value for name, value in values.items() if value is not None}
+        reads = []
+        for index, leading in _ranges(terms, given).items():
+            others = {name: value for name, value in given.items() if name not in leading}
+            queries = _after(leading, terms, after)
+            read = self._scan_index(index, queries, others, size if others else limit, limit)
+            if read.last is None or len(read.matches) == limit:
+                return read
+            reads.append(read)
+        return min(reads, key=lambda read: read.last or ())
+
+    def _scan_index(
+        self, index: str, queries: Sequence[Mapping[str, Any]], others: Mapping[str, str], size: int, limit: int
+    ) -> Scanned:
+        matches: list[LogPosition] = []
+        looked = 0
+        last_key = {name: {"$last": f"${name}"} for name in LogPosition._fields}
+        results = {
+            "matches": [{"$match": others}, {"$limit": limit}],
+            "end": [{"$group": {"_id": None, "count": {"$sum": 1}, **last_key}}],
+        }
+        for query in queries:
+            pipeline: list[dict[str, Any]] = [
+                {"$match": query},
+                {"$sort": _NEWEST_FIRST},
+                {"$limit": size - looked},
+                {"$project": {"_id": 0, **dict.fromkeys((*LogPosition._fields, *others), 1)}},
+                {"$facet": results},
+            ]
+            with translated():
+                (found,) = self._database[_EVENTS].aggregate(pipeline, hint=index)
+            matches += map(_position, found["matches"])
+            looked += sum(end["count"] for end in found["end"])
+            if len(matches) >= limit:
+                return Scanned(matches[:limit], limit, matches[limit - 1])
+            if looked == size:
+                return Scanned(matches, looked, _position(found["end"][0]))
+        return Scanned(matches, looked, None)
+
+    def at(self, positions: Sequence[LogPosition]) -> Mapping[LogPosition, FoundEvent]:
+        wanted = {(one.tenant_id, one.seq): one for one in positions if is_id(one.tenant_id)}
+        if not wanted:
+            return {}
+        clauses = [{"tenant_id": tenant, "seq": {"$in": seqs}} for tenant, seqs in _seqs_by_tenant(wanted).items()]
+        with translated():
+            documents = list(raw(self._database[_EVENTS]).find({"$or": clauses}, hint="by_seq"))
+        found = {}
+        for document in documents:
+            entry = decode_entry(document)
+            if isinstance(entry, Event):
+                found[wanted[entry.tenant_id, entry.seq]] = FoundEvent(entry)
+            elif isinstance(entry, Undecodable):
+                fields = decode_leniently(document)
+                if position := wanted.get((stored_text(fields, "tenant_id"), entry.seq)):
+                    found[position] = FoundEvent(_readable_part(position, fields), entry.error)
+        return found
+
+    def staged(
+        self, tenant_id: str | None, after: StagedPosition | None, limit: int
+    ) -> Mapping[StagedPosition, StagedEvent]:
+        query: dict[str, Any] = {
+            "tenant_id": tenant_id or {"$gt": ""},
+            "ordering_key": EVENTS_KEY.name,
+            "state": State.BLOCKED.value,
+            "position": {"$lte": after.position} if after else {"$gt": 0},
+        }
+        if after:
+            query["$or"] = [{"position": {"$lt": after.position}}, {"tenant_id": {"$lt": after.tenant_id}}]
+        order = [(name, -1) for name in StagedPosition._fields]
+        keys = self._find(EFFECTS, query, list(StagedPosition._fields), hint="ordered", sort=order, limit=limit)
+        effects = self._by_ids(EFFECTS, [key["_id"] for key in keys], ["tenant_id", "message", "created_at"])
+        by_id = {effect["_id"]: effect for effect in effects}
+        return {
+            StagedPosition(int(key["position"]), key["tenant_id"]): staged_event(by_id.get(key["_id"], key))
+            for key in keys
+        }
+
+    def logged(self, event_keys: Collection[str]) -> set[str]:
+        return {event["_id"] for event in self._by_ids(_EVENTS, event_keys, ["_id"])}
+
+    def types(self, since: datetime, limit: int) -> Sequence[str]:
+        """Each read skips to the next type. On shards, a `$group` would read every event."""
+        types: list[str] = []
+        while len(types) < limit:
+            query = {"type": {"$gt": types[-1] if types else ""}, "recorded_at": {"$gte": since}}
+            found = self._find(_EVENTS, query, ["type"], hint="by_type", sort=[("type", 1)], limit=1)
+            if not found or not stored_text(found[0], "type"):
+                break
+            types.append(found[0]["type"])
+        return types
+
+    def declared_types(self) -> set[str]:
+        with translated():
+            names = self._database["trigger_subscriptions"].distinct("match.types", {"enabled": {"$ne": False}})
+        return {name for name in names if isinstance(name, str)}
+
+    def drains(self, events: Sequence[Event]) -> Mapping[str, DrainHistory]:
+        histories = {event.tenant_id: DrainHistory() for event in events}
+        # The cursors come first, because entries move from there to the journal.
+        cursors = self._by_ids("trigger_cursors", histories, ["seq", "paused_at", "journal"])
+        batches = [_batch_of(event) for event in events]
+        moved = self._find("drain_journal", {"$or": batches}, None, hint="range") if cursors else []
+        for cursor in cursors:
+            buffered = cursor["journal"] if isinstance(cursor.get("journal"), list) else []
+            own = [entry for entry in moved if entry["tenant_id"] == cursor["_id"]]
+            entries = list(decode_journal([*own, *buffered]).values())
+            seq = whole_number(cursor.get("seq")) or 0
+            histories[cursor["_id"]] = DrainHistory(seq, bool(cursor.get("paused_at")), entries)
+        return histories
+
+    def effects(self, event_keys: Collection[str]) -> Sequence[StoredEffect]:
+        return self._effects(of_events(event_keys), BY_ID)
+
+    def runs(self, event_keys: Collection[str]) -> Mapping[str, LaunchRun]:
+        runs = {}
+        for run in self._find(RUNS, of_events(event_keys), ["bot_id", "result.task_id"], hint=BY_ID):
+            runs[run["_id"]] = LaunchRun(stored_text(run, "bot_id"), called_task_id(run))
+        return runs
+
+    def tasks(self, effect_ids: Collection[str]) -> Sequence[StoredEffect]:
+        return list(map(StoredEffect, self._by_ids(EFFECTS, effect_ids, _WITHOUT_CONTENT)))
+
+    def subscribed_tasks(self, tenant_id: str, event_ids: Collection[str]) -> Sequence[StoredEffect]:
+        query = {_SOURCE: None, "origin.event_id": {"$in": list(event_ids), "$exists": True}, "tenant_id": tenant_id}
+        return self._effects(query, "by_event")
+
+    def called_tasks(self, sources: Collection[str]) -> Sequence[StoredEffect]:
+        return self._effects({_SOURCE: {"$in": list(sources), "$exists": True}}, "by_event") if sources else []
+
+    def descendants(self, tenant_id: str, root_ids: Collection[str]) -> Sequence[StoredEffect]:
+        if not root_ids:
+            return []
+        related = {"tenant_id": tenant_id, "related": {"$in": list(map(root_key, root_ids)), "$exists": True}}
+        tasks = self._effects(related, "related")
+        # Only its chord leads to a member.
+        chord_ids = [chord["chord_id"] for chord in self._find(CHORDS, related, ["chord_id"], hint="related")]
+        if not chord_ids:
+            return tasks
+        parts = self._find(
+            CHORDS, {"tenant_id": tenant_id, "chord_id": {"$in": chord_ids}}, ["task_id"], hint="by_chord"
+        )
+        member_ids = stored_ids([part.get("task_id") for part in parts])
+        return [*tasks, *self.tasks([task_key(tenant_id, task_id) for task_id in member_ids])]
+
+    def _effects(self, query: Mapping[str, Any], index: object) -> list[StoredEffect]:
+        return list(map(StoredEffect, self._find(EFFECTS, query, _WITHOUT_CONTENT, hint=index)))
+
+    def _by_ids(self, collection: str, ids: Collection[str], fields: Iterable[str]) -> list[dict[str, Any]]:
+        return self._find(collection, {"_id": {"$in": list(ids)}}, fields, hint=BY_ID) if ids else []
+
+    def _find(
+        self, collection: str, query: Mapping[str, Any], fields: Iterable[str] | None, **options: object
+    ) -> list[dict[str, Any]]:
+        with translated():
+            return list(self._database[collection].find(query, fields, **options))
+
+
+def of_events(event_keys: Collection[str]) -> dict[str, Any]:
+    """Return the filter for the launches, projections, dead events or run records of events."""
+    dead = [dead_event_key(split_key(key)[0], key) for key in event_keys]
+    ranges = [prefix_range(join_key(key, "")) for key in event_keys]
+    return {"$or": [{"_id": {"$in": dead}}, *ranges]}
+
+
+def called_task_id(run: Mapping[str, Any]) -> str:
+    """Return the task id in the result of a run record, or ""."""
+    result = run.get("result")
+    return stored_text(result, "task_id") if isinstance(result, dict) else ""
+
+
+def _ranges(terms: EventFilter, given: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+    """Return the indexes that contain all matches, each with the filter on its first keys."""
+    if terms.event_ids:
+        return {
+            "by_event_id": {"tenant_id": terms.tenant_id or {"$gt": ""}, "event_id": {"$in": list(terms.event_ids)}}
+        }
+    return {_INDEXES[name]: {name: value} for name, value in given.items()} or {"by_time": {}}
+
+
+def _after(leading: Mapping[str, Any], terms: EventFilter, after: LogPosition | None) -> list[dict[str, Any]]:
+    """Return the filters for what follows a position, in order. Each is one range, however many events share a time."""
+    times = {"$gte": terms.since or FIRST_DATE, "$lte": terms.until or LAST_DATE}
+    if after is None:
+        return [{**leading, "recorded_at": times}]
+    same_time = {**leading, "recorded_at": {**times, "$eq": after.recorded_at}}
+    return [
+        {**same_time, "seq": after.seq, "$and": [{"tenant_id": {"$lt": after.tenant_id}}]},
+        {**same_time, "seq": {"$lt": after.seq}},
+        {**leading, "recorded_at": {**times, "$lt": after.recorded_at}},
+    ]
+
+
+def _position(key: Mapping[str, Any]) -> LogPosition:
+    return LogPosition(key["recorded_at"], whole_number(key.get("seq")) or 0, stored_text(key, "tenant_id"))
+
+
+def _seqs_by_tenant(pairs: Iterable[tuple[str, int]]) -> dict[str, list[int]]:
+    seqs = defaultdict(list)
+    for tenant_id, seq in pairs:
+        seqs[tenant_id].append(seq)
+    return seqs
+
+
+def _batch_of(event: Event) -> dict[str, Any]:
+    """Return the filter for the journal entries that contain an event."""
+    last_seq = {"$gte": event.seq, "$lt": event.seq + MAX_EVENT_BATCH}
+    return {"tenant_id": event.tenant_id, "last_seq": last_seq, "first_seq": {"$lte": event.seq}}
+
+
+def _readable_part(position: LogPosition, fields: Mapping[str, Any]) -> Event:
+    attributes = Attributes(
+        source=stored_text(fields, "source"), type=stored_text(fields, "type"), subject=stored_text(fields, "subject")
+    )
+    return Event(
+        tenant_id=position.tenant_id,
+        seq=position.seq,
+        event_id=stored_text(fields, "event_id"),
+        attributes=attributes,
+        data={},
+        trace={},
+        occurred_at=None,
+        recorded_at=position.recorded_at,
+        erased=fields.get("erased") is True,
+    )
