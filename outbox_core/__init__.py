@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from outbox_core.boards.projectors import Projection as Projection
     from outbox_core.effects.batches import Batch as Batch
     from outbox_core.effects.batches import BatchCall as BatchCall
+    from outbox_core.effects.causes import Cause as Cause
     from outbox_core.effects.dead_letters import DeadLetter as DeadLetter
     from outbox_core.effects.dead_letters import SettleReport as SettleReport
     from outbox_core.effects.pauses import Pause as Pause
@@ -63,6 +64,11 @@ if TYPE_CHECKING:
     from outbox_core.operations.audit.report import AuditReport as AuditReport
     from outbox_core.operations.dead_letters import DeadLetters as DeadLetters
     from outbox_core.operations.dead_letters import WholeLetter as WholeLetter
+    from outbox_core.operations.events.model import EventDetail as EventDetail
+    from outbox_core.operations.events.model import EventPage as EventPage
+    from outbox_core.operations.events.model import StartedWork as StartedWork
+    from outbox_core.operations.events.model import StoredEvent as StoredEvent
+    from outbox_core.operations.events.query import EventQuery as EventQuery
     from outbox_core.operations.explain.model import Explanation as Explanation
     from outbox_core.outbox import Outbox as Outbox
     from outbox_core.sources.deliveries import Ignored as Ignored
@@ -87,6 +93,7 @@ _EXPORTS = {
     "boards.model": "Board Card",
     "boards.projectors": "Projection",
     "effects.batches": "Batch BatchCall",
+    "effects.causes": "Cause",
     "effects.dead_letters": "DeadLetter SettleReport",
     "effects.pauses": "Pause",
     "effects.pausing": "Resumed",
@@ -109,6 +116,8 @@ _EXPORTS = {
     "lifecycle.observers": "Observation Observer Reconciliation",
     "operations.audit.report": "AuditReport",
     "operations.dead_letters": "DeadLetters WholeLetter",
+    "operations.events.model": "EventDetail EventPage StartedWork StoredEvent",
+    "operations.events.query": "EventQuery",
     "operations.explain.model": "Explanation",
     "outbox": "Outbox",
     "sources.deliveries": "Ignored",

@@ -12,6 +12,7 @@ from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.events.api import EventMethods
 from outbox_core.events.append import append_events
 from outbox_core.lifecycle.listeners import ProcessListeners
+from outbox_core.operations.events.api import EventOperatorMethods
 from outbox_core.operations.limits.api import LimitMethods
 from outbox_core.operations.pausing import PauseMethods
 from outbox_core.operations.schedules.api import ScheduleOperatorMethods
@@ -46,6 +47,7 @@ class Outbox(
     SignalMethods,
     ScheduleMethods,
     TaskOperatorMethods,
+    EventOperatorMethods,
     ScheduleOperatorMethods,
     LimitMethods,
     PauseMethods,

@@ -87,6 +87,8 @@ class Runtime:
     scope: RunScope = no_scope
     tasks: Tasks = field(default_factory=dict[str, "TaskHandler"])
     controls: KnownControls = field(default_factory=KnownControls)
+    drained_types: set[str] = field(default_factory=set)
+    """The event types that this process has drained, so that it logs an unmatched one once."""
 
     def flow(self, bot_id: str) -> Flow:
         """Return the flow options of a bot or task, or NO_FLOW if this process does not know it."""

@@ -23,8 +23,10 @@ if TYPE_CHECKING:
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import WorkerStore
     from outbox_core.effects.workflow_reads import WorkflowReads
+    from outbox_core.events.data import EventData
     from outbox_core.events.model import Event, LogEntry, Undecodable
     from outbox_core.events.schedules import ScheduleStore
+    from outbox_core.events.search import EventSearch
     from outbox_core.events.store import (
         Cursor,
         DeclarationStore,
@@ -68,6 +70,7 @@ class TenantStore:
     stream: LifecycleStream
     consumers: ConsumerStore
     audit: AuditLog
+    event_data: EventData
     task_data: TaskData
     tenant_data: TenantData
     transactions: Transactions
@@ -96,6 +99,10 @@ class Store(Protocol):
     @property
     def search(self) -> Search:
         """Lookups across tenants."""
+
+    @property
+    def events(self) -> EventSearch:
+        """Reads of the events of all tenants, and of their work."""
 
     @property
     def workflows(self) -> WorkflowReads:

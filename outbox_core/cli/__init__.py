@@ -27,6 +27,7 @@ _TASK_COMMANDS = {
     "erase-tenant": "outbox_core.cli.erasing:erase_tenant",
 }
 _EVENT_COMMANDS = {
+    "events": "outbox_core.cli.events:events",
     "pause": "outbox_core.cli.pausing:pause",
     "resume": "outbox_core.cli.pausing:resume",
     "paused": "outbox_core.cli.pausing:paused",

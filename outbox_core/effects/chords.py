@@ -15,6 +15,7 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
+from outbox_core.effects.causes import current_cause
 from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import Effect, NewTask
 from outbox_core.effects.steps import plain_message
@@ -171,6 +172,7 @@ def check_call(
         message=plain_message(write.chord_id, headers=headers),
         queue=unlimited_queue(queue),
         chord_write=write,
+        trace=dict(current_cause.get()),
     )
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
+from outbox_core.effects.causes import CAUSE, SOURCE
 from outbox_core.effects.chords import ChordMember, stored_members
 from outbox_core.effects.model import SUSPECT_ATTEMPTS, TASK
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, UNSUCCESSFUL_OUTCOMES, DropReason
@@ -120,6 +121,19 @@ class StoredEffect:
     def origin_event_id(self) -> str:
         """The event that has caused it, whatever its kind. A task that was called directly has none."""
         return stored_text(self._origin(), "event_id")
+
+    @property
+    def source(self) -> str:
+        """The key of the event or batch whose work has called this task; see `effects/causes.py`."""
+        return self.cause_trace.get(SOURCE, "")
+
+    @property
+    def cause_trace(self) -> dict[str, str]:
+        """The entries of its trace context that a copy of the call needs, so that it is erased with the same event."""
+        trace = self.document.get("trace")
+        if not isinstance(trace, dict):
+            return {}
+        return {name: trace[name] for name in (CAUSE, SOURCE) if stored_text(trace, name)}
 
     @property
     def has_message(self) -> bool:

@@ -9,10 +9,11 @@ from outbox_core.common.limits import as_duration
 from outbox_core.common.payload import result_as_json
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.batches import BatchCall, Fails, Retries, Succeeds, mark_rest, size_after_error
+from outbox_core.effects.causes import caused_by_batch, current_cause
 from outbox_core.effects.coroutines import run_coroutine
 from outbox_core.effects.flow import DEFAULT_RETRIES, Placement
 from outbox_core.effects.outcomes import Crashed, Delivered, Rerouted
-from outbox_core.effects.running import acting_for, attempt, contended, outcome_from_exception, running
+from outbox_core.effects.running import acting_for, assigned, attempt, contended, outcome_from_exception, running
 from outbox_core.errors import (
     BotOverstayedError,
     ClaimLostError,
@@ -105,10 +106,12 @@ class _BotBatch:
                 run=launch.run(transaction),
             )
         effect = self._first.effect
+        cause = caused_by_batch([job.effect for job in self._launches], self._first.claim.claim_id)
         with (
             attempt(self._runtime, effect, self._bot.bot_id, TransientError, EventConflictError),
             running(self._runtime, self._first, self._bot.bot_id, self._limit),
             acting_for(effect.tenant_id),
+            assigned(current_cause, cause),
         ):
             returned = self._bot.function(list(self._calls.values()))
             if transaction is None and inspect.iscoroutine(returned):

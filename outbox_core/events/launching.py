@@ -13,6 +13,7 @@ from outbox_core.boards.model import without_labels
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
+from outbox_core.effects.causes import caused_by, current_cause
 from outbox_core.effects.coroutines import run_coroutine
 from outbox_core.effects.flow import DEFAULT_RETRIES, Placement, RetryPolicy, limited_bot
 from outbox_core.effects.holds import HoldTime, hold_limit
@@ -34,6 +35,7 @@ from outbox_core.effects.outcomes import (
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.running import (
     acting_for,
+    assigned,
     attempt,
     contended,
     failure_from_exception,
@@ -300,9 +302,11 @@ def _if_still_wanted(effect: Effect, subscription: Subscription) -> Subscription
 
 
 def missing_event(job: EventJob) -> Failed | None:
-    """Return a failure if the effect's event is missing or unreadable."""
+    """Return a failure if the effect's event is missing, erased or unreadable."""
     effect = job.effect
     event = job.context.events.get(effect.event_id)
+    if isinstance(event, Event) and event.erased:
+        return Failed(f"event {effect.event_id} has been erased", definitive=True, error_class="EventErased")
     if isinstance(event, Event):
         return None
     problem = "is not in the log" if event is None else f"cannot be read: {event.error}"
@@ -395,7 +399,7 @@ class Launch:
     def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result
         """Call the bot with its own copy of the arguments, and return its result as JSON."""
         run = self.run(transaction)
-        with acting_for(run.tenant):
+        with acting_for(run.tenant), assigned(current_cause, caused_by(self.effect)):
             result = self.bot.function(run, **launch_arguments(self.subscription, self.event))
             awaited = transaction is None and inspect.iscoroutine(result)
             return result_as_json(run_coroutine(result) if awaited else result)

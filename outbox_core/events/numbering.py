@@ -70,6 +70,8 @@ def warn_if_reused(store: TenantStore, events: Sequence[NewEvent], stored_ids: C
         originals.update(store.log.get(stored_ids) if stored_ids else {})
     for event in events:
         first = originals.setdefault(event.event_id, event)
+        if isinstance(first, Event) and first.erased:
+            continue
         if isinstance(first, Event | NewEvent) and (first.attributes, first.data) != (event.attributes, event.data):
             _log.warning(
                 "tenant %s: event_id %r was reused with different content, which was not stored; "

@@ -121,7 +121,7 @@ class EventRelay:
         """Return each tenant's events in order."""
         by_tenant: dict[str, dict[StagedEvent, NewEvent]] = defaultdict(dict)
         for staged in waiting:
-            if event := _read(staged):
+            if event := read_staged(staged):
                 by_tenant[staged.tenant_id][staged] = event
             else:
                 self._set_aside(staged)
@@ -172,8 +172,8 @@ class EventRelay:
         return stopped | (by_tenant.keys() - allocations.keys())
 
 
-def _read(staged: StagedEvent) -> NewEvent | None:
-    """Return None if the effect is damaged, or was written by a later release."""
+def read_staged(staged: StagedEvent) -> NewEvent | None:
+    """Return the event, or None if the effect is damaged, or was written by a later release."""
     try:
         content = decode_row(unpacked(json.loads(staged.message)["args"][1]), timedelta(0))
     except (DefinitiveError, ValueError, TypeError, LookupError, zlib.error):

@@ -9,7 +9,7 @@ from flower.app import rewrite_handler
 from tornado.template import Loader, Template
 from tornado.web import url
 
-from outbox_core.flower import actions, limit_pages, pages, schedule_pages, task_pages
+from outbox_core.flower import actions, event_pages, limit_pages, pages, schedule_pages, task_pages
 from outbox_core.flower.base import Background, StaticPage
 
 _ROUTES = {
@@ -23,8 +23,8 @@ _ROUTES = {
     "/schedule": schedule_pages.SchedulePage,
     "/limits": limit_pages.LimitsPage,
     "/limit": limit_pages.LimitPage,
-    "/events": pages.EventsPage,
-    "/event": pages.EventPage,
+    "/events": event_pages.EventsPage,
+    "/event": event_pages.EventPage,
     "/effects": task_pages.EffectsPage,
     "/effect": task_pages.TaskDetailPage,
     "/dead": pages.DeadLettersPage,

@@ -26,6 +26,7 @@ from outbox_core.effects.steps import require_name
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import ActionRun, Page
+from outbox_core.flower.event_pages import event_filters, event_query
 from outbox_core.flower.pages import DEAD_FILTERS
 from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
@@ -130,6 +131,8 @@ class ActionPage(Page):
                 return self._change_schedule(verb.removesuffix("-schedule"))
             case "set-limit" | "hold-limit" | "release-limit" | "reset-limit":
                 return self._change_limit(verb.removesuffix("-limit"))
+            case "erase-events":
+                return self._erase_events()
             case "signal":
                 return self._signal()
             case _:
@@ -194,6 +197,24 @@ class ActionPage(Page):
         # With its id in the form, a second click sends nothing more.
         back = self.task_url(task.task_id, task.tenant_id)
         return _Action("Send a signal", {**target, "signal_id": signal_id}, back, run)
+
+    def _erase_events(self) -> _Action:
+        filters = event_filters(self)
+        if not filters:
+            raise InvalidInputError("erase needs an event id or a filter")
+        erase = event_query(self, filters).erase
+        # The form carries an age as a time, so that it selects the events that were counted.
+        target = {**filters, **self.filters("since", "until")}
+        bound = self.filters("as_of")
+
+        def run(job: ActionRun, *, by: str, why: str) -> str:
+            job.report = erase(by=by, why=why, **bound, progress=partial(setattr, job, "report"), stopping=job.stopping)
+            return _summary("erased", job.report, taken="already erased")
+
+        back = self.link("events")
+        if filters.keys() == {"event", "tenant"}:
+            back = self.link("event", id=filters["event"], tenant=filters["tenant"])
+        return _Action("Erase events", target, back, run, partial(erase, **_PREVIEW), "as_of")
 
     def _settle_all(self, verb: str) -> _Action:
         filters = self.filters(*DEAD_FILTERS)

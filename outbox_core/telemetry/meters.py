@@ -87,6 +87,9 @@ class Alarm(StrEnum):
     UNCONSUMED_QUEUE = "unconsumed_queue"
     """A named queue has due effects and no worker."""
 
+    LONG_EVENT_CHAIN = "long_event_chain"
+    """More than MAX_DEPTH events have each caused the next, so subscribers may be in a loop."""
+
     UNREADABLE_SCHEDULE = "unreadable_schedule"
     """A stored schedule is invalid, so it appends no events or calls no task."""
 

@@ -19,6 +19,7 @@ from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from outbox_core.common.process import PerProcess
+from outbox_core.effects.causes import only_cause
 from outbox_core.effects.outcomes import bounded
 from outbox_core.errors import ConfigurationError, RetryLater
 from outbox_core.telemetry.context import LogThrottle, Spans
@@ -105,7 +106,8 @@ class OtelSpans(Spans):
         links = _current_link()
         with self._span("outbox match", SpanKind.INTERNAL, attributes, parent=parent, links=links) as span:
             # Fall back to the event's context if no span was created.
-            yield _carrier_of(span) or event.trace
+            carrier = _carrier_of(span) or event.trace
+            yield {**carrier, **only_cause(event.trace)}
 
     @contextmanager
     def run(self, effect: Effect, bot_id: str) -> Iterator[None]:

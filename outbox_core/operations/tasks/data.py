@@ -46,7 +46,15 @@ def stored_queue(store: Store, name: object) -> str:
 class DataChanger:
     """Moves tasks `to` a stored queue or, without one, erases them. Each tenant gets one audit record."""
 
-    def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest, to: str | None) -> None:
+    def __init__(
+        self,
+        store: Store,
+        runtime: Runtime,
+        request: OperatorRequest,
+        to: str | None,
+        erasure_code: str = "tasks:erased",
+    ) -> None:
+        self._erasure_code = erasure_code
         self._store = store
         self._runtime = runtime
         self._request = request
@@ -66,6 +74,12 @@ class DataChanger:
         moved = retry_transaction(tenant, self._runtime, write)
         return SettleReport(settled=moved, taken=len(rows) - moved)
 
+    def erase_own_tasks(self, tenant: TenantStore) -> None:
+        """Erase the copies in the outbox's own finished tasks, once for each tenant."""
+        if tenant.tenant_id not in self._begun:
+            tenant.task_data.erase_own_tasks()
+            self._begun.add(tenant.tenant_id)
+
     def _erase(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
         """Copies go first, because a repeated command finds only the tasks that have not been erased."""
         needed = tenant.task_data.not_erasable(rows)
@@ -73,9 +87,7 @@ class DataChanger:
         rows = [row for row in rows if row.effect_id not in needed]
         if not rows:
             return report
-        if tenant.tenant_id not in self._begun:
-            tenant.task_data.erase_own_tasks()
-            self._begun.add(tenant.tenant_id)
+        self.erase_own_tasks(tenant)
         if with_errors := [row.effect_id for row in rows if row.last_error]:
             tenant.task_data.forget_failures(with_errors)
 
@@ -86,7 +98,7 @@ class DataChanger:
             calls = [call for row in failed for call in ending_relatives(self._runtime.entropy, row, row.queue)]
             if calls:
                 tenant.effects.enqueue(calls, opened.transaction)
-            tenant.audit.note("tasks:erased", tenant.tenant_id, self._request, opened.transaction)
+            tenant.audit.note(self._erasure_code, tenant.tenant_id, self._request, opened.transaction)
             return len(erased)
 
         count = retry_transaction(tenant, self._runtime, write)

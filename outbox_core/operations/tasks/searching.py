@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from outbox_core.common.ids import is_event_id
+from outbox_core.common.redaction import redact_value
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.masking import call_for_display
 from outbox_core.operations.tasks.model import call_text
+from outbox_core.tasks.display import json_text
 
 if TYPE_CHECKING:
     from outbox_core.effects.stored import StoredEffect
+    from outbox_core.events.model import Event
 
 
 _MAX_CHARS = 200
@@ -55,7 +58,17 @@ class ArgumentSearch:
         values = call_text(call, named=False) if self._terms else ""
         if not all(term.search(values) for term in self._terms):
             return False
-        arguments = call_text(call) if self._pairs else ""
+        return self._has_pairs(call_text(call) if self._pairs else "")
+
+    def matches_event(self, event: Event) -> bool:
+        """Return whether an event's subject and data have the terms. Redaction is slow, so it is checked last."""
+        content = [event.attributes.subject, event.data]
+        return self._is_in(json_text(content)) and self._is_in(json_text(redact_value(content)))
+
+    def _is_in(self, text: str) -> bool:
+        return all(term.search(text) for term in self._terms) and self._has_pairs(text)
+
+    def _has_pairs(self, arguments: str) -> bool:
         return all(any(found["pair"] for found in pair.finditer(arguments)) for pair in self._pairs)
 
 

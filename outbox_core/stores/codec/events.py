@@ -43,6 +43,7 @@ class EventDocument(StoredAttributes):
     occurred_at: datetime | None = None
     recorded_at: datetime
     erased: bool = False
+    backfilled: list[str] | None = None
 
 
 def encode_event(tenant_id: str, event: Event) -> dict[str, Any]:
@@ -91,6 +92,7 @@ def decode_log_entry(seq: int, document: dict[str, Any]) -> LogEntry:
         occurred_at=stored.occurred_at,
         recorded_at=stored.recorded_at,
         erased=stored.erased,
+        backfilled=tuple(stored.backfilled or ()),
     )
 
 

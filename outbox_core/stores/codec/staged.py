@@ -64,6 +64,7 @@ def decode_staged_call(document: Mapping[str, Any]) -> NewTask:
         message=document["message"],
         queue=document.get("queue") or "",
         due=document["merge"]["due"],
+        trace=document.get("trace") or {},
         unique=read_unique(document["merge"]),
         origin=Origin(**document["origin"]) if document.get("origin") else None,
     )

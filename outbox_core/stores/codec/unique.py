@@ -10,6 +10,7 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
+from outbox_core.effects.causes import SOURCE
 from outbox_core.effects.chunks import chunk_ids, is_large
 from outbox_core.effects.flow import large_queue
 from outbox_core.effects.staged import unmerged
@@ -61,6 +62,8 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
             fields["origin"] = call.origin._replace(shared="origin" in fields)._asdict()
         fields["not_before"] = _debounced_start(waiting, call, unique, now)
         fields["message"] = _expiring(call.message, expires) if own else call.message
+        if call.origin or SOURCE in call.trace:  # It names the event from which these arguments come.
+            fields["trace"] = dict(call.trace)
         if is_large(call.message):
             fields["chunks"] = chunk_ids(call.message)
             fields["queue"] = large_queue(waiting.get("queue") or "")

@@ -112,7 +112,7 @@ class MongoStagedEvents:
         holders = [one for one in found if one.get("key_held")]
         taken, is_complete = first_batch((one for one in found if not one.get("key_held")), limit)
         more = [] if is_complete else [one for one in self._tenant_ids if one >= taken[-1]["tenant_id"]]
-        return [_staged_event(one) for one in (*holders, *taken)], more
+        return [staged_event(one) for one in (*holders, *taken)], more
 
     def _require_own(self, tenant_ids: Iterable[str]) -> None:
         for tenant_id in set(tenant_ids).difference(self._tenant_ids):
@@ -183,7 +183,8 @@ class MongoStagedEvents:
             self._effects.update_one(holder, {"$unset": {"ordering_key": "", "key_held": ""}}, hint=BY_ID)
 
 
-def _staged_event(effect: Mapping[str, Any]) -> StagedEvent:
+def staged_event(effect: Mapping[str, Any]) -> StagedEvent:
+    """Read the effect that holds an event."""
     created_at = effect.get("created_at")
     published_at = created_at if isinstance(created_at, datetime) else None
     return StagedEvent(effect["_id"], effect["tenant_id"], stored_text(effect, "message"), published_at)

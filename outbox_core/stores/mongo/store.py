@@ -12,6 +12,8 @@ from outbox_core.stores.mongo.audit import MongoAuditLog
 from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
 from outbox_core.stores.mongo.declarations import MongoDeclarations
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
+from outbox_core.stores.mongo.event_data import MongoEventData
+from outbox_core.stores.mongo.event_search import MongoEventSearch
 from outbox_core.stores.mongo.events import MongoDrainProgress, MongoEventLog
 from outbox_core.stores.mongo.group import MongoGroup
 from outbox_core.stores.mongo.lifecycle.consumers import MongoConsumers
@@ -64,6 +66,7 @@ class MongoStore:
         self._transactions = MongoTransactions(database, limits, callers or CallersSessions(database, clock))
         self._history = SubscriptionHistory(database, clock)
         self.search = MongoSearch(database)
+        self.events = MongoEventSearch(database)
         self.results = MongoResults(database)
         self.workflows = MongoWorkflows(database)
         self.limiters = MongoLimiters(database)
@@ -93,6 +96,7 @@ class MongoStore:
             stream=MongoLifecycleStream(database, tenant_id),
             consumers=MongoConsumers(database, tenant_id, self._limits, self._clock, self._entropy, self._transactions),
             audit=MongoAuditLog(database, tenant_id),
+            event_data=MongoEventData(database, tenant_id),
             task_data=MongoTenantTasks(database, tenant_id),
             tenant_data=MongoTenantData(database, tenant_id),
             transactions=self._transactions,

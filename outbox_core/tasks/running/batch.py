@@ -18,6 +18,7 @@ from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.batches import BatchCall, Fails, Succeeds, mark_rest, size_after_error
 from outbox_core.effects.cancellation import StopCheck
+from outbox_core.effects.causes import caused_by, current_cause
 from outbox_core.effects.flow import Placement
 from outbox_core.effects.outcomes import Crashed, Postponed, Rerouted, Retried
 from outbox_core.effects.running import assigned, contended, current_transaction
@@ -336,6 +337,7 @@ class BatchRun:
         with (
             member.job.log_context(),
             assigned(instead_of_function, (self._task, lambda _: conclude(self._task, mark))),
+            assigned(current_cause, caused_by(member.job.effect)),
         ):
             outcome: Outcome = member.attempt.trace(self._tracers.of_call, member.request)
         if (traced := member.attempt.traced) and traced.retstr:

@@ -9,11 +9,12 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
+from outbox_core.effects.causes import caused_by, caused_by_batch, current_cause
 from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.pauses import PauseKind, holds
-from outbox_core.effects.running import acting_for, contended, running
+from outbox_core.effects.running import acting_for, assigned, contended, running
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import (
     EventConflictError,
@@ -79,7 +80,7 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
     handler = handler_of(runtime, job)
     if handler is None:
         return _unknown(job.effect.name)
-    with acting_for(job.effect.tenant_id):
+    with acting_for(job.effect.tenant_id), assigned(current_cause, caused_by(job.effect)):
         return handler.run(ClaimedTask(stores, runtime, job))
 
 
@@ -87,7 +88,8 @@ def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence
     """Run the jobs of a batch, which have passed `check_task`."""
     effect = jobs[0].effect
     handler = cast("TaskHandler", runtime.tasks.get(effect.name))
-    with acting_for(effect.tenant_id):
+    cause = caused_by_batch([job.effect for job in jobs], jobs[0].claim.claim_id)
+    with acting_for(effect.tenant_id), assigned(current_cause, cause):
         return handler.run_batch([ClaimedTask(stores, runtime, job) for job in jobs])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from kombu.exceptions import KombuError
@@ -54,4 +55,4 @@ def call_again(app: Any, effect: StoredEffect, task_id: str, session: object) ->
         {**default_options(handler.task), **given, "headers": headers, "task_id": task_id},
         chosen_id=True,
     )
-    store_calls(app, [call], session)
+    store_calls(app, [replace(call, trace={**call.trace, **effect.cause_trace})], session)

@@ -318,4 +318,6 @@ def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
     document = task_document(calls[0], now, {}, 0)
     document |= _changes(document, calls[1:], now)
     origin = Origin(**document["origin"]) if document.get("origin") else None
-    return replace(calls[0], message=document["message"], due=document["not_before"], origin=origin)
+    return replace(
+        calls[0], message=document["message"], due=document["not_before"], origin=origin, trace=document["trace"]
+    )
