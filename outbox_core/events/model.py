@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import require_event_id
 from outbox_core.common.limits import MAX_MARKS
 from outbox_core.common.payload import copy_json, to_json
+from outbox_core.effects.causes import Cause, read_cause
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -118,6 +119,11 @@ class Event:
             erased=self.erased,
             backfilled=self.backfilled,
         )
+
+    @property
+    def cause(self) -> Cause | None:
+        """The event whose subscriber has published this one, if any."""
+        return read_cause(self.trace)
 
 
 @dataclass(frozen=True, slots=True)

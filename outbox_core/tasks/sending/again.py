@@ -49,6 +49,7 @@ def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
         # An operator has asked for this call, so it runs even if its subscription is gone.
         origin=origin._replace(dependent=False) if origin else None,
         copy_of=effect.first_call,
+        trace=effect.cause_trace,
     )
 
 
