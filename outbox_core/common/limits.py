@@ -235,8 +235,8 @@ class Limits:
 
     @property
     def allows_large_calls(self) -> bool:
-        """Whether a call may exceed `max_event_bytes`, because nobody has chosen that."""
-        return self.max_event_bytes is DEFAULT_EVENT_BYTES
+        """Whether a call may exceed `max_event_bytes`, because that is either not set or has been raised."""
+        return self.max_event_bytes is DEFAULT_EVENT_BYTES or self.max_event_bytes > DEFAULT_EVENT_BYTES
 
     @property
     def longest_hold(self) -> timedelta:

@@ -13,6 +13,7 @@ from kombu.utils import json as celery_json
 
 from outbox_core.common.ids import is_object_id, split_key
 from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_CALL_BYTES, MAX_CANVAS_BYTES
+from outbox_core.common.payload import json_bytes
 from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
 from outbox_core.effects.chunks import Encoded, is_large, joined, listed_chunks, split, without_moved
 from outbox_core.errors import DefinitiveError, InvalidInputError
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 _CONTAINERS = (list, tuple, dict)
 _OPTIONS_BYTES = 64 * 1024
 """The room for a call's options beside arguments of the largest size."""
+
+_EVENT_KEYS = frozenset({"event_id", "seq", "source", "type", "action", "subject", "data"})
 
 _JSON = "application/json"
 _UNSIGNED = frozenset({"json", "pickle", "msgpack", "yaml"})
@@ -71,13 +74,31 @@ def encode_call(
     what: str = "",
     inline: int | None = None,
 ) -> Encoded:
-    """Like `encode_message`, with the large values in chunks if the text is longer than `inline` or the usual limit."""
+    """Like `encode_message`, with the large values in chunks if the text is longer than `inline` or the usual limit.
+
+    An event among the arguments does not count toward any limit. It was measured when it was published, possibly under
+    another setting, and a serializer can make it many times larger.
+    """
     fields = _stored_fields(request, serializer, what)
     text = _checked_json(fields, what)
-    if not limits.allows_large_calls:
-        _require_size(text, limits.max_event_bytes, what)
+    if len(text) > limits.max_event_bytes:
+        _require_allowed_size(request, fields, text, serializer, limits, what)
     if len(text) <= (limits.max_event_bytes if inline is None else inline):
         return Encoded(text)
+    encoded = split(fields, tenant_id, ("args", "kwargs", ENCODED), _to_json)
+    if len(encoded.text) > EVENT_BYTES_CEILING:
+        raise InvalidInputError("the call has too many headers; pass them as an argument")
+    return encoded
+
+
+def _require_allowed_size(
+    request: Mapping[str, Any], fields: Mapping[str, Any], text: str, serializer: str, limits: Limits, what: str
+) -> None:
+    if (rest := _without_event(request)) is not None:
+        fields = _stored_fields(rest, serializer, what)
+        text = _checked_json(fields, what)
+    elif not limits.allows_large_calls:
+        _require_size(text, limits.max_event_bytes, what)
     size = len(text) - (len(fields[ENCODED][2]) // 4 if ENCODED in fields else 0)  # Base64 adds a third.
     most = MAX_CANVAS_BYTES if any(map(request.get, EMBEDDED)) else MAX_CALL_BYTES
     if size > most + _OPTIONS_BYTES:
@@ -85,10 +106,29 @@ def encode_call(
             f"{what or 'the call'} is {size} bytes once serialized, above the limit of {most // 2**20} MiB; "
             "pass an id instead"
         )
-    encoded = split(fields, tenant_id, ("args", "kwargs", ENCODED), _to_json)
-    if len(encoded.text) > EVENT_BYTES_CEILING:
-        raise InvalidInputError("the call has too many headers; pass them as an argument")
-    return encoded
+
+
+def _without_event(request: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Return a request without the first argument that is an event, or None if it has no such argument."""
+    args = request["args"]
+    kwargs = request["kwargs"]
+    for index, value in enumerate(args):
+        if _is_event(value):
+            return {**request, "args": [*args[:index], *args[index + 1 :]]}
+    for name, value in kwargs.items():
+        if _is_event(value):
+            return {**request, "kwargs": {**kwargs, name: None}}
+    return None
+
+
+def _is_event(value: object) -> bool:
+    """Recognise an event by its keys, because a retry or a repeated call is built from decoded arguments."""
+    if not isinstance(value, dict) or not value.keys() >= _EVENT_KEYS:
+        return False
+    try:
+        return sum(json_bytes(item, "an event") for item in value.values()) <= EVENT_BYTES_CEILING + _OPTIONS_BYTES
+    except InvalidInputError:
+        return False
 
 
 def _stored_fields(request: Mapping[str, Any], serializer: str, what: str) -> Mapping[str, Any]:
