@@ -14,7 +14,7 @@ pytestmark = pytest.mark.promise("E53")
 def test_an_event_keeps_its_fields_and_is_stored_once_if_it_is_relayed_twice(app, flows, connection):
     outbox = app.outbox
     fields = {"subject": 17, "labels": ["big"], "occurred_at": datetime(2026, 1, 1, tzinfo=UTC), "event_id": "e"}
-    data = {"text": "Ü\0'\"%s", "key": ["#events|direct"]}
+    data = {"text": "\x7f\\u007f\\\x7fÜ\0'\"%s", "key": ["#events|direct"]}
     with connection.transaction(), outbox.using(connection):
         with connection.transaction(force_rollback=True):
             outbox.publish("undone")

@@ -15,7 +15,7 @@ from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
-from outbox_core.common.limits import RUN_TTL
+from outbox_core.common.limits import EVENT_BYTES_CEILING, RUN_TTL
 from outbox_core.effects.chunks import Chunk, chunk_ids, is_large, joined, packed, unpacked
 from outbox_core.effects.hints import hint_queue, hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
@@ -149,6 +149,8 @@ def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
 
 def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow]) -> None:
     """Store rows in their order. Safe to repeat. Only a single row is tried again after a TransientError."""
+    if any(len(row.payload) > runtime.limits.max_event_bytes for row in rows):  # The sender's limit may be higher.
+        runtime = replace(runtime, limits=replace(runtime.limits, max_event_bytes=EVENT_BYTES_CEILING))
     tenant = store.tenant(DEFAULT_TENANT)
     for contents in _transactions(list(_contents(store, rows))):
         if len(rows) == 1:

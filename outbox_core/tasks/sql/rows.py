@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from hashlib import sha256
@@ -32,6 +33,9 @@ STORE_CHUNK = "outbox.store_chunk"
 FORMAT = 1
 EVENT_FORMAT = 2
 """Only events have this format, so that an earlier release still relays calls and signals."""
+
+_ESCAPED_DEL = re.compile(r"(\\\\)|\\u007f")
+"""Also matches an escaped backslash, so that the text after one is left alone."""
 
 MAX_ROW_BYTES = 10_000_000
 """The table's check constraint."""
@@ -179,7 +183,9 @@ def encode_signal(sent: SqlSignal) -> str:
 
 def encode_event(published: TenantEvent) -> str:
     """Return the row of an event."""
-    return _payload(format=EVENT_FORMAT, **event_fields(published))
+    payload = _payload(format=EVENT_FORMAT, **event_fields(published))
+    # Escaped, DEL takes six bytes, which could exceed the size of a row. Other text grows at most threefold.
+    return _ESCAPED_DEL.sub(lambda found: found[1] or "\x7f", payload) if r"\u007f" in payload else payload
 
 
 def texts_about(task_id: str, tenant_id: str | None) -> list[str]:
