@@ -570,6 +570,11 @@ _BOTS = (
     ),
 )
 
+_FOLLOWING = (
+    # The tenants with new events. An event's own time cannot tell, because it may be stored long after that.
+    Collection(name="event_sequences", indexes=(_index("numbered", "numbered_at"),)),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -597,6 +602,8 @@ STEPS = (
     SchemaStep(number=21, name="retention", collections=_RETENTION, needed=False),
     # Only operators list and count the work of events.
     SchemaStep(number=22, name="bots", collections=_BOTS, needed=False),
+    # Until this is applied, each poll of a process that follows events reads every tenant's counter.
+    SchemaStep(number=23, name="following", collections=_FOLLOWING, needed=False),
 )
 
 

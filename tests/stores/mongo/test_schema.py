@@ -176,7 +176,7 @@ def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> N
         "done": 20,
         "dead": 10,
     }
-    assert keys["event_sequences"] == {"_id_": 10, "undrained": 1}
+    assert keys["event_sequences"] == {"_id_": 10, "undrained": 1, "numbered": 10}
 
 
 @pytest.mark.promise("L20")
