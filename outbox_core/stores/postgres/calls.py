@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.postgres.driver import errors
 from outbox_core.stores.postgres.schema import table_access
@@ -14,7 +15,7 @@ from outbox_core.stores.postgres.sessions import CallersConnections
 from outbox_core.tasks.sql.rows import Backlog, SqlRow
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
     from outbox_core.stores.postgres.database import Queries, Row
@@ -34,6 +35,8 @@ _CONTAINS = """SELECT OUTBOX.has_call(ARRAY(
 
 _SCAN = """SELECT id FROM OUTBOX.calls, unnest(%(texts)s::text[]) AS wanted
 WHERE strpos(payload, wanted) > 0 LIMIT 1"""
+
+_WAITING_EVENTS = "SELECT * FROM OUTBOX.waiting_events(%(tenants)s::text[], %(limit)s::integer)"
 
 _MISSING = (errors.UndefinedFunction, errors.UndefinedTable, errors.InvalidSchemaName)
 
@@ -61,6 +64,7 @@ class PostgresCalls:
     def __init__(self, query: Queries) -> None:
         self._query = query
         self._connections = CallersConnections(query)
+        self._has_had_rows = False
 
     def insert(self, session: object, payloads: Sequence[str]) -> None:
         self._connections.insert(session, payloads)
@@ -89,6 +93,16 @@ class PostgresCalls:
     def has_rows(self) -> bool:
         """Return whether a committed row waits, in one round trip."""
         return bool(self._query("SELECT id FROM OUTBOX.calls ORDER BY id LIMIT 1"))
+
+    def waiting_events(self, tenant_ids: Collection[str] | None, limit: int) -> Mapping[str, str]:
+        """Map the ids of the first rows to ALL_TENANTS if they hold an event of one of the tenants, or else to ""."""
+        if not self._has_had_rows:
+            table = table_access(self._query, "calls").get("calls")
+            if table is None or not table.used:
+                return {}
+            self._has_had_rows = True
+        rows = self._query(_WAITING_EVENTS, tenants=None if tenant_ids is None else list(tenant_ids), limit=limit)
+        return {str(row["row_id"]): ALL_TENANTS if row["is_wanted"] else "" for row in rows}
 
     @contextmanager
     def taken(self, limit: int) -> Iterator[Sequence[SqlRow]]:
