@@ -19,6 +19,7 @@ from outbox_core.effects.hints import unblock
 from outbox_core.effects.pausing import end_timed_pauses
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.bots import Bot
+from outbox_core.events.following.followers import EventFollowers
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.lifecycle.poll import observe_lifecycle
@@ -80,6 +81,7 @@ class LocalOutbox(Outbox):
     ) -> None:
         """Most callers use `Outbox.local`. With `at_once=False`, effects run only in `settle_all`."""
         self._turns = Turns(self, at_once=at_once)
+        self._at_once = at_once
         self._bots = choose_bots(bots)
         self._projectors = choose_projectors(projectors)
         self._clock = clock
@@ -133,12 +135,16 @@ class LocalOutbox(Outbox):
     def _observe(self) -> bool:
         """Deliver to the followers and to the observers of all tenants. Returns whether an observer has more to do."""
         self._own_followers.catch_up()
+        self._own_event_followers().catch_up()
         more = False
         for observer in (one for one in observers if one.all_tenants):
             for store in map(self.tenant, self.store.maintenance.lifecycle_tenants("", _ALL_TENANTS)):
                 register_if_new(store, observer)
                 more |= observe_lifecycle(store, self.runtime, observer).more
         return more
+
+    def _new_event_followers(self) -> EventFollowers:
+        return EventFollowers(lambda: self.store, self.runtime.clock, is_manual=not self._at_once)
 
     @property
     def twin(self) -> MemoryStore:

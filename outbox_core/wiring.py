@@ -27,9 +27,10 @@ from outbox_core.tasks.sql.waiting_rows import WaitingRows
 from outbox_core.telemetry.context import Spans
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.effects.hints import Hints
+    from outbox_core.events.following.followers import EventFollowers
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.following import Followers
     from outbox_core.lifecycle.store import LifecycleDatabase
@@ -56,6 +57,14 @@ class ProcessResources:
     postgres: PostgresStore | None = None
     finder: WorkFinder | None = None
     card_listener: SharedListener | None = None
+
+    def require_store(self) -> Store:
+        """Return the store, or raise ConfigurationError if there is none."""
+        if self.store is None:
+            raise ConfigurationError(
+                "tasks, events and cards are stored in MongoDB, but only PostgreSQL is configured: set OUTBOX_MONGO_URL"
+            )
+        return self.store
 
     def close(self) -> None:
         """Flush the metrics and close the connection."""
@@ -104,6 +113,7 @@ class Wiring(OutboxBase):
         self._placement = ConsumerLocation(self._postgres_holds_consumers)
         self._resources = PerProcess(self._open)
         self._followers = PerProcess(self._new_followers)
+        self._event_followers = PerProcess(self._new_event_followers)
 
     @cached_property
     def _settings(self) -> Settings:
@@ -133,11 +143,7 @@ class Wiring(OutboxBase):
     @property
     def store(self) -> Store:
         """The store, for reading effects, subscriptions and counts through per-tenant handles."""
-        if (store := self._process.store) is None:
-            raise ConfigurationError(
-                "tasks, events and cards are stored in MongoDB, but only PostgreSQL is configured: set OUTBOX_MONGO_URL"
-            )
-        return store
+        return self._process.require_store()
 
     @property
     def postgres(self) -> PostgresStore:
@@ -294,6 +300,24 @@ class Wiring(OutboxBase):
         from outbox_core.lifecycle.following import Followers
 
         return Followers(self.watch_lifecycle)
+
+    def _own_event_followers(self) -> EventFollowers:
+        return (self._substitute or self)._event_followers.get()  # noqa: SLF001 - the same class
+
+    def _new_event_followers(self) -> EventFollowers:
+        from outbox_core.events.following.followers import EventFollowers
+
+        def store() -> Store:
+            return self._resources.get().require_store()  # Positions in this store do not apply to a substitute.
+
+        def staged(tenant_ids: Collection[str] | None, limit: int) -> Mapping[str, str]:
+            return store().event_feed.staged(tenant_ids, limit)
+
+        def in_sql(tenant_ids: Collection[str] | None, limit: int) -> Mapping[str, str]:
+            postgres = self._resources.get().postgres
+            return postgres.calls.waiting_events(tenant_ids, limit) if postgres else {}
+
+        return EventFollowers(store, SystemClock(), [staged, in_sql])
 
     def flush_meters(self) -> None:
         """Write this process's buffered metrics, if it has connected."""
