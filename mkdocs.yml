@@ -49,6 +49,7 @@ nav:
       - how-to/periodic.md
   - Events:
       - events/tasks.md
+      - events/follow.md
       - events/operate.md
       - events/webhooks.md
       - events/boards.md

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Self
 
 from outbox_core._compat.methods import FormerMethods
-from outbox_core.common.ids import Id, as_id
+from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.process import renewed
 from outbox_core.effects.hints import NoHints
 from outbox_core.effects.model import DEFAULT_TENANT
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.effects.hints import Hints
     from outbox_core.events.append import Appended
+    from outbox_core.events.following.block import Following
+    from outbox_core.events.following.follower import FollowedEvent
+    from outbox_core.events.subscriptions import Match
     from outbox_core.lifecycle.api import Consumers, Rows
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.events import LifecycleEvent
@@ -131,6 +134,26 @@ class Outbox(
 
         follower = Follower(lambda: self.lifecycle.tenant(as_id(tenant)), self.runtime, observe, reconcile)
         return self._own_followers.following(follower)
+
+    def follow_events(
+        self,
+        match: Match,
+        handler: Callable[[FollowedEvent], object],
+        tenant: Id | None = None,
+        on_gap: Callable[[], object] | None = None,
+    ) -> Following:
+        """Return a context manager in which this process gets the new events of one tenant, or of all.
+
+        `handler` receives the dict that a subscribed task gets, in each tenant's order. `on_gap()` is called if events
+        may be missing or late, or `handler` has raised. With `async with`, both run in the event loop and may be async.
+
+        Raises InvalidInputError for an invalid argument. Entering the block may raise TransientError.
+        """
+        from outbox_core.events.following.block import Following
+        from outbox_core.events.following.follower import Interest
+
+        tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
+        return Following(self._own_event_followers, Interest(match, handler, tenant_id, on_gap))
 
     def rows(self, tenant: Id = DEFAULT_TENANT) -> Rows:
         """Return the API that deletes and restores a tenant's rows in the table OUTBOX_POSTGRES_TABLE."""

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import WorkerStore
     from outbox_core.effects.workflow_reads import WorkflowReads
+    from outbox_core.events.following.store import EventFeed
     from outbox_core.events.model import Event, LogEntry, Undecodable
     from outbox_core.events.schedules import ScheduleStore
     from outbox_core.events.store import (
@@ -96,6 +97,10 @@ class Store(Protocol):
     @property
     def search(self) -> Search:
         """Lookups across tenants."""
+
+    @property
+    def event_feed(self) -> EventFeed:
+        """The reads of the processes that follow events."""
 
     @property
     def workflows(self) -> WorkflowReads:

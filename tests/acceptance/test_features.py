@@ -8,6 +8,7 @@ import psycopg
 import pytest
 from celery import chord
 
+from outbox_core import Match
 from tests.acceptance import features
 from tests.stores.postgres.deployment import postgres_server
 from tests.tasks.deployment import deployment
@@ -213,6 +214,14 @@ def test_an_observer_and_a_follower(shop):
         wait_until(lambda: followed)
     trace = shop.folder / "plain.returns"
     wait_until(lambda: trace.exists() and ":c1:" in trace.read_text())
+
+
+def test_a_follower_of_events(shop):
+    followed = []
+    with shop.app.outbox.follow_events(Match(types=["followed"]), followed.append):
+        event_id = shop.app.outbox.publish("followed", tenant="followed")
+        wait_until(lambda: followed)
+    assert [event["event_id"] for event in followed] == [event_id]
 
 
 def test_an_operator_finds_and_retries_a_failed_task(shop):

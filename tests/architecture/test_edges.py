@@ -10,6 +10,7 @@ import pytest
 
 from outbox_core.effects.leases import LeaseStore
 from outbox_core.effects.pauses import PauseStore
+from outbox_core.events.following.store import EventFeed
 from outbox_core.store import Maintenance, ResultStore, Search, Store, TenantGroup
 from outbox_core.stores.mongo.announcing import Announcing
 from outbox_core.stores.mongo.finding import WorkFinder
@@ -33,6 +34,8 @@ NAMED_EDGES = {
     "outbox_core/effects/running.py",
     "outbox_core/effects/write_queue.py",
     "outbox_core/events/batches.py",
+    "outbox_core/events/following/follower.py",
+    "outbox_core/events/following/shared_thread.py",
     "outbox_core/events/launching.py",
     "outbox_core/events/matching.py",
     "outbox_core/flower/base.py",
@@ -175,6 +178,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "metrics",
         "pauses",
         "search",
+        "event_feed",
         "workflows",
         "results",
         "limiters",
@@ -202,6 +206,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         *("stretch", "tasks", "count_tasks", "tasks_with_id", "started", "count_errors", "error_classes"),
         *("heads", "locate", "owners"),
     )
+    assert port_methods(EventFeed) == ("counters", "horizons", "entries", "staged")  # Reads only.
     # Celery finds a result by its task's id alone.
     assert port_methods(ResultStore) == ("tasks", "forget", "values", "put", "delete")
     assert set(port_methods(PauseStore)) == {

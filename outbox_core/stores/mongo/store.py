@@ -12,6 +12,7 @@ from outbox_core.stores.mongo.audit import MongoAuditLog
 from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
 from outbox_core.stores.mongo.declarations import MongoDeclarations
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
+from outbox_core.stores.mongo.event_feed import MongoEventFeed
 from outbox_core.stores.mongo.events import MongoDrainProgress, MongoEventLog
 from outbox_core.stores.mongo.group import MongoGroup
 from outbox_core.stores.mongo.lifecycle.consumers import MongoConsumers
@@ -65,6 +66,7 @@ class MongoStore:
         self._history = SubscriptionHistory(database, clock)
         self.search = MongoSearch(database)
         self.results = MongoResults(database)
+        self.event_feed = MongoEventFeed(database)
         self.workflows = MongoWorkflows(database)
         self.limiters = MongoLimiters(database)
         self.schedules = MongoSchedules(database)
