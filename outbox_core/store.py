@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import WorkerStore
     from outbox_core.effects.workflow_reads import WorkflowReads
     from outbox_core.events.data import EventData
+    from outbox_core.events.following.store import EventFeed
     from outbox_core.events.model import Event, LogEntry, Undecodable
     from outbox_core.events.schedules import ScheduleStore
     from outbox_core.events.search import EventSearch
@@ -103,6 +104,10 @@ class Store(Protocol):
     @property
     def events(self) -> EventSearch:
         """Reads of the events of all tenants, and of their work."""
+
+    @property
+    def event_feed(self) -> EventFeed:
+        """The reads of the processes that follow events."""
 
     @property
     def workflows(self) -> WorkflowReads:

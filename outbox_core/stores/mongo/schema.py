@@ -608,6 +608,11 @@ _EVENT_LISTS = (
     ),
 )
 
+_FOLLOWING = (
+    # The tenants with new events. An event's own time cannot tell, because it may be stored long after that.
+    Collection(name="event_sequences", indexes=(_index("numbered", "numbered_at"),)),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -639,6 +644,8 @@ STEPS = (
     SchemaStep(number=23, name="matches", collections=_MATCHES, needed=False),
     # Only operators list and erase events.
     SchemaStep(number=24, name="events", collections=_EVENT_LISTS, needed=False),
+    # Until this is applied, each poll of a process that follows events reads every tenant's counter.
+    SchemaStep(number=25, name="following", collections=_FOLLOWING, needed=False),
 )
 
 

@@ -13,6 +13,7 @@ from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
 from outbox_core.stores.mongo.declarations import MongoDeclarations
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.event_data import MongoEventData
+from outbox_core.stores.mongo.event_feed import MongoEventFeed
 from outbox_core.stores.mongo.event_search import MongoEventSearch
 from outbox_core.stores.mongo.events import MongoDrainProgress, MongoEventLog
 from outbox_core.stores.mongo.group import MongoGroup
@@ -68,6 +69,7 @@ class MongoStore:
         self.search = MongoSearch(database)
         self.events = MongoEventSearch(database)
         self.results = MongoResults(database)
+        self.event_feed = MongoEventFeed(database)
         self.workflows = MongoWorkflows(database)
         self.limiters = MongoLimiters(database)
         self.schedules = MongoSchedules(database)
