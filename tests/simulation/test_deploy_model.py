@@ -164,6 +164,15 @@ class Model:
 
     # The rules
 
+    def misreported(self):
+        """Yield each event for which the list does not say what it has started, or that it has started nothing."""
+        listed = {row.event_id: row for row in self.site.outbox.find_events()}
+        for event in self.events:
+            row = listed[event.event_id]
+            names = {work.name for work in self.work_of(event)} | set(self.site.tasks_of(event.event_id))
+            if len(row.started) != len(names) or (row.status == "no subscription matched") == bool(names):
+                yield f"{event} has started {names}, but is listed as {row.status!r}"
+
     def violations(self):
         for event in self.events:
             runs = self.site.runs_of(event.event_id)
@@ -206,6 +215,6 @@ def test_an_event_that_both_releases_subscribe_to_runs(seed):
         for _ in range(4):
             model.deploy()
         site.run_for(120)
-        violations = list(model.violations())
+        violations = [*model.violations(), *model.misreported()]
         assert not violations, "\n".join(map(str, [*violations, *model.history]))
         assert len(site.runs) > 10
