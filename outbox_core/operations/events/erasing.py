@@ -16,7 +16,7 @@ from collections import defaultdict
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import is_built_in, join_key, task_key
+from outbox_core.common.ids import effect_label, is_built_in, join_key, task_key
 from outbox_core.effects.causes import batch_source, is_batch_source
 from outbox_core.effects.dead_letters import SettleReport
 from outbox_core.effects.states import State
@@ -81,14 +81,23 @@ class EventEraser:
         drains = self._store.events.drains(events)
         report = SettleReport()
         drained = defaultdict(list)
+        complete = self._completely_erased(events)
         for event in events:
-            if 0 < event.seq <= drains[event.tenant_id].seq:
+            if join_key(event.tenant_id, event.event_id) in complete:
+                report += SettleReport(taken=1)
+            elif 0 < event.seq <= drains[event.tenant_id].seq:
                 drained[event.tenant_id].append(event)
             else:
                 report += _refused(event, _UNDRAINED)
         for tenant_id, own in drained.items():
             report += self._erase_or_split(self._store.tenant(tenant_id), own)
         return report
+
+    def _completely_erased(self, events: Sequence[Event]) -> set[str]:
+        """Return their keys. A backfill that had read an event before its erasure may have added a launch since."""
+        keys = {join_key(event.tenant_id, event.event_id) for event in events if event.erased}
+        effects = self._store.events.effects(keys) if keys else ()
+        return keys - {join_key(effect.tenant_id, effect.event_id) for effect in effects if not effect.is_erased}
 
     def _erase_or_split(self, tenant: TenantStore, events: Sequence[Event]) -> SettleReport:
         obstacle = self._try(tenant, events)
@@ -126,11 +135,21 @@ class EventEraser:
 
         retry_transaction(tenant, self._runtime, write)
         self._tasks.erase_own_tasks(tenant)  # One of them may have carried the event through a transaction.
-        for state in (State.FAILED, State.DONE):  # The chord of a failed task needs its other members.
-            tasks = [one for one in work if one.is_task and one.state == state and not one.is_erased]
-            for page in _pages(tasks):
-                for effect_id, reason in self._tasks.change(page).failures.items():
-                    return f"{effect_id} has its data, and {reason}"
+        tasks = [effect for effect in work if effect.is_task and not effect.is_erased]
+        # Failed tasks come first, because their chords and the tasks that they have replaced wait for a retry.
+        failed = [task for task in tasks if task.state == State.FAILED]
+        if obstacle := self._erase_tasks(failed):
+            return obstacle
+        for owner, own in by_tenant(work).items():
+            if abandoned := _replaced_by_failures(own):
+                self._store.tenant(owner).effects.end_replaced(abandoned)
+        return self._erase_tasks([task for task in tasks if task.state != State.FAILED])
+
+    def _erase_tasks(self, tasks: Sequence[StoredEffect]) -> str:
+        for page in _pages(tasks):
+            current = self._store.events.tasks([task.effect_id for task in page])
+            for effect_id, reason in self._tasks.change(current).failures.items():
+                return f"{effect_label(effect_id)} has its data, and {reason}"
         return ""
 
     def _await_failure_reports(self, work: Sequence[StoredEffect]) -> None:
@@ -181,6 +200,15 @@ def _obstacle(work: Sequence[StoredEffect]) -> str:
     return ""
 
 
+def _replaced_by_failures(work: Sequence[StoredEffect]) -> list[str]:
+    """Return the ids of one tenant's replaced tasks whose canvas cannot finish once its failed tasks are discarded."""
+    continued = [task for task in work if task.is_continued]
+    failed = {task.task_id for task in work if task.is_task and task.has_failed}
+    while more := {task.task_id for task in continued if failed.intersection(task.replaced_by)} - failed:
+        failed |= more
+    return [task.task_id for task in continued if task.task_id in failed]
+
+
 def _work_of(search: EventSearch, tenant_id: str, event_ids: Sequence[str]) -> list[StoredEffect]:
     """Return the effects of events, their tasks, and everything that those have called."""
     keys = [join_key(tenant_id, event_id) for event_id in event_ids]
@@ -196,7 +224,8 @@ def _work_of(search: EventSearch, tenant_id: str, event_ids: Sequence[str]) -> l
                 roots = {root for effect in page for root in _root_ids(effect) if task_key(owner, root) not in followed}
                 followed |= batches | {task_key(owner, root) for root in roots}
                 found += search.called_tasks(batches)
-                found += search.descendants(owner, roots)
+                # A debounced task stays in its first caller's workflow, but its source says whose data it has.
+                found += [task for task in search.descendants(owner, roots) if not task.source]
     return list(work.values())
 
 

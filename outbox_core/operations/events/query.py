@@ -115,9 +115,7 @@ class EventQuery:
         while batch := list(islice(reads, _BATCH)):
             if stopping and stopping():
                 return replace(report, ended=False)
-            events = [one.found.event for one in batch if one.found]
-            remaining = [event for event in events if not event.erased]
-            report += eraser.erase(remaining) + SettleReport(taken=len(events) - len(remaining))
+            report += eraser.erase([one.found.event for one in batch if one.found])
             if progress:
                 progress(report)
         return report

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, is_id, join_key, split_key, task_key
@@ -98,14 +97,15 @@ class MongoEventSearch:
         wanted = {(one.tenant_id, one.seq): one for one in positions if is_id(one.tenant_id)}
         if not wanted:
             return {}
-        clauses = [{"tenant_id": tenant, "seq": {"$in": seqs}} for tenant, seqs in _seqs_by_tenant(wanted).items()]
+        # This can find a few other events too, but is planned much faster than a clause for each position.
+        query = {name: {"$in": list({getattr(one, name) for one in positions})} for name in LogPosition._fields}
         with translated():
-            documents = list(raw(self._database[_EVENTS]).find({"$or": clauses}, hint="by_seq"))
+            documents = list(raw(self._database[_EVENTS]).find(query, hint="by_time"))
         found = {}
         for document in documents:
             entry = decode_entry(document)
-            if isinstance(entry, Event):
-                found[wanted[entry.tenant_id, entry.seq]] = FoundEvent(entry)
+            if isinstance(entry, Event) and (position := wanted.get((entry.tenant_id, entry.seq))):
+                found[position] = FoundEvent(entry)
             elif isinstance(entry, Undecodable):
                 fields = decode_leniently(document)
                 if position := wanted.get((stored_text(fields, "tenant_id"), entry.seq)):
@@ -249,13 +249,6 @@ def _after(leading: Mapping[str, Any], terms: EventFilter, after: LogPosition | 
 
 def _position(key: Mapping[str, Any]) -> LogPosition:
     return LogPosition(key["recorded_at"], whole_number(key.get("seq")) or 0, stored_text(key, "tenant_id"))
-
-
-def _seqs_by_tenant(pairs: Iterable[tuple[str, int]]) -> dict[str, list[int]]:
-    seqs = defaultdict(list)
-    for tenant_id, seq in pairs:
-        seqs[tenant_id].append(seq)
-    return seqs
 
 
 def _batch_of(event: Event) -> dict[str, Any]:

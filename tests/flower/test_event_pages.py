@@ -1,0 +1,33 @@
+"""The states of the event pages that a running worker would end at once."""
+
+import html
+import re
+
+from outbox_core.operations.events import query
+from tests.flower.test_routes import app, flower, loaded  # noqa: F401 - fixtures
+from tests.operations.test_find_events import WAITING, stage
+
+# ruff: noqa: F811 - fixtures
+
+
+def test_a_staged_event_is_shown_and_cannot_be_erased_yet(app, flower):
+    stage(app.outbox, "acme", "e")
+    client = flower()
+    assert WAITING in loaded(client, "/outbox/events")
+    assert WAITING in loaded(client, "/outbox/event?tenant=acme&id=e")
+    assert "no worker has matched it yet" in loaded(client, "/outbox/action?do=erase-events&event=e")
+
+
+def test_an_unused_number_has_a_page(app, flower):
+    log = app.outbox.tenant("acme").log
+    log.fill(log.allocate(1).seqs)
+    assert "Event 1" in loaded(flower(), "/outbox/event?tenant=acme&seq=1")
+
+
+def test_a_search_says_how_far_it_has_read_and_continues(app, flower, monkeypatch):
+    monkeypatch.setattr(query, "SEARCH_S", 0)
+    app.outbox.append_many("acme", [{"type": f"type-{n}", "data": {"order": n}} for n in range(150)])
+    client = flower()
+    first = loaded(client, "/outbox/events?search=order%3D17")
+    assert "Stopped after reading 100 events, back to" in first
+    assert "type-17" in loaded(client, html.unescape(re.search('href="([^"]*)">Continue the search', first)[1]))
