@@ -145,6 +145,7 @@ TARGETS = (
     Target("1,000 ordering keys vs unordered, 100 ms bot", 0.8, None, _figure("flow", "ordered", "median")),
     Target("pruned storage, late in a run vs early", None, 1.2, _figure("retention", "growth")),
     Target("memory to move or erase 100,000 tasks vs 10,000", None, 1.05, _figure("erasure", "growth")),
+    Target("slowest page of 1,000,000 events vs 10,000", None, 5, _figure("event-lists", "growth")),
     Target("commands per effect, full batches", None, 0.05, _figure("commands", "full", "total")),
     Target("drain and claim, 3,000,000 done effects vs none", None, 1.1, _figure("history", "ratio", "median")),
     Target("commands per tick, 100,000 idle tenants vs none", None, 1, _figure("ticks", "ratio")),

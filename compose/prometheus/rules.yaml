@@ -153,6 +153,13 @@ groups:
           summary: A tenant's sequence counter is below its cursor, possibly after a restore.
           runbook: docs/runbook.md#outboxcounterbelowcursor
 
+      - alert: OutboxLongEventChain
+        expr: outbox_alarms{alarm="long_event_chain"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Subscribers may be publishing events in a loop.
+          runbook: docs/runbook.md#outboxlongeventchain
+
       - alert: OutboxUnconsumedQueue
         expr: outbox_alarms{alarm="unconsumed_queue"} > 0
         labels: {severity: warning}

@@ -299,6 +299,16 @@ tests:
       - {eval_time: 20m, alertname: OutboxUnconsumedQueue, exp_alerts: []}
   - interval: 1m
     input_series:
+      - {series: 'outbox_alarms{alarm="long_event_chain"}', values: '1x10 0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OutboxLongEventChain
+        exp_alerts:
+          - exp_labels: {alarm: 'long_event_chain', severity: 'warning'}
+            exp_annotations: {summary: 'Subscribers may be publishing events in a loop.', runbook: docs/runbook.md#outboxlongeventchain}
+      - {eval_time: 20m, alertname: OutboxLongEventChain, exp_alerts: []}
+  - interval: 1m
+    input_series:
       - {series: 'outbox_alarms{alarm="unreadable_schedule"}', values: '1x10 0x20'}
     alert_rule_test:
       - eval_time: 5m

@@ -175,6 +175,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "metrics",
         "pauses",
         "search",
+        "events",
         "workflows",
         "results",
         "limiters",

@@ -104,7 +104,8 @@ def test_a_permanent_gap_is_filled_on_time_with_one_warning_by_any_worker(
     assert seconds <= 37
     assert seconds + time.monotonic() - began >= 30
     warnings = [record for record in caplog.records if record.levelno == logging.WARNING]
-    assert len(warnings) == 1
+    assert len(warnings) == 2
+    assert "no subscription matched" in warnings[1].getMessage()
     assert "tombstone" in warnings[0].getMessage()
 
 

@@ -14,6 +14,7 @@ from outbox_core.effects.limits import LimiterStore
 from outbox_core.effects.pauses import PauseStore
 from outbox_core.effects.store import EffectStore, EffectWriter
 from outbox_core.errors import TransientError
+from outbox_core.events.data import EventData
 from outbox_core.events.schedules import ScheduleStore
 from outbox_core.events.store import DrainProgress, EventLog, StagedEventStore, SubscriptionStore
 from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
@@ -46,6 +47,7 @@ PORTS: dict[str, type] = {
     "stream": LifecycleStream,
     "consumers": ConsumerStore,
     "audit": AuditLog,
+    "event_data": EventData,
     "task_data": TaskData,
     "tenant_data": TenantData,
     "transactions": Transactions,
@@ -124,6 +126,11 @@ class FaultyStore:
     @property
     def search(self):
         return self._proxy("search", Search, self._store.search)
+
+    @property
+    def events(self):
+        """Not struck: it only reads."""
+        return self._store.events
 
     @property
     def results(self):

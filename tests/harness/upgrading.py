@@ -14,7 +14,7 @@ from tests.waiting import wait_until
 
 EFFECTS = "trigger_effects"
 LATEST = ["retention", "bots"]
-"""The steps that release 0.3.0 lacks."""
+"""The steps that release 0.4.0 has added."""
 
 
 def forget_steps(database, names=LATEST):

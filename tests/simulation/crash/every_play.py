@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.simulation.crash.data_plays import OF_DATA
+from tests.simulation.crash.event_erasure_plays import OF_EVENT_ERASURE
 from tests.simulation.crash.flow_plays import OF_FLOW
 from tests.simulation.crash.letter_plays import OF_LETTERS
 from tests.simulation.crash.lifecycle_plays import OF_LIFECYCLE
@@ -24,4 +25,5 @@ PLAYS = (
     *OF_UNIQUE,
     *OF_STAGED,
     *OF_DATA,
+    *OF_EVENT_ERASURE,
 )

@@ -543,6 +543,21 @@ ATTACKS: dict[str, Attack] = {
     "consumers.prune_letters": (lambda acme, _: acme.consumers.prune_letters(timedelta(seconds=-9), 9), 0),
     "consumers.lags": (lambda acme, _: dict(acme.consumers.lags()), {}),
     "consumers.oldest_unacknowledged": (lambda acme, _: dict(acme.consumers.oldest_unacknowledged()), {}),
+    "event_data.require_privilege": (lambda acme, _: acme.event_data.require_privilege(), None),
+    "event_data.erase_outcomes": (
+        lambda acme, v: _in_transaction(
+            acme, lambda t: acme.event_data.erase_outcomes([one.event_id for one in v.effects()], t)
+        ),
+        None,
+    ),
+    "event_data.erase_keys": (lambda acme, v: acme.event_data.erase_keys([one.effect_id for one in v.effects()]), True),
+    "event_data.erase_chunks": (lambda acme, v: acme.event_data.erase_chunks(["e1"], v.effects()), True),
+    "event_data.erase": (
+        lambda acme, v: _in_transaction(
+            acme, lambda t: acme.event_data.erase([v.harness.other.log.get(["e1"])["e1"]], t)
+        ),
+        None,
+    ),
     "task_data.move": (lambda acme, v: _in_transaction(acme, lambda t: acme.task_data.move(v.effects(), "q", t)), 0),
     "task_data.needed": (lambda acme, v: acme.task_data.needed(v.effects(), list(State)), set()),
     "task_data.not_erasable": (lambda acme, v: acme.task_data.not_erasable(v.effects()), set()),
