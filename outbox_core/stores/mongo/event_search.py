@@ -97,7 +97,7 @@ class MongoEventSearch:
         wanted = {(one.tenant_id, one.seq): one for one in positions if is_id(one.tenant_id)}
         if not wanted:
             return {}
-        # This can find a few other events too, but is planned much faster than a clause for each position.
+        # This can find a few other events too, but MongoDB plans one query instead of one for each tenant.
         query = {name: {"$in": list({getattr(one, name) for one in positions})} for name in LogPosition._fields}
         with translated():
             documents = list(raw(self._database[_EVENTS]).find(query, hint="by_time"))
