@@ -179,6 +179,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "pauses",
         "search",
         "event_feed",
+        "events",
         "workflows",
         "results",
         "limiters",
