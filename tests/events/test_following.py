@@ -93,6 +93,16 @@ def test_events_wait_behind_an_open_transaction_and_the_follower_is_told(harness
     assert process.poll() == ["slow", "behind"]
 
 
+def test_a_page_delivers_nothing_from_behind_an_open_transaction(harness):
+    process = Process(harness)
+    append(harness, "first")
+    slow = numbered(harness, "slow")
+    append(harness, "behind")
+    assert process.poll() == ["first"]
+    harness.acme.log.insert(slow)
+    assert process.poll() == ["slow", "behind"]
+
+
 def test_an_event_that_was_numbered_before_the_block_and_commits_in_it_arrives(harness):
     slow = numbered(harness, "slow")
     append(harness, "earlier")
