@@ -107,7 +107,7 @@ def test_a_subscription_is_added_listed_disabled_enabled_and_removed(filled: Out
 
     listed = document("subscriptions", "list", "--tenant", "t")["subscriptions"]
     assert [rule["id"] for rule in listed] == ["from-file", "r"]
-    assert listed[0] == added
+    assert listed[0] == {**added, "waiting": 0, "failed": 0, "exact": True}
     one_shot = ("--source", "board", "--label", "go", "--consume-label", "go", "--allow-unknown-bot")
     added = document("subscriptions", "add", "--tenant", "t", "one-shot", "--bot", "theirs", *one_shot)["subscription"]
     assert (added["consume_labels"], added["mode"]) == (["go"], "direct")
