@@ -13,7 +13,7 @@ from tests.cluster.failpoints import fail_point
 from tests.waiting import wait_until
 
 EFFECTS = "trigger_effects"
-LATEST = ["retention", "bots"]
+LATEST = ["retention", "bots", "matches"]
 """The steps that release 0.3.0 lacks."""
 
 

@@ -172,6 +172,7 @@ def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> N
         **dict.fromkeys(("paused", "blocked", "ordered", "key_held", "key_changed", "by_task_id", "by_unique_key"), 0),
         "related": 0,
         "by_chunk": 0,
+        "by_call_id": 0,
         "done_ttl": 20,
         "done": 20,
         "dead": 10,
