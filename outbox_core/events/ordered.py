@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantStore
 
 _GROUP = 50
+_BACKFILL_GROUP = 15
+"""A worker claims many tenants' groups of a backfill together, and live events wait for its next claim."""
 
 
 def is_ordered_launch(runtime: Runtime, job: EventJob) -> bool:
@@ -76,7 +78,8 @@ def _launch_group(
 ) -> dict[Job, Outcome]:
     keys = [launch_order(one) for one in subscriptions.values() if not one.delay]
     backfill = job.effect.rank == BACKFILL_RANK
-    waiting = store.effects.ordered_launches(opened.transaction, subscriptions.keys(), keys, _GROUP, backfill=backfill)
+    size = _BACKFILL_GROUP if backfill else _GROUP
+    waiting = store.effects.ordered_launches(opened.transaction, subscriptions.keys(), keys, size, backfill=backfill)
     effects = _group(job, waiting)
     if not effects:
         return {}

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from outbox_core.worker.pool import Pool
 
 _BACKLOG_SHARE = 0.4
+_BACKFILL_SHARE = 0.15
+"""Less of a backfill is claimed ahead, because a live event may have to wait for three claims."""
+
 _WEIGHT = 0.2
 """The weight of a new duration in a moving average."""
 
@@ -46,6 +49,8 @@ class Capacity:
         """The average duration of recent jobs."""
         self.backlog = False
         """Whether the last claim left due effects."""
+        self.is_backfill = False
+        """Whether the last claim had effects of a backfill."""
         self._others_are_free = False
         self._permitted_at = -math.inf
         self._lead_s: dict[str, float] = {}
@@ -136,7 +141,8 @@ class Capacity:
         limits = self._limits
         within_s = limits.claim_ahead.total_seconds()
         if self.backlog and self._clock.monotonic() - self._permitted_at > POLL_S:
-            within_s = max(within_s, _BACKLOG_SHARE * limits.slice_time.total_seconds())
+            share = _BACKFILL_SHARE if self.is_backfill else _BACKLOG_SHARE
+            within_s = max(within_s, share * limits.slice_time.total_seconds())
         expected = int(processes * within_s / max(self.job_s, 1e-6))
         later_jobs_finished = max(0, self._finished_since_caught_up - self._held_when_caught_up)
         finished = min(self._finished.recent(), later_jobs_finished)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.job import Job
     from outbox_core.effects.work_kind import WorkKind
     from outbox_core.events.launching import ExecutionContext
     from outbox_core.runtime import Runtime
@@ -174,7 +175,9 @@ class Claimer:
 
     def _put_live_work_first(self, queue: str, claim: Claim) -> None:
         """During a backfill of many tenants, a live effect would otherwise wait for a turn of each."""
-        if not any(effect.rank == BACKFILL_RANK for effect in claim.effects):
+        is_backfill = any(effect.rank == BACKFILL_RANK for effect in claim.effects)
+        self.planner.capacity.is_backfill = is_backfill
+        if not is_backfill:
             return
         due = self.planner.due
         tenant_ids = due.tenants(queue)
@@ -252,9 +255,19 @@ class Claimer:
         )
         jobs = self.endpoints.admit(jobs)
         self.planner.note_submitted(jobs)
-        self._pool.submit(jobs, first=starts_first)
+        self._submit(jobs, starts_first=starts_first)
         if skipped := len(claim.effects) - sum(len(job.members) for job in jobs):
             self.planner.capacity.note_skipped(skipped, len(claim.effects))
             self._settler.write_soon()
             self._unrunnable.note(claim, pauses)
         self._unrunnable.return_if_known(claim)
+
+    def _submit(self, jobs: Sequence[Job], *, starts_first: bool) -> None:
+        """Live jobs pass those that were claimed ahead, if all of those belong to a backfill."""
+        earlier_ranks = {job.effect.rank for job in set(self._held.waiting()).difference(jobs)}
+        passes_backfill = earlier_ranks == {BACKFILL_RANK}
+        live = [job for job in jobs if job.effect.rank != BACKFILL_RANK]
+        backfill = [job for job in jobs if job.effect.rank == BACKFILL_RANK]
+        self._pool.submit(live, first=starts_first or passes_backfill)
+        if backfill:
+            self._pool.submit(backfill)
