@@ -50,7 +50,7 @@ class Capacity:
         self.backlog = False
         """Whether the last claim left due effects."""
         self.is_backfill = False
-        """Whether the last claim had effects of a backfill."""
+        """Whether the queue of the last claim has a backfill."""
         self._others_are_free = False
         self._permitted_at = -math.inf
         self._lead_s: dict[str, float] = {}

@@ -16,6 +16,7 @@ from outbox_core.effects.model import Claim, DueEffect, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
 from outbox_core.errors import OutboxError
 from outbox_core.worker.dispatch.admitted import AdmittedClaims
+from outbox_core.worker.dispatch.backfills import BackfillTurns
 from outbox_core.worker.dispatch.endpoints import Endpoints, endpoint_of
 from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
 from outbox_core.worker.dispatch.planner import NextClaim, Planner
@@ -69,6 +70,7 @@ class Claimer:
         self.endpoints = Endpoints(runtime, held, pool)
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
         self._slowed = SlowedSearches(runtime.clock, self.planner)
+        self._backfills = BackfillTurns(store, self.planner)
         self._inbox: deque[Notice | Claimed] = deque()
         self._offer: deque[None] = deque()
         """One item for each effect that other threads may claim. Unlike a counter, a deque needs no lock."""
@@ -146,7 +148,8 @@ class Claimer:
                 self._finder.announcing.announce_overflow(queue, tenant_ids)
 
     def _claim(self, decision: NextClaim) -> None:
-        turn, wanted, admission, starts_first = decision
+        _planned, wanted, admission, starts_first = decision
+        turn = self._backfills.choose(decision)
         wanted = self._unrunnable.claim_size(turn.queue, wanted)
         if endpoint_of(turn.queue):  # The end of one of its deliveries gives it another turn.
             wanted = min(wanted, self.endpoints.room(turn.queue))
@@ -171,19 +174,7 @@ class Claimer:
             self.planner.note_started_first(len(claim.effects) if claim else 0)
         if claim is not None:
             self._accept(claim, pauses, starts_first=starts_first)
-            self._put_live_work_first(turn.queue, claim)
-
-    def _put_live_work_first(self, queue: str, claim: Claim) -> None:
-        """During a backfill of many tenants, a live effect would otherwise wait for a turn of each."""
-        is_backfill = any(effect.rank == BACKFILL_RANK for effect in claim.effects)
-        self.planner.capacity.is_backfill = is_backfill
-        if not is_backfill:
-            return
-        due = self.planner.due
-        tenant_ids = due.tenants(queue)
-        if len(tenant_ids) > 1:
-            live = self._store.limiters.with_live_work(queue, tenant_ids)
-            due.put_first(queue, [tenant_id for tenant_id in tenant_ids if tenant_id in live])
+            self._backfills.note(turn.queue, claim)
 
     def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], announced: Sequence[DueEffect]) -> Claim:
         runtime = self._runtime

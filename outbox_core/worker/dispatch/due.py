@@ -95,12 +95,6 @@ class DueWork:
         rounds = self._queues.get(queue) or _Rounds()
         return [*rounds.this_round, *rounds.next_round]
 
-    def put_first(self, queue: str, tenant_ids: Sequence[str]) -> None:
-        """Give the next turn of a stored queue to tenants that wait for one."""
-        rounds = self._queues[queue]
-        first = {tenant_id: rounds.round_of(tenant_id).pop(tenant_id) for tenant_id in tenant_ids}
-        rounds.this_round = first | rounds.this_round
-
     def add_effect(self, effect: DueEffect) -> None:
         """Add a new effect. Its id is of no use if the tenant has a backlog, which it must not overtake."""
         work = self._add_tenant(effect.queue, effect.tenant_id)
