@@ -28,6 +28,7 @@ _TENANTS = tenant_names(100)
 _KEYS = 4
 _COMMAND = ("subscriptions", "backfill", "index", "--since", "1d")
 _LIVE_GAP_S = 0.5
+_CHECK_EVERY = 20
 _TIMEOUT_S = 900
 _SUBSCRIBERS = {
     "plain": "a task",
@@ -93,7 +94,7 @@ def _starts(stage: OutboxStage) -> list[tuple[int, float]]:
     return [(int(event_number), float(at)) for event_number, at in map(str.split, lines)]
 
 
-def _publish_during_backfill(stage: OutboxStage, count: int, watched: int) -> dict[int, float]:
+def _publish_during_backfill(bench: Bench, stage: OutboxStage, count: int, watched: int) -> dict[int, float]:
     """Publish until `watched` past events have started. Returns the time at which each live event was published."""
     published: dict[int, float] = {}
     with ThreadPoolExecutor(1) as thread:
@@ -104,10 +105,12 @@ def _publish_during_backfill(stage: OutboxStage, count: int, watched: int) -> di
             tenant, key = _tenant_and_key(event_number)
             published[event_number] = time.time()
             stage.outbox.publish("job", {"number": event_number}, tenant=tenant, subject=key)
-            if not backfill.done():
+            if not backfill.done() or len(published) % _CHECK_EVERY:
                 return False
             backfill.result()
-            return len(dict(_starts(stage)).keys() - published.keys()) >= watched
+            started = len(dict(_starts(stage)).keys() - published.keys())
+            bench.tell(f"  {started:,} past events have started")
+            return started >= watched
 
         _wait(publish_and_check, _LIVE_GAP_S)
     _wait(lambda: published.keys() <= dict(_starts(stage)).keys())
@@ -132,7 +135,7 @@ def run_beside_live_events(kind: str, bench: Bench) -> Outcome:
         for name in ("first", "second"):
             _start_worker(stage, supervisor, name, kind)
         _wait(lambda: stage.outbox.subscriptions(_TENANTS[0]))
-        published = _publish_during_backfill(stage, count, _WATCHED_STARTS.get(kind, count))
+        published = _publish_during_backfill(bench, stage, count, _WATCHED_STARTS.get(kind, count))
         starts = _starts(stage)
     started_at = dict(starts)
     if len(started_at) != len(starts):
