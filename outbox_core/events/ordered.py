@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 
 _GROUP = 50
 _OTHER_CODE_WAIT = timedelta(seconds=1)
+_BACKFILL_GROUP = 15
+"""A worker claims many tenants' groups of a backfill together, and live events wait for its next claim."""
 
 
 def is_ordered_launch(runtime: Runtime, job: EventJob) -> bool:
@@ -82,7 +84,8 @@ def _launch_group(
     """Return the outcomes that were committed, or None if the first launch must be left to another worker."""
     keys = [launch_order(one) for one in subscriptions.values() if not one.delay]
     backfill = job.effect.rank == BACKFILL_RANK
-    waiting = store.effects.ordered_launches(opened.transaction, subscriptions.keys(), keys, _GROUP, backfill=backfill)
+    size = _BACKFILL_GROUP if backfill else _GROUP
+    waiting = store.effects.ordered_launches(opened.transaction, subscriptions.keys(), keys, size, backfill=backfill)
     effects = _group(job, waiting)
     if not effects:
         return {}
