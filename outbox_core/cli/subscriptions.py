@@ -7,6 +7,7 @@ import json
 import sys
 from codecs import BOM_UTF8
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -330,6 +331,9 @@ def _describe_filters(sub: Subscription) -> str:
     if sub.repo:
         parts.insert(0, f"repo: {sub.repo}")
     summary = "; ".join(parts) or "everything"
+    if sub.other_matches:
+        earlier = (_describe_filters(replace(sub, match=match, other_matches=())) for match in sub.other_matches)
+        summary += f" (in other workers: {' or '.join(earlier)})"
     if sub.delay:
         summary += f"; delay: {duration_text(sub.delay)}"
     if sub.consume_labels:

@@ -50,7 +50,8 @@ def _report_new_types(runtime: Runtime, events: Sequence[Event], matched: Matche
     new = [event for event in events if event.attributes.type not in seen and event.seq not in skipped]
     if not new:
         return
-    declared = {name for subscription in matched.context.enabled for name in subscription.match.types}
+    matches = [match for subscription in matched.context.enabled for match in subscription.matches]
+    declared = {name for match in matches for name in match.types}
     expected = declared | {effect.attributes.type for effect in matched.effects if effect.attributes}
     for event in new:
         event_type = event.attributes.type

@@ -17,7 +17,7 @@ from outbox_core.worker.slice import run_slice
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole, run_whole
 
-pytestmark = pytest.mark.promise("E61")
+pytestmark = pytest.mark.promise("E67")
 
 
 def drained(harness, *event_ids):
@@ -113,7 +113,7 @@ def test_it_says_if_part_of_the_range_was_pruned(harness):
     assert "pruned" in backfill(harness).warnings[0]
 
 
-@pytest.mark.promise("E62")
+@pytest.mark.promise("E68")
 @pytest.mark.parametrize("is_imported", [True, False])
 def test_a_bot_keeps_its_order_and_its_key(harness, is_imported):
     seen = []

@@ -14,7 +14,7 @@ from outbox_core.events.numbering import number_events
 from outbox_core.stores.memory.clock import MemoryClock
 from tests.events.test_staged_events import relay_all, stage
 
-pytestmark = pytest.mark.promise("E61")
+pytestmark = pytest.mark.promise("E69")
 
 GAP = "(gap)"
 

@@ -12,7 +12,7 @@ from outbox_core import InvalidInputError, Match, Outbox, TransientError, instal
 from outbox_core.testing import OutboxTest
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.promise("E61")
+pytestmark = pytest.mark.promise("E69")
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from outbox_core.operations.backfill.running import Backfill
 from outbox_core.operations.backfill.selecting import event_range
 from tests.simulation.workers.simulation import simulated
 
-pytestmark = [pytest.mark.promise("E62"), pytest.mark.long]
+pytestmark = [pytest.mark.promise("E68"), pytest.mark.long]
 
 
 @pytest.mark.parametrize("options", [{}, {"ordering_key": lambda event: event["type"]}, {"concurrency": 2}])

@@ -13,7 +13,7 @@ from outbox_core.settings import Settings
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.promise("E61")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("E69")]
 
 PROGRAM = Path(__file__).with_name("following_program.py")
 TENANTS = ("acme", "apex")

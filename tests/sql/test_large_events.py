@@ -9,7 +9,7 @@ from outbox_core.common.limits import EVENT_BYTES_CEILING, Limits
 from tests.tasks.test_large_events import largest
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.promise("E62")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("E70")]
 
 SUBSCRIBER = """
 from outbox_core import Match

@@ -11,7 +11,7 @@ from outbox_core.cli import outbox as commands
 from outbox_core.effects.admission import Admission
 from outbox_core.effects.flow import limited_queue
 
-pytestmark = pytest.mark.promise("E61", "E62")
+pytestmark = pytest.mark.promise("E67", "E68")
 
 
 @pytest.fixture

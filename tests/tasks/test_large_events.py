@@ -11,7 +11,7 @@ from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_JSON_DEPTH, Limit
 from outbox_core.tasks import serialization
 from outbox_core.testing import OutboxTest
 
-pytestmark = pytest.mark.promise("E62")
+pytestmark = pytest.mark.promise("E70")
 
 SAVED = Match(types=["saved"])
 

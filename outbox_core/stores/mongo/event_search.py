@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import dead_event_key, is_id, join_key, split_key, task_key
+from outbox_core.common.ids import ALL_TENANTS, dead_event_key, is_id, join_key, split_key, task_key
 from outbox_core.common.limits import MAX_EVENT_BATCH
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.effects.causes import SOURCE
@@ -147,8 +147,11 @@ class MongoEventSearch:
         return types
 
     def declared_types(self) -> set[str]:
+        subscriptions = self._database["trigger_subscriptions"]
+        enabled = {"enabled": {"$ne": False}}
         with translated():
-            names = self._database["trigger_subscriptions"].distinct("match.types", {"enabled": {"$ne": False}})
+            names = subscriptions.distinct("match.types", enabled)
+            names += subscriptions.distinct("other_matches.types", {"tenant_id": ALL_TENANTS, **enabled})
         return {name for name in names if isinstance(name, str)}
 
     def drains(self, events: Sequence[Event]) -> Mapping[str, DrainHistory]:

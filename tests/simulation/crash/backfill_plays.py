@@ -53,7 +53,7 @@ def _given_in_order(scene):
 
 _play = partial(
     Play,
-    promises=("E61", "E62"),
+    promises=("E67", "E68"),
     rules=rules(replace(THING, backfilled=True)),
     bots=says(nothing, flow=Flow(queue="own", ordering_key=first_letter)),
     check=_given_in_order,
