@@ -202,7 +202,7 @@ def test_a_silent_webhook_endpoint_leaves_processes_for_other_work(shop):
         wait_until(lambda: len(set(silent.accepted)) == 12)
 
 
-@pytest.mark.promise("E61")
+@pytest.mark.promise("E67")
 def test_a_backfill_of_a_webhook(shop):
     outbox = shop.app.outbox
     with ExitStack() as stack:
