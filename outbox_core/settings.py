@@ -210,6 +210,18 @@ def _allow_private(value: object) -> object:
     return names
 
 
+def _proxy_url(value: object) -> object:
+    """Check the URL of a proxy without echoing it, because it may contain a password."""
+    if not isinstance(value, str):
+        return value
+    with suppress(ValueError):
+        url = urlsplit(value)
+        has_address = url.hostname and url.port != 0 and url.path in {"", "/"}
+        if url.scheme in {"http", "https"} and has_address and value.isascii() and value.isprintable():
+            return value
+    raise ValueError("must be an http or https URL without a path, such as http://proxy.internal:3128")
+
+
 def _is_network(name: str) -> bool:
     try:
         ipaddress.ip_network(name, strict=False)
@@ -314,6 +326,8 @@ class Settings(BaseSettings):
     github_secret: Annotated[SecretStr | None, BeforeValidator(_github_secret)] = None
     webhook_secrets: Annotated[dict[str, tuple[SecretStr, ...]], NoDecode, BeforeValidator(_webhook_secrets)] = {}
     webhook_allow_private: Annotated[tuple[str, ...], NoDecode, BeforeValidator(_allow_private)] = ()
+    webhook_proxy: Annotated[SecretStr | None, BeforeValidator(_proxy_url)] = None
+    webhook_address_check: Annotated[str, _one_of("worker", "proxy")] = "worker"
     log_format: Annotated[str, _one_of("plain", "console", "json")] = "plain"
     traces: Annotated[str, _one_of("off", "app", "env")] = "off"
     task_retention: Annotated[timedelta, BeforeValidator(parse_task_retention)] = DONE_TTL
@@ -406,7 +420,7 @@ def _secret_options(url: str) -> Iterator[str]:
 
 def secrets_of(settings: Settings) -> Iterator[str]:
     """Yield every secret in the settings and the OTEL_* headers, in both encoded and decoded forms."""
-    for url in filter(None, (settings.mongo_url, settings.broker_url, settings.postgres_url)):
+    for url in filter(None, (settings.mongo_url, settings.broker_url, settings.postgres_url, settings.webhook_proxy)):
         text = url.get_secret_value()
         for secret in (*map(_password, text.split(";")), *_secret_options(text)):
             yield from (secret, unquote(secret), unquote_plus(secret))

@@ -30,7 +30,11 @@ def hold_limit(store: TenantStore, quota: Quota, by: str, until: HoldTime, now: 
 
     If the write fails, the caller must still reach its retry. The next call that is refused holds the limit again.
     """
-    length = hold_length(quota.name, until, now)
+    hold_for(store, quota, by, hold_length(quota.name, until, now))
+
+
+def hold_for(store: TenantStore, quota: Quota, by: str, length: timedelta) -> None:
+    """Like `hold_limit`, for a length that has been checked."""
     if length <= timedelta(0):
         return
     try:

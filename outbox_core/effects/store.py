@@ -307,8 +307,14 @@ class EffectStore(EffectWriter, Protocol):
     def key_holder(self, key: str) -> StoredEffect | None:
         """Return the id and state of the effect that holds an ordering key."""
 
+    def has_earlier(self, key: str, sub_id: str, seq: int) -> bool:
+        """Return whether a subscription's launch for an event before `seq` holds an ordering key, or waits for it."""
+
     def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
         """Let a limiter grant nothing for this long, unless it is held for longer."""
+
+    def remaining_hold(self, key: str) -> timedelta:
+        """Return for how much longer `hold_limiter` holds a limiter, or zero."""
 
     def limiter(self, bot_id: str) -> Limiter | None:
         """Return the most recently used limiter that applies to this tenant's effects of a bot."""

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.common.limits import Limits
+    from outbox_core.effects.endpoints import EndpointHolds
     from outbox_core.events.model import Event
     from outbox_core.events.subscriptions import Subscription
 
@@ -51,6 +52,7 @@ class Run:
     attempt: int
     transaction: BotTransaction | None = None
     on_hold: Callable[[HoldTime], None] | None = field(default=None, repr=False, compare=False)
+    endpoints: EndpointHolds | None = field(default=None, repr=False, compare=False)
 
     def hold_limit(self, until: HoldTime) -> None:
         """Let nothing start under the bot's limit, as `DurableTask.hold_limit` does."""
@@ -87,9 +89,9 @@ class Bot:
         return getattr(self.function, "outbox_check_vars", None)
 
     @property
-    def shares_pool(self) -> bool:
-        """Whether each of its subscriptions may use only a part of a worker's pool."""
-        return getattr(self.function, "outbox_shares_pool", False) is True
+    def sends_webhooks(self) -> bool:
+        """Whether each of its subscriptions has an endpoint, in the var `url`, which must not hold up the others."""
+        return getattr(self.function, "outbox_sends_webhooks", False) is True
 
     def limit(self, limits: Limits) -> timedelta:
         """Return the time limit of one attempt."""

@@ -14,6 +14,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.causes import caused_by, current_cause
 from outbox_core.effects.coroutines import run_coroutine
+from outbox_core.effects.endpoints import EndpointGoneError, EndpointHolds
 from outbox_core.effects.flow import (
     BACKFILL_RANK,
     DEFAULT_RETRIES,
@@ -65,6 +66,7 @@ from outbox_core.events.matching import named_default_queue, placement_of
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
+from outbox_core.events.webhooks import check_delivery, pause_gone_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -265,11 +267,21 @@ def prepare_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Launch | 
     bot = runtime.bots.get(subscription.bot_id)
     if bot is None:
         return launch_task(runtime, job)
+    if bot.sends_webhooks and (waiting := check_delivery(stores(effect.tenant_id), bot, job)):
+        return waiting
 
     def hold(until: HoldTime) -> None:
         hold_limit(stores(effect.tenant_id), bot.flow.quota(bot.bot_id), f"bot {bot.bot_id}", until, job.now())
 
-    return Launch(bot=bot, effect=effect, subscription=subscription, event=job.event, started_at=job.now(), hold=hold)
+    return Launch(
+        bot=bot,
+        effect=effect,
+        subscription=subscription,
+        event=job.event,
+        started_at=job.now(),
+        hold=hold,
+        endpoints=EndpointHolds(partial(stores, effect.tenant_id)),
+    )
 
 
 def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscription, event: Event) -> Outcome | None:
@@ -398,6 +410,7 @@ class Launch:
     event: Event
     started_at: datetime
     hold: Callable[[HoldTime], None]
+    endpoints: EndpointHolds
 
     def run(self, transaction: BotTransaction | None) -> Run:
         """Return what the bot receives, with its own copy of the event."""
@@ -408,6 +421,7 @@ class Launch:
             attempt=self.effect.attempts + 1,
             transaction=transaction,
             on_hold=self.hold if self.bot.flow.limited else None,
+            endpoints=self.endpoints,
         )
 
     def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result
@@ -447,6 +461,8 @@ def _launch_bot(stores: Stores, runtime: Runtime, job: EventJob, launch: Launch)
             running(runtime, job, launch.bot.bot_id, launch.bot.limit(runtime.limits)),
         ):
             result = launch.call()
+    except EndpointGoneError as error:
+        return pause_gone_endpoint(stores(job.effect.tenant_id), runtime, launch.subscription, error)
     except BaseException as error:  # noqa: BLE001 - user code may raise anything
         return outcome_from_exception(error, launch.failure_recorder(job))
     return Delivered(launch.record(job.now(), result))

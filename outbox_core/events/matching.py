@@ -18,6 +18,7 @@ from outbox_core.effects.outcomes import bounded, bounded_error_class
 from outbox_core.errors import TransientError
 from outbox_core.events.model import Event, Tombstone, Undecodable
 from outbox_core.events.subscriptions import DIRECT, Match, Route, receivers
+from outbox_core.events.webhooks import key_scope
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
@@ -435,7 +436,8 @@ def placement_of(runtime: Runtime, subscription: Subscription, event: Event, *, 
     bot = runtime.bots.get(subscription.bot_id)
     if bot is not None:
         flow = bot.flow
-        key = flow.key(bot.bot_id, flow.ordering_key(event.copy())) if keyed and flow.ordering_key else None
+        scope = key_scope(bot, subscription.sub_id)
+        key = flow.key(scope, flow.ordering_key(event.copy())) if keyed and flow.ordering_key else None
         placement = Placement(flow.stored_queue(flow.queue, bot.bot_id), -flow.priority, key, event.seq)
     else:
         task = runtime.tasks.get(subscription.bot_id)

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.model import Event, Horizon, LogEntry, Mark, Undecodable
@@ -308,6 +309,9 @@ class SubscriptionStore(Protocol):
 
         Needed for effects whose subscription was removed. An existing subscription has its own `paused` flag.
         """
+
+    def pause(self, scope: Scope, request: OperatorRequest) -> bool:
+        """Like `PauseStore.pause`, for a subscription of this tenant or of all tenants."""
 
     def remove(self, sub_id: str) -> bool:
         """Delete a subscription and return whether it existed."""

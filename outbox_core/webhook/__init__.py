@@ -6,9 +6,7 @@ OUTBOX_WEBHOOK_SECRETS. The optional `headers` maps the names of headers to such
 The body is the event in `args_var` format, plus `timestamp`. `webhook-id` is the effect id with `.` replaced by `~`.
 It is the same on every attempt, so receivers can deduplicate.
 
-A 2xx response completes the effect. 429 or 503 with Retry-After reschedules it without counting an attempt. Otherwise
-408, 425, 429, 5xx and no response are failed attempts. Other responses, including redirects and 410, dead-letter it.
-Non-public addresses must be listed in OUTBOX_WEBHOOK_ALLOW_PRIVATE. Proxies are not used.
+docs/reference/webhooks.md says what each response leads to, and how addresses are checked.
 """
 
 from __future__ import annotations
@@ -25,7 +23,15 @@ from outbox_core.events.bots import event_argument
 from outbox_core.events.subscribing import SECRET_PREFIX
 from outbox_core.handlers import bot
 from outbox_core.settings import load_settings
-from outbox_core.webhook.sending import NotDeliveredError, Target, raise_for_status, send, signed_headers
+from outbox_core.webhook.connections import Proxy
+from outbox_core.webhook.sending import (
+    NotDeliveredError,
+    Target,
+    raise_for_status,
+    requested_pause,
+    send,
+    signed_headers,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -54,7 +60,7 @@ def webhook(
 ) -> dict[str, Any]:
     """Post the event and return the 2xx status.
 
-    Raises RetryLater, NotDeliveredError (a failed attempt) or DefinitiveError; see the module docstring.
+    Raises RetryLater, NotDeliveredError (a failed attempt) or DefinitiveError.
     """
     settings = load_settings()
     target = _target({"url": url, "secret": secret, "headers": headers, **more}, settings.webhook_allow_private)
@@ -73,9 +79,19 @@ def webhook(
         **added,
         **signed_headers(run.effect_id, now, body, secrets),
     }
+    proxy = Proxy.of(settings)
+    if run.endpoints:
+        run.endpoints.require_open(str(url))
     response = send(
-        target, all_headers, body.encode(), connect_s=CONNECT_TIME.total_seconds(), total_s=TOTAL_TIME.total_seconds()
+        target,
+        all_headers,
+        body.encode(),
+        connect_s=CONNECT_TIME.total_seconds(),
+        total_s=TOTAL_TIME.total_seconds(),
+        proxy=proxy,
     )
+    if run.endpoints and (pause := requested_pause(response, now)):
+        run.endpoints.hold(str(url), pause, f"{response.origin}, which answered {response.status}")
     raise_for_status(response, now)
     return {"status": response.status}
 
@@ -120,7 +136,7 @@ def _declared_signature(run: Run, url: str, secret: str, headers: object = None)
 
 # Reject invalid vars when subscribing. If that check is bypassed, the bot dead-letters the effect without retrying.
 webhook.__dict__["__signature__"] = inspect.signature(_declared_signature)
-webhook.__dict__.update(outbox_check_vars=_check_vars, outbox_shares_pool=True)
+webhook.__dict__.update(outbox_check_vars=_check_vars, outbox_sends_webhooks=True)
 
 
 def _payload(event: Event) -> dict[str, Any]:

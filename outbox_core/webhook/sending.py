@@ -1,13 +1,12 @@
 """Send one POST to a public or allowed address, and map the response to an effect's outcome.
 
-Time and reads are limited, and redirects and proxies are not used. To prevent DNS rebinding, the host is resolved once
+Time and reads are limited, and redirects are not followed. To prevent DNS rebinding, the host is resolved once
 and the connection uses the validated IP address. The Host header and TLS verification still use the host name.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import ipaddress
 import re
 import socket
@@ -15,17 +14,18 @@ import time
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import httpcore
 import httpx
 from standardwebhooks import Webhook
 
 from outbox_core.common.limits import http_date
+from outbox_core.effects.endpoints import EndpointGoneError
 from outbox_core.errors import DefinitiveError, OutboxError, RetryLater
+from outbox_core.webhook.connections import Proxy, TimedBackend, TunnelBackend, ssl_context
 
 if TYPE_CHECKING:
-    import ssl
     from collections.abc import Iterable, Mapping
     from datetime import datetime
 
@@ -35,7 +35,16 @@ MIN_RETRY_AFTER = timedelta(seconds=1)
 MAX_RETRY_AFTER = timedelta(hours=1)
 """Retry-After is clamped to this range."""
 
-_RETRYABLE = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS}
+DEFAULT_PAUSE = timedelta(seconds=5)
+"""The hold after a 429 without Retry-After."""
+
+_RETRYABLE = {
+    HTTPStatus.NOT_FOUND,
+    HTTPStatus.PROXY_AUTHENTICATION_REQUIRED,
+    HTTPStatus.REQUEST_TIMEOUT,
+    HTTPStatus.TOO_EARLY,
+    HTTPStatus.TOO_MANY_REQUESTS,
+}
 _RETRY_AFTER_STATUSES = {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE}
 _SECONDS = re.compile(r"\d+", re.ASCII)
 _MAX_DIGITS = 9
@@ -54,11 +63,10 @@ _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 MAX_READ_BYTES = 64 * 1024
 MAX_URL_CHARS = 2_000
 _EXCERPT_CHARS = 200
-_WRITE_BYTES = 16 * 1024
 _LAST_PORT = 65_535
 _PORTS = {"http": 80, "https": 443}
 
-_TRANSPORT_ERRORS = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError)
+_TRANSPORT_ERRORS = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError, httpcore.ProxyError)
 
 
 class NotDeliveredError(OutboxError):
@@ -83,11 +91,21 @@ def raise_for_status(response: Response, now: datetime) -> None:
     message = f"{response.origin} answered {status}" + (f": {response.excerpt}" if response.excerpt else "")
     if HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.BAD_REQUEST:
         raise DefinitiveError(f"{message}; redirects are not followed: use the final URL in the subscription")
+    if status == HTTPStatus.GONE:
+        raise EndpointGoneError(message, response.origin)
     if status in _RETRY_AFTER_STATUSES and (delay := retry_after(response.headers, now)) is not None:
         raise RetryLater(delay, message)
     if HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _RETRYABLE:
         raise DefinitiveError(message)
     raise NotDeliveredError(message)
+
+
+def requested_pause(response: Response, now: datetime) -> timedelta | None:
+    """Return for how long a response asks that its endpoint gets no deliveries."""
+    if response.status not in _RETRY_AFTER_STATUSES:
+        return None
+    default = DEFAULT_PAUSE if response.status == HTTPStatus.TOO_MANY_REQUESTS else None
+    return retry_after(response.headers, now) or default
 
 
 def retry_after(headers: Mapping[str, str], now: datetime) -> timedelta | None:
@@ -230,18 +248,28 @@ class Target:
         return cls(parsed.scheme, host, port, parsed.raw_path, origin, Allowed.of(allow_private))
 
 
-def send(target: Target, headers: Mapping[str, str], body: bytes, *, connect_s: float, total_s: float) -> Response:
+def send(
+    target: Target,
+    headers: Mapping[str, str],
+    body: bytes,
+    *,
+    connect_s: float,
+    total_s: float,
+    proxy: Proxy | None = None,
+) -> Response:
     """Post once and return the response, whatever its status.
 
     Raises NotDeliveredError if there is no response within `total_s` seconds (`connect_s` per connection), or
     DefinitiveError if the address is not allowed.
     """
-    backend = _CheckedBackend(target.allowed, connect_s, time.monotonic() + total_s)
+    ssl_context()  # Loading it for the first time must not count as time that the endpoint takes.
+    deadline = time.monotonic() + total_s
+    all_headers = [("host", target.origin.partition("://")[2]), *headers.items()]  # httpcore omits IPv6's brackets.
     url = httpcore.URL(scheme=target.scheme, host=target.host, port=target.port, target=target.target)
     try:
         with (
-            httpcore.ConnectionPool(ssl_context=_ssl_context(), network_backend=backend) as pool,
-            pool.stream("POST", url, headers=list(headers.items()), content=body) as response,
+            _pool(target, proxy, connect_s, deadline) as pool,
+            pool.stream("POST", url, headers=all_headers, content=body) as response,
         ):
             excerpt = "" if 200 <= response.status < 300 else _excerpt(response)  # noqa: PLR2004 - HTTP success range
             response_headers = {
@@ -251,6 +279,18 @@ def send(target: Target, headers: Mapping[str, str], body: bytes, *, connect_s: 
     except _TRANSPORT_ERRORS as error:
         detail = " ".join(str(error).split())[:_EXCERPT_CHARS]
         raise NotDeliveredError(f"{target.origin}: {type(error).__name__}{': ' + detail if detail else ''}") from None
+
+
+def _pool(target: Target, proxy: Proxy | None, connect_s: float, deadline: float) -> httpcore.ConnectionPool:
+    """Return the pool for one request. Raises DefinitiveError if a URL for the proxy has a private IP address."""
+    backend: httpcore.NetworkBackend = TimedBackend(connect_s, deadline)
+    if proxy is not None and proxy.checks_addresses:
+        with contextlib.suppress(ValueError):  # Only the proxy resolves a name.
+            addresses_of(str(ipaddress.ip_address(target.host)), target.port, target.allowed)
+        return proxy.pool(backend)
+    if proxy is not None:
+        backend = TunnelBackend(proxy, backend)
+    return httpcore.ConnectionPool(ssl_context=ssl_context(), network_backend=_CheckedBackend(target.allowed, backend))
 
 
 def _excerpt(response: httpcore.Response) -> str:
@@ -265,76 +305,17 @@ def _excerpt(response: httpcore.Response) -> str:
     return "".join(char if char.isprintable() else "?" for char in text[:_EXCERPT_CHARS])
 
 
-@functools.cache
-def _ssl_context() -> ssl.SSLContext:
-    """Cache the context, which is slower to load than a request. Honours SSL_CERT_FILE and SSL_CERT_DIR."""
-    return httpx.create_ssl_context()
-
-
 class _CheckedBackend(httpcore.NetworkBackend):
-    """Connects only to permitted addresses and applies one monotonic deadline to all I/O."""
+    """Connects only to permitted addresses."""
 
-    def __init__(self, allowed: Allowed, connect_s: float, deadline: float) -> None:
-        self._inner = httpcore.SyncBackend()
+    def __init__(self, allowed: Allowed, inner: httpcore.NetworkBackend) -> None:
         self._allowed = allowed
-        self._connect_s = connect_s
-        self._deadline = deadline
-
-    def connect_tcp(
-        self,
-        host: str,
-        port: int,
-        timeout: float | None = None,
-        local_address: str | None = None,
-        socket_options: Iterable[httpcore.SOCKET_OPTION] | None = None,
-    ) -> httpcore.NetworkStream:
-        """Connect to the first permitted address that is reachable."""
-        del timeout
-        failed: Exception | None = None
-        for address in addresses_of(host, port, self._allowed):
-            remaining = min(self._connect_s, _remaining(self._deadline, httpcore.ConnectTimeout))
-            try:
-                stream = self._inner.connect_tcp(address, port, remaining, local_address, socket_options)
-            except (httpcore.ConnectError, httpcore.ConnectTimeout) as error:
-                failed = error
-            else:
-                return _TimedStream(stream, self._deadline)
-        raise failed or httpcore.ConnectError("no address")
-
-
-class _TimedStream(httpcore.NetworkStream):
-    """A stream with an overall deadline, which a slow peer cannot extend."""
-
-    def __init__(self, inner: httpcore.NetworkStream, deadline: float) -> None:
         self._inner = inner
-        self._deadline = deadline
 
-    def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
-        del timeout
-        return self._inner.read(max_bytes, _remaining(self._deadline, httpcore.ReadTimeout))
-
-    def write(self, buffer: bytes, timeout: float | None = None) -> None:
-        del timeout
-        for start in range(0, len(buffer), _WRITE_BYTES):
-            remaining = _remaining(self._deadline, httpcore.WriteTimeout)
-            self._inner.write(buffer[start : start + _WRITE_BYTES], remaining)
-
-    def close(self) -> None:
-        self._inner.close()
-
-    def start_tls(
-        self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, timeout: float | None = None
-    ) -> httpcore.NetworkStream:
-        del timeout
-        remaining = _remaining(self._deadline, httpcore.ConnectTimeout)
-        return _TimedStream(self._inner.start_tls(ssl_context, server_hostname, remaining), self._deadline)
-
-    def get_extra_info(self, info: str) -> Any:  # noqa: ANN401 - inherited signature
-        return self._inner.get_extra_info(info)
-
-
-def _remaining(deadline: float, timed_out: type[httpcore.TimeoutException]) -> float:
-    remaining = deadline - time.monotonic()
-    if remaining <= 0:
-        raise timed_out("out of time")
-    return remaining
+    def connect_tcp(self, host: str, port: int, *_args: object, **_options: object) -> httpcore.NetworkStream:
+        """Connect to the first permitted address that is reachable."""
+        *others, last = addresses_of(host, port, self._allowed)
+        for address in others:
+            with contextlib.suppress(httpcore.ConnectError, httpcore.ConnectTimeout):
+                return self._inner.connect_tcp(address, port)
+        return self._inner.connect_tcp(last, port)

@@ -95,9 +95,11 @@ class Dispatcher:
         """Take the result of a running job, and return how it will be settled. Never blocks."""
         returning_id = "" if isinstance(result.outcome, Delivered) else job.effect.effect_id
         settlement = self._settler.finish(job, result)
+        duration_s = self._runtime.clock.monotonic() - job.started_at
         if queue := self.claimer.endpoints.queue_of(job):
+            self.claimer.endpoints.slow.note_ended(queue, duration_s)
             self.claimer.post(PermitFreed(queue, job.effect.tenant_id))
-        self.claimer.post(RunEnded(self._runtime.clock.monotonic() - job.started_at, returning_id))
+        self.claimer.post(RunEnded(duration_s, returning_id))
         return settlement
 
     def flush(self, patience_s: float) -> None:

@@ -227,7 +227,7 @@ def test_a_retry_after_is_waited_for_and_no_longer(harness: Harness, receiver: R
 
 
 @pytest.mark.promise("E33")
-@pytest.mark.parametrize("status", [301, 307, 400, 404, 410])
+@pytest.mark.parametrize("status", [301, 307, 400, 403])
 def test_a_permanent_refusal_is_dead_lettered_at_once_and_no_redirect_is_followed(
     harness: Harness, receiver: Receiver, status: int
 ) -> None:
@@ -313,7 +313,7 @@ def test_no_secret_and_no_token_of_an_address_is_in_an_effect_a_run_or_a_log(
     harness: Harness, receiver: Receiver, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
-    receiver.answers = [(500, {}), (HANG_UP, {}), (429, {"Retry-After": "1"}), (410, {})]
+    receiver.answers = [(500, {}), (HANG_UP, {}), (429, {"Retry-After": "1"}), (400, {})]
     effect_id = owed(harness, url=receiver.url, secret="turning")  # noqa: S106 - its name
     row = played(harness, effect_id)
     assert row["state"] == "failed"
@@ -571,18 +571,18 @@ def test_tls_verifies_the_name_though_the_connection_goes_to_an_ip_address(
 
     server = scripted(act)
     resolving(monkeypatch, ["127.0.0.1"])
-    sending._ssl_context.cache_clear()
+    sending.ssl_context.cache_clear()
     with pytest.raises(NotDeliveredError, match="certificate verify failed"):
         post(server.port, host="hooks.test", scheme="https")
     monkeypatch.setenv("SSL_CERT_FILE", str(certified[0]))
-    sending._ssl_context.cache_clear()
+    sending.ssl_context.cache_clear()
     try:
         assert post(server.port, host="hooks.test", scheme="https").status == 204
         assert set(named) == {"hooks.test"}
         with pytest.raises(NotDeliveredError, match="certificate verify failed"):
             post(server.port, scheme="https")
     finally:
-        sending._ssl_context.cache_clear()
+        sending.ssl_context.cache_clear()
 
 
 @pytest.mark.promise("E32")

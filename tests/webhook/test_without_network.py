@@ -86,7 +86,7 @@ class TestVerdict:
         with pytest.raises(DefinitiveError, match="redirects are not followed"):
             raise_for_status(answer(status, location="http://127.0.0.1/"), NOW)
 
-    @pytest.mark.parametrize("status", [400, 401, 403, 404, 405, 409, 410, 413, 422, 451])
+    @pytest.mark.parametrize("status", [400, 401, 403, 405, 409, 410, 413, 422, 451])
     def test_another_4xx_is_dead_lettered(self, status: int) -> None:
         with pytest.raises(DefinitiveError, match=f"https://shop.example answered {status}: gone"):
             raise_for_status(answer(status, "gone", retry_after="5"), NOW)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import is_id, split_key
+from outbox_core.common.payload import stored_time
 from outbox_core.effects.chunks import CHUNK_CHARS
 from outbox_core.effects.flow import BACKFILL_RANK, limited_bot, unlimited_queue
 from outbox_core.effects.limits import MAX_COUNTED, ROW_FIELDS, Limiter, QueueUse, Survey
@@ -24,7 +26,7 @@ from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
-    from datetime import datetime, timedelta
+    from datetime import datetime
 
     from pymongo.database import Database
 
@@ -159,6 +161,13 @@ class MongoLimiters:
         """Implement `EffectStore.hold_limiter`."""
         with translated():
             self._limiters.update_one({"_id": key}, codec.holding(length, by), upsert=True)
+
+    def remaining_hold(self, key: str) -> timedelta:
+        """Implement `EffectStore.remaining_hold`."""
+        with translated():
+            found = self._limiters.find_one({"_id": key}, {"held_until": 1, "now": NOW}) or {}
+        held_until = stored_time(found, "held_until")
+        return max(held_until - found["now"], timedelta(0)) if held_until else timedelta(0)
 
     def refund(self, key: str, count: int, since: datetime) -> None:
         elapsed_ms = {"$max": [0, {"$subtract": ["$granted_at", since]}]}

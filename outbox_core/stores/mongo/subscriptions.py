@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.common.system import Clock
+    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.model import Horizon
     from outbox_core.events.subscriptions import Subscription
@@ -139,6 +140,11 @@ class MongoSubscriptions:
 
     def pauses(self) -> frozenset[Scope]:
         return self._pauses.of_tenant(self._tenant)
+
+    def pause(self, scope: Scope, request: OperatorRequest) -> bool:
+        if scope.tenant_id != ALL_TENANTS:
+            require_own(self._tenant, scope.tenant_id, "a pause")
+        return self._pauses.pause(scope, request)
 
     def remove(self, sub_id: str) -> bool:
         with translated():

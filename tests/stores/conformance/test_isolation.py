@@ -11,7 +11,7 @@ import pytest
 from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.effects import states as lifecycle
 from outbox_core.effects.chords import CHECK, ChordStarted
-from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
+from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest, operator_request
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.leases import Held
 from outbox_core.effects.model import NewTask, Unique
@@ -339,6 +339,8 @@ ATTACKS: dict[str, Attack] = {
     "effects.key_holder": (lambda acme, _: acme.effects.key_holder("held"), None),
     "effects.limiter": (lambda acme, _: acme.effects.limiter("bot"), None),
     "effects.hold_limiter": (lambda acme, _: acme.effects.hold_limiter("acme|bot", timedelta(hours=1), "a task"), None),
+    "effects.remaining_hold": (lambda acme, _: acme.effects.remaining_hold("acme|bot"), timedelta(0)),
+    "effects.has_earlier": (lambda acme, _: acme.effects.has_earlier("held", "sub", 2**60), False),
     "effects.next_due": (lambda acme, _: acme.effects.next_due(), None),
     "effects.get": (lambda acme, _: _raises(EffectNotFoundError, lambda: acme.effects.get(_HELD)), True),
     "effects.list": (lambda acme, _: [*acme.effects.list(), *acme.effects.list(after="other|")], []),
@@ -417,6 +419,15 @@ ATTACKS: dict[str, Attack] = {
     "subscriptions.remembered": (lambda acme, v: acme.subscriptions.remembered(v.rules), None),
     "subscriptions.versions": (lambda acme, _: list(acme.subscriptions.versions("sub")), []),
     "subscriptions.pauses": (lambda acme, _: acme.subscriptions.pauses(), frozenset()),
+    "subscriptions.pause": (
+        lambda acme, _: _raises(
+            InvariantError,
+            lambda: acme.subscriptions.pause(
+                Scope(PauseKind.SUBSCRIPTION, "other", "sub"), operator_request("ann", "test", "op")
+            ),
+        ),
+        True,
+    ),
     "subscriptions.remove": (lambda acme, _: acme.subscriptions.remove("sub"), False),
     "cards.standing": (lambda acme, _: acme.cards.standing(["c1"]), frozenset()),
     "cards.get": (lambda acme, _: _raises(CardNotFoundError, lambda: acme.cards.get("c1")), True),

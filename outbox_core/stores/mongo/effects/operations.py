@@ -100,6 +100,9 @@ class Operations(EffectCollections):
     def hold_limiter(self, key: str, length: timedelta, by: str) -> None:
         MongoLimiters(self._database).hold(key, length, by)
 
+    def remaining_hold(self, key: str) -> timedelta:
+        return MongoLimiters(self._database).remaining_hold(key)
+
     def _dead_filter(self, filters: DeadFilter) -> dict[str, Any] | None:
         """Build the filter for dead letters, without its time range. Return None if no effect can match."""
         effects = filters.asks_for(LetterKind.EFFECT)

@@ -256,6 +256,15 @@ class Ordering(EffectCollections):
             holder = self._effects.with_options(codec_options=TOLERANT).find_one(query, ["state"], hint="key_held")
         return None if holder is None else StoredEffect(holder)
 
+    def has_earlier(self, key: str, sub_id: str, seq: int) -> bool:
+        earlier = {"tenant_id": self._tenant, "ordering_key": key, "sub_id": sub_id, "position": {"$lt": seq}}
+        # In this order, a launch that takes the key between the reads is found by the first.
+        reads: dict[str, dict[str, Any]] = {"ordered": {"state": State.BLOCKED.value}, "key_held": {"key_held": True}}
+        with translated():
+            return any(
+                self._effects.find_one({**earlier, **terms}, ["_id"], hint=index) for index, terms in reads.items()
+            )
+
 
 def _key_of(effect: Mapping[str, Any]) -> tuple[str, str]:
     return stored_text(effect, "tenant_id"), stored_text(effect, "ordering_key")

@@ -1,0 +1,135 @@
+"""Connections that end at a deadline, directly or through an egress proxy."""
+
+from __future__ import annotations
+
+import functools
+import time
+from base64 import b64encode
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import httpcore
+import httpx
+
+if TYPE_CHECKING:
+    import ssl
+
+    from outbox_core.settings import Settings
+
+_WRITE_BYTES = 16 * 1024
+
+
+@functools.cache
+def ssl_context() -> ssl.SSLContext:
+    """Cache the context, which is slower to load than a request. Honours SSL_CERT_FILE and SSL_CERT_DIR."""
+    return httpx.create_ssl_context()
+
+
+@dataclass(frozen=True, slots=True)
+class Proxy:
+    """The operator's egress proxy. Its own address may be private."""
+
+    url: httpcore.URL
+    headers: list[tuple[bytes, bytes]] = field(repr=False)
+    """Its credentials, if it needs any."""
+    checks_addresses: bool
+    """Whether it resolves host names and refuses private addresses. Otherwise the worker does both."""
+
+    @classmethod
+    def of(cls, settings: Settings) -> Proxy | None:
+        """Return the proxy that is set, if any."""
+        if settings.webhook_proxy is None:
+            return None
+        given = httpx.URL(settings.webhook_proxy.get_secret_value())
+        headers = []
+        if given.userinfo:
+            credentials = b64encode(f"{given.username}:{given.password}".encode())
+            headers.append((b"proxy-authorization", b"Basic " + credentials))
+        url = httpcore.URL(scheme=given.raw_scheme, host=given.raw_host, port=given.port, target=b"/")
+        return cls(url, headers, settings.webhook_address_check == "proxy")
+
+    def pool(self, backend: httpcore.NetworkBackend) -> httpcore.ConnectionPool:
+        """Return a pool that passes each request's host name to the proxy."""
+        return httpcore.HTTPProxy(
+            self.url,
+            proxy_headers=self.headers,
+            ssl_context=ssl_context(),
+            proxy_ssl_context=ssl_context() if self.url.scheme == b"https" else None,
+            network_backend=backend,
+        )
+
+
+class TunnelBackend(httpcore.NetworkBackend):
+    """Asks the proxy for a tunnel to an IP address, so that a second lookup cannot lead to another one."""
+
+    def __init__(self, proxy: Proxy, inner: httpcore.NetworkBackend) -> None:
+        self._proxy = proxy
+        self._inner = inner
+
+    def connect_tcp(self, host: str, port: int, *_args: object, **_options: object) -> httpcore.NetworkStream:
+        """Return the tunnel. Raises ConnectError if the proxy refuses it."""
+        proxy_url = self._proxy.url
+        destination = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        url = httpcore.URL(scheme=proxy_url.scheme, host=proxy_url.host, port=proxy_url.port, target=destination)
+        request = httpcore.Request("CONNECT", url, headers=[(b"host", destination.encode()), *self._proxy.headers])
+        connection = httpcore.HTTPConnection(url.origin, ssl_context(), network_backend=self._inner)
+        try:
+            response = connection.handle_request(request)
+        except (httpcore.ConnectError, httpcore.ConnectTimeout) as error:
+            raise httpcore.ProxyError(f"OUTBOX_WEBHOOK_PROXY cannot be reached: {error}") from None
+        if not httpx.codes.is_success(response.status):
+            connection.close()
+            raise httpcore.ConnectError(f"the proxy answered {response.status} to CONNECT {destination}")
+        tunnel: httpcore.NetworkStream = response.extensions["network_stream"]
+        return tunnel
+
+
+class TimedBackend(httpcore.NetworkBackend):
+    """Applies one monotonic deadline to all I/O."""
+
+    def __init__(self, connect_s: float, deadline: float) -> None:
+        self._connect_s = connect_s
+        self._deadline = deadline
+
+    def connect_tcp(self, host: str, port: int, *_args: object, **_options: object) -> httpcore.NetworkStream:
+        """Connect within `connect_s`."""
+        remaining = min(self._connect_s, _remaining(self._deadline, httpcore.ConnectTimeout))
+        return _TimedStream(httpcore.SyncBackend().connect_tcp(host, port, remaining), self._deadline)
+
+
+class _TimedStream(httpcore.NetworkStream):
+    """A stream with an overall deadline, which a slow peer cannot extend."""
+
+    def __init__(self, inner: httpcore.NetworkStream, deadline: float) -> None:
+        self._inner = inner
+        self._deadline = deadline
+
+    def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
+        del timeout
+        return self._inner.read(max_bytes, _remaining(self._deadline, httpcore.ReadTimeout))
+
+    def write(self, buffer: bytes, timeout: float | None = None) -> None:
+        del timeout
+        for start in range(0, len(buffer), _WRITE_BYTES):
+            remaining = _remaining(self._deadline, httpcore.WriteTimeout)
+            self._inner.write(buffer[start : start + _WRITE_BYTES], remaining)
+
+    def close(self) -> None:
+        self._inner.close()
+
+    def start_tls(
+        self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, timeout: float | None = None
+    ) -> httpcore.NetworkStream:
+        del timeout
+        remaining = _remaining(self._deadline, httpcore.ConnectTimeout)
+        return _TimedStream(self._inner.start_tls(ssl_context, server_hostname, remaining), self._deadline)
+
+    def get_extra_info(self, info: str) -> Any:  # noqa: ANN401 - inherited signature
+        return self._inner.get_extra_info(info)
+
+
+def _remaining(deadline: float, timed_out: type[httpcore.TimeoutException]) -> float:
+    remaining = deadline - time.monotonic()
+    if remaining <= 0:
+        raise timed_out("out of time")
+    return remaining

@@ -1,0 +1,112 @@
+"""A response applies to its whole endpoint, and to no other."""
+
+from unittest.mock import patch
+
+import pytest
+
+from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.worker.dispatch.endpoints import SlowEndpoints
+
+pytestmark = pytest.mark.promise("E71")
+
+OPERATOR = {"by": "ann", "why": "test"}
+
+
+def subscribe(kit, endpoints, bot="webhook"):
+    for name in ("broken", "healthy"):
+        kit.subscribe(name, bot, vars=endpoints.vars(name))
+
+
+def publish(kit, numbers, **fields):
+    for number in numbers:
+        kit.publish("paid", {"number": number}, **fields)
+    kit.drain_and_run_all()
+
+
+@pytest.mark.parametrize("bot", ["webhook", "in-order"])
+@pytest.mark.parametrize("status", [429, 503])
+def test_retry_after_holds_the_endpoint_in_every_tenant_without_using_attempts(kit, endpoints, bot, status):
+    subscribe(kit, endpoints, bot)
+    kit.outbox.subscribe("bolt", "same-url", bot, vars=endpoints.vars("broken"))
+    endpoints.answers["broken"] = (status, {"Retry-After": "120"})
+    publish(kit, range(3))
+    publish(kit, [3], tenant="bolt")
+    endpoints.answers.clear()
+    kit.run_for(119)
+    assert (len(endpoints.requests_to("broken")), endpoints.accepted("healthy")) == (1, [0, 1, 2])
+    kit.run_for(2)
+    assert sorted(endpoints.accepted("broken")) == [0, 1, 2, 3]
+    assert {effect.attempts for effect in kit.effects()} == {0}
+
+
+@pytest.mark.parametrize(("status", "requests"), [(429, 1), (503, 3), (404, 3)])
+def test_without_retry_after_a_delivery_is_retried_and_only_429_holds_the_others(kit, endpoints, status, requests):
+    subscribe(kit, endpoints)
+    endpoints.answers["broken"] = (status, {})
+    publish(kit, range(3))
+    assert len(endpoints.requests_to("broken")) == requests
+    endpoints.answers.clear()
+    kit.run_to_the_end()
+    assert sorted(endpoints.accepted("broken")) == [0, 1, 2]
+
+
+def test_an_operator_sees_a_hold_and_can_release_it(kit, endpoints):
+    subscribe(kit, endpoints)
+    endpoints.answers["broken"] = (429, {"Retry-After": "3600"})
+    publish(kit, [0])
+    (limit,) = kit.outbox.limits()
+    assert "which answered 429" in repr(limit)
+    assert "/broken" not in repr(limit)
+    endpoints.answers.clear()
+    kit.outbox.release_limit(limit.name, **OPERATOR)
+    publish(kit, [1])
+    assert endpoints.accepted("broken") == [1]
+
+
+@pytest.mark.parametrize("bot", ["webhook", "in-order"])
+def test_410_pauses_the_subscription_and_its_work_continues_at_a_new_url(kit, endpoints, bot):
+    subscribe(kit, endpoints, bot)
+    endpoints.answers["broken"] = (410, {})
+    publish(kit, range(3))
+    publish(kit, [3])
+    (pause,) = kit.outbox.paused()
+    assert (pause.scope.name, pause.why) == ("broken", f"http://127.0.0.1:{endpoints.server_port} answered 410 Gone")
+    assert (len(endpoints.requests_to("broken")), kit.dead_letters) == (1, [])
+    kit.outbox.update_subscription(kit.tenant, "broken", vars=endpoints.vars("moved"))
+    kit.outbox.resume_subscription(kit.tenant, "broken", **OPERATOR)
+    kit.run_to_the_end()
+    assert sorted(endpoints.accepted("moved")) == endpoints.accepted("healthy") == [0, 1, 2, 3]
+
+
+def test_a_failed_delivery_keeps_its_ordering_key_only_in_its_own_subscription(kit, endpoints):
+    subscribe(kit, endpoints, "in-order")
+    endpoints.answers["broken"] = (400, {})
+    publish(kit, range(3))
+    assert (len(endpoints.requests_to("broken")), endpoints.accepted("healthy")) == (1, [0, 1, 2])
+
+
+@pytest.mark.parametrize("by_earlier_release", [{0, 1}, {1, 3}])
+def test_deliveries_keep_their_order_if_an_earlier_release_has_stored_some(kit, endpoints, by_earlier_release):
+    kit.subscribe("shop", "in-order", vars=endpoints.vars("shop"))
+    endpoints.answers["shop"] = (500, {})
+    for number in range(4):
+        scope = "in-order" if number in by_earlier_release else "in-order#shop"
+        with patch("outbox_core.events.matching.key_scope", return_value=scope):
+            publish(kit, [number])
+        endpoints.answers.clear()
+    kit.run_to_the_end()
+    assert endpoints.accepted("shop") == [0, 1, 2, 3]
+
+
+def test_slow_endpoints_take_turns_until_they_answer_quickly():
+    clock = MemoryClock(frozen=True)
+    slow = SlowEndpoints(clock)
+    assert list(map(slow.count_ahead, "aba")) == [0, 1, 0]
+    slow.note_started("a")
+    assert list(map(slow.count_ahead, "ab")) == [1, 0]
+    clock.sleep(6)
+    assert slow.count_ahead("a") == 0
+    slow.note_ended("a", 20)
+    assert "a" in slow
+    slow.note_ended("a", 0.1)
+    assert "a" not in slow

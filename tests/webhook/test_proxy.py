@@ -1,0 +1,100 @@
+"""Deliveries through an egress proxy, and who checks their addresses."""
+
+import socket
+import ssl
+
+import pytest
+
+from outbox_core.errors import ConfigurationError
+from outbox_core.settings import load_settings
+from outbox_core.webhook.connections import ssl_context
+from tests.webhook.servers import PROXY_LOGIN, Endpoints
+from tests.webhook.test_webhook import certified  # noqa: F401 - a fixture
+
+pytestmark = pytest.mark.promise("E72")
+
+both_checks = pytest.mark.parametrize("check", ["worker", "proxy"])
+
+
+@pytest.fixture
+def lookups(monkeypatch):
+    """The names that were resolved. Each leads to this machine."""
+    names = []
+    resolve = socket.getaddrinfo
+
+    def to_loopback(host, *args, **options):
+        names.append(host)
+        return resolve("127.0.0.1", *args, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", to_loopback)
+    return names
+
+
+@pytest.fixture
+def deliver(kit, proxy, monkeypatch, lookups):  # noqa: ARG001 - it keeps every lookup on this machine
+    def run(given, check, proxy_url=proxy.url):
+        monkeypatch.setenv("OUTBOX_WEBHOOK_PROXY", proxy_url)
+        monkeypatch.setenv("OUTBOX_WEBHOOK_ADDRESS_CHECK", check)
+        kit.subscribe("shop", "webhook", vars=given)
+        kit.publish("paid", {"number": 1})
+        kit.drain_and_run_all()
+        return kit.effect()
+
+    return run
+
+
+def test_by_default_the_proxy_is_given_the_address_that_the_worker_has_checked(deliver, endpoints, proxy):
+    assert load_settings().webhook_address_check == "worker"
+    assert deliver(endpoints.vars("shop", "http://hooks.test"), "worker").delivered
+    assert proxy.requests == [f"CONNECT 127.0.0.1:{endpoints.server_port}"]
+    (request,) = endpoints.requests
+    assert request.headers["host"] == f"hooks.test:{endpoints.server_port}"
+    assert "proxy-authorization" not in request.headers
+
+
+def test_a_proxy_that_checks_addresses_is_given_the_name(deliver, endpoints, proxy, lookups):
+    assert deliver(endpoints.vars("shop", "http://hooks.test"), "proxy").delivered
+    assert proxy.requests == [f"POST http://hooks.test:{endpoints.server_port}/shop"]
+    assert "hooks.test" not in lookups
+
+
+@pytest.mark.parametrize(("check", "host"), [("worker", "hooks.test"), ("worker", "127.0.0.1"), ("proxy", "127.0.0.1")])
+def test_a_private_address_is_refused_before_the_proxy_is_asked(deliver, endpoints, proxy, monkeypatch, check, host):
+    monkeypatch.setenv("OUTBOX_WEBHOOK_ALLOW_PRIVATE", "off")
+    effect = deliver(endpoints.vars("shop", f"http://{host}"), check)
+    assert (effect.dead, proxy.requests) == (True, [])
+    assert "not public" in effect.error
+
+
+@both_checks
+def test_a_refusal_by_the_proxy_is_retried_and_never_bypassed(deliver, endpoints, proxy, check):
+    effect = deliver(endpoints.vars("shop"), check, proxy.url.replace(PROXY_LOGIN, "ann:mistyped-password"))
+    assert (effect.waits, endpoints.requests) == (True, [])
+    assert "407" in effect.error
+    assert "mistyped" not in effect.error
+
+
+@both_checks
+@pytest.mark.parametrize(("host", "is_valid"), [("hooks.test", True), ("other.test", False)])
+def test_tls_verifies_the_endpoints_name_through_the_proxy(deliver, request, monkeypatch, check, host, is_valid):
+    certificate, key = request.getfixturevalue("certified")
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+    ssl_context.cache_clear()
+    request.addfinalizer(ssl_context.cache_clear)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    endpoints = Endpoints()
+    endpoints.socket = context.wrap_socket(endpoints.socket, server_side=True)
+    with endpoints.running():
+        effect = deliver(endpoints.vars("shop", f"https://{host}"), check)
+    assert (effect.delivered, "CERTIFICATE_VERIFY_FAILED" in effect.error) == (is_valid, not is_valid)
+
+
+@pytest.mark.parametrize(
+    "url", ["proxy:3128", "socks5://ann:hidden@proxy", "http://ann:hidden@proxy:x", "http://p/hidden"]
+)
+def test_an_invalid_proxy_is_refused_without_being_repeated(monkeypatch, url):
+    monkeypatch.setenv("OUTBOX_WEBHOOK_PROXY", url)
+    with pytest.raises(ConfigurationError, match=r"OUTBOX_WEBHOOK_PROXY.*http or https URL") as raised:
+        load_settings()
+    assert "hidden" not in str(raised.value)
