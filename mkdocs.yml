@@ -75,6 +75,7 @@ nav:
       - reference/flow-control.md
       - reference/periodic.md
       - reference/events.md
+      - Rules for webhooks: reference/webhooks.md
       - reference/observers.md
       - reference/deployment.md
       - reference/operating.md

@@ -106,7 +106,7 @@ class KnownLimits:
         """Return the limit with a name, or that of the task or bot with it. A durable task may have no values."""
         bot_id = task_bot_id(str(name).removeprefix(OF_TASK))
         shared = self._by_key.get(SHARED + str(name))
-        quota = shared or self._by_task.get(bot_id) or self._by_key.get(bot_id)
+        quota = shared or self._by_task.get(bot_id) or self._by_key.get(bot_id) or self._by_key.get(str(name))
         if quota is None and (bot_id not in self._tasks or is_built_in(bot_id)):
             near = similar_names(bot_id, {*self._tasks, *self._by_task, *(one.name for one in self._by_key.values())})
             advice = f"did you mean {' or '.join(near)}?" if near else "`outbox limits` lists the known limits"
