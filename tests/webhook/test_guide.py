@@ -7,7 +7,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from outbox_core import Outbox
-from outbox_core.cli import main
+from outbox_core.cli import outbox as commands
 
 GUIDE = Path(__file__).parents[2] / "docs" / "events" / "webhooks.md"
 
@@ -24,7 +24,7 @@ def test_the_customer_gets_every_event_once(kit, endpoints, monkeypatch):
 
     def run(block):
         for command in re.findall(r"^outbox (.*)", block, re.MULTILINE):
-            result = CliRunner().invoke(main, shlex.split(command))
+            result = CliRunner().invoke(commands, shlex.split(command))
             assert result.exit_code == 0, result.output
         kit.run_to_the_end()
 
