@@ -14,7 +14,7 @@ from outbox_core.events.numbering import number_events
 from outbox_core.stores.memory.clock import MemoryClock
 from tests.events.test_staged_events import relay_all, stage
 
-pytestmark = pytest.mark.promise("E61")
+pytestmark = pytest.mark.promise("E69")
 
 GAP = "(gap)"
 
@@ -89,6 +89,16 @@ def test_events_wait_behind_an_open_transaction_and_the_follower_is_told(harness
     append(harness, "bystander", tenant="other")
     assert process.poll() == ["bystander"]
     assert process.poll(1) == [GAP]
+    harness.acme.log.insert(slow)
+    assert process.poll() == ["slow", "behind"]
+
+
+def test_a_page_delivers_nothing_from_behind_an_open_transaction(harness):
+    process = Process(harness)
+    append(harness, "first")
+    slow = numbered(harness, "slow")
+    append(harness, "behind")
+    assert process.poll() == ["first"]
     harness.acme.log.insert(slow)
     assert process.poll() == ["slow", "behind"]
 

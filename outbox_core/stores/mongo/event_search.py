@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import dead_event_key, is_id, join_key, split_key, task_key
+from outbox_core.common.ids import ALL_TENANTS, dead_event_key, is_id, join_key, split_key, task_key
 from outbox_core.common.limits import MAX_EVENT_BATCH
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.effects.causes import SOURCE
@@ -98,14 +97,15 @@ class MongoEventSearch:
         wanted = {(one.tenant_id, one.seq): one for one in positions if is_id(one.tenant_id)}
         if not wanted:
             return {}
-        clauses = [{"tenant_id": tenant, "seq": {"$in": seqs}} for tenant, seqs in _seqs_by_tenant(wanted).items()]
+        # This can find a few other events too, but MongoDB plans one query instead of one for each tenant.
+        query = {name: {"$in": list({getattr(one, name) for one in positions})} for name in LogPosition._fields}
         with translated():
-            documents = list(raw(self._database[_EVENTS]).find({"$or": clauses}, hint="by_seq"))
+            documents = list(raw(self._database[_EVENTS]).find(query, hint="by_time"))
         found = {}
         for document in documents:
             entry = decode_entry(document)
-            if isinstance(entry, Event):
-                found[wanted[entry.tenant_id, entry.seq]] = FoundEvent(entry)
+            if isinstance(entry, Event) and (position := wanted.get((entry.tenant_id, entry.seq))):
+                found[position] = FoundEvent(entry)
             elif isinstance(entry, Undecodable):
                 fields = decode_leniently(document)
                 if position := wanted.get((stored_text(fields, "tenant_id"), entry.seq)):
@@ -147,8 +147,11 @@ class MongoEventSearch:
         return types
 
     def declared_types(self) -> set[str]:
+        subscriptions = self._database["trigger_subscriptions"]
+        enabled = {"enabled": {"$ne": False}}
         with translated():
-            names = self._database["trigger_subscriptions"].distinct("match.types", {"enabled": {"$ne": False}})
+            names = subscriptions.distinct("match.types", enabled)
+            names += subscriptions.distinct("other_matches.types", {"tenant_id": ALL_TENANTS, **enabled})
         return {name for name in names if isinstance(name, str)}
 
     def drains(self, events: Sequence[Event]) -> Mapping[str, DrainHistory]:
@@ -249,13 +252,6 @@ def _after(leading: Mapping[str, Any], terms: EventFilter, after: LogPosition | 
 
 def _position(key: Mapping[str, Any]) -> LogPosition:
     return LogPosition(key["recorded_at"], whole_number(key.get("seq")) or 0, stored_text(key, "tenant_id"))
-
-
-def _seqs_by_tenant(pairs: Iterable[tuple[str, int]]) -> dict[str, list[int]]:
-    seqs = defaultdict(list)
-    for tenant_id, seq in pairs:
-        seqs[tenant_id].append(seq)
-    return seqs
 
 
 def _batch_of(event: Event) -> dict[str, Any]:
