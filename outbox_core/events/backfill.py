@@ -26,7 +26,7 @@ from outbox_core.events.past_matches import PastMatch, PastMatches
 from outbox_core.events.subscriptions import mismatch
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Container, Iterable, Sequence
     from datetime import datetime
 
     from outbox_core.effects.model import NewEffect
@@ -35,8 +35,16 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantStore
 
 
-def give_events(store: TenantStore, runtime: Runtime, subscription: Subscription, events: Iterable[Event]) -> int:
-    """Launch a subscription at normal priority for those of a tenant's events that it matches and has not had.
+def give_events(
+    store: TenantStore,
+    runtime: Runtime,
+    subscription: Subscription,
+    events: Iterable[Event],
+    backfilled_ids: Container[str] = (),
+) -> int:
+    """Launch a subscription for those of a tenant's events that it matches and has not had.
+
+    Those in `backfilled_ids` wait behind live work, and the others have the normal priority.
 
     Returns the number of new launches. Raises RowsRefusedError if one cannot be stored, and TransientError. After an
     error or a crash, repeat the call. An event whose journal entry is gone is given unless its launch or run is stored.
@@ -44,6 +52,9 @@ def give_events(store: TenantStore, runtime: Runtime, subscription: Subscription
     giver = EventGiver(store, runtime, subscription)
     selection = giver.select(events)
     launches = giver.build([*selection.new, *selection.unknown])
+    for index, launch in enumerate(launches.effects):
+        if launch.event_id in backfilled_ids:
+            launches.effects[index] = replace(launch, placement=first_placement(runtime, subscription, launch))
     count = giver.write(launches, selection.unrecorded)
     if launches.failures:
         raise RowsRefusedError(launches.failures, frozenset())

@@ -15,13 +15,14 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS
+from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.workers import CODE_FIELDS
-from outbox_core.errors import ContentionError, SubscriptionNotFoundError
+from outbox_core.errors import AccessDeniedError, ContentionError, SubscriptionNotFoundError
 from outbox_core.events.retiring import Deployment, Handover
 from outbox_core.events.store import Declaration, DeclarationState
 from outbox_core.events.subscriptions import CatchUp, Match, with_declared
-from outbox_core.events.versions import declared_by, reporting, versions_of
+from outbox_core.events.versions import declared_by, reporting, versions_of, without
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -36,7 +37,7 @@ IN_USE = (DeclarationState.WAITING, DeclarationState.ACTIVE)
 _MAX_CONFLICTS = 10
 _DELETED = (
     "no worker has the task %s any more, and its events wait; "
-    "if you have deleted or renamed it, run `outbox subscriptions remove %s`"
+    "if you have deleted it, run `outbox subscriptions remove %s` and cancel what has waited"
 )
 _log = logging.getLogger("outbox.subscriptions")
 
@@ -114,7 +115,7 @@ class SubscriptionSync:
             return
         # A starting worker reports, and then writes. With the reads in this order, its version is not dropped.
         stored = declarations.all()
-        deployment = Deployment(runtime, self._own, self._store.workers.all())
+        deployment = Deployment(self._store, runtime, self._own)
         self.earlier = earlier_workers(deployment.live)
         default_queues = deployment.default_queues(targets)
         self.routes = self._own_routes(targets, default_queues)
@@ -148,6 +149,9 @@ class SubscriptionSync:
         """Return the declaration as it is stored now. Raises ContentionError if another process has changed it."""
         subscription = declaration.subscription
         routed = replace(subscription, route=self.routes.get(subscription.sub_id, subscription.route))
+        if subscription.other_matches:  # A handover compares the new code with versions that are dropped by then.
+            with suppress(AccessDeniedError):
+                self._store.tenant(DEFAULT_TENANT).subscriptions.remember([subscription])
         if not self._store.declarations.put(replace(declaration, subscription=routed)):
             raise ContentionError(f"another process has just changed the subscription {subscription.sub_id!r}")
         _log.info("the subscription of task %s for all tenants is %s", subscription.sub_id, declaration.state)
@@ -192,28 +196,38 @@ class SubscriptionSync:
             remaining = [other for other in versions.values() if other != match]
             if self._is_done(deployment.handover(sub_id, token, match, remaining)):
                 del versions[token]
-        if not versions:
-            return replace(old, state=DeclarationState.ENDED)
         return _with_matches(old, list(versions.values()))
 
     def _noting_deletion(self, old: Declaration, deployment: Deployment) -> Declaration:
-        """Give the events that wait for a deleted or renamed task to its successors, once."""
+        """Hand over the waiting events of a deleted or renamed task, and stop matching what its successors match."""
         subscription = old.subscription
         if old.is_task_deleted or not deployment.has_deleted(subscription):
             return old
         self._has_more_to_do = True
+        kept: list[Match] = []
         for token, match in versions_of(subscription).items():
-            if not self._is_done(deployment.handover(subscription.sub_id, token, match, ())):
+            handover = deployment.handover(subscription.sub_id, token, match, ())
+            if not self._is_done(handover):
                 return old
-        if self._is_new:  # A drain that began before the successors were stored may still add work.
-            return old
-        _log.warning(_DELETED, subscription.sub_id, subscription.sub_id)
-        return replace(old, is_task_deleted=True)
+            successors = handover.successors if handover and handover.cancels else ()
+            if rest := without(match, successors):
+                kept.append(rest)
+        if kept:
+            _log.warning(_DELETED, subscription.sub_id, subscription.sub_id)
+        return replace(_with_matches(old, kept), is_task_deleted=True)
 
     def _is_done(self, handover: Handover | None) -> bool:
+        """Continue a handover, and return whether it has finished."""
         if handover is None:
             return True
-        return self._hand_over is not None and self._hand_over(handover)
+        if self._hand_over is None:
+            return False
+        # A backlog or a paused tenant may still have undrained events from before the successors were stored.
+        stored = self._store.declarations.all()
+        for successor in filter(None, (stored.get(one.sub_id) for one in handover.successors)):
+            if successor.subscription.catch_up is CatchUp.UNMATCHED:
+                self._put(replace(successor, subscription=replace(successor.subscription, catch_up=CatchUp.ALL)))
+        return self._hand_over(handover)
 
     def _warn(self, declaration: Declaration) -> None:
         text = f"task {declaration.subscription.sub_id}: {hindrance(declaration, self.earlier)}"
@@ -229,5 +243,8 @@ def hindrance(declaration: Declaration, earlier: Sequence[Worker]) -> str:
 
 
 def _with_matches(declaration: Declaration, matches: Sequence[Match]) -> Declaration:
+    """Return a declaration with these versions. Without any, it has ended."""
+    if not matches:
+        return replace(declaration, state=DeclarationState.ENDED)
     subscription = replace(declaration.subscription, match=matches[0], other_matches=tuple(matches[1:]))
     return replace(declaration, subscription=subscription)

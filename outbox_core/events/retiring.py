@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL, SILENT_AFTER, Worker
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL, Worker
 from outbox_core.events.subscriptions import CatchUp, Match, Subscription, failing_term
-from outbox_core.events.versions import given_up, overlap, reporting
+from outbox_core.events.versions import given_up, overlap, reporting, versions_of, without
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
-    from datetime import datetime, timedelta
+    from datetime import timedelta
 
     from outbox_core.events.model import Event
     from outbox_core.events.store import Declaration
     from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
 
 _SILENT_GRACE = 2 * RECORD_INTERVAL
 """After an outage of MongoDB every report is old, so a silent worker gets this long to report again."""
@@ -29,28 +31,24 @@ class Handover:
     token: str
     """The token of that version."""
     successors: Sequence[Subscription]
-    """The subscriptions that have arrived with the new code, and match some of what the version has matched."""
+    """The subscriptions that have taken over some of its events, each with only the terms that are new to it."""
     remaining: Sequence[Match] = ()
     """The versions that stay. Their work is left alone."""
     cancels: bool = False
-    """Whether to cancel the work that a successor gets. A task that seems deleted may only have no worker just now."""
-    ended_at: datetime | None = None
-    """Since when the task's workers have had only other versions. The work for later events is cancelled."""
+    """Whether to cancel the work that a successor gets. It is kept if its task may belong to another service."""
 
     def stays(self, event: Event) -> bool:
         """Return whether a remaining version matches an event."""
         return any(failing_term(match, event.attributes) is None for match in self.remaining)
 
-    def came_too_late(self, event: Event) -> bool:
-        """Return whether an event has matched only because the version's end was not noticed at once."""
-        return self.ended_at is not None and event.recorded_at > self.ended_at
-
 
 class Deployment:
     """The workers' reports at one moment, compared with this process's code."""
 
-    def __init__(self, runtime: Runtime, own: Mapping[str, Subscription], workers: Sequence[Worker]) -> None:
-        """`workers` includes those that have stopped during the last day."""
+    def __init__(self, store: Store, runtime: Runtime, own: Mapping[str, Subscription]) -> None:
+        """Read the reports, including those of the workers that have stopped during the last day."""
+        workers = store.workers.all()
+        self._store = store
         self._tasks = runtime.tasks
         self._own = own
         self.workers = workers
@@ -98,19 +96,31 @@ class Deployment:
         former = reporting(self.workers, token)
         if not former or given_up(match, self._own.get(sub_id)) is None:
             return None
-        arrived = [one for one in self._own.values() if not reporting(former, one.version)]
-        successors = [one for one in arrived if self._takes_over(one, sub_id, match)]
-        ended_at = self._ended_at(sub_id, former) if sub_id in self._own else None
-        if not successors and sub_id not in self._own:
+        candidates = [own for own in self._own.values() if self._takes_over(own, sub_id, match)]
+        gains = filter(None, (self._gain(own, former) for own in candidates))
+        successors = [gain for gain in gains if self._takes_over(gain, sub_id, match)]
+        if not successors:
             return None
-        return Handover(
-            sub_id=sub_id,
-            token=token,
-            successors=successors,
-            remaining=remaining,
-            cancels=self._tasks.get(sub_id) is not None,
-            ended_at=ended_at,
-        )
+        cancels = self._tasks.get(sub_id) is not None or self._is_release_of(former)
+        return Handover(sub_id=sub_id, token=token, successors=successors, remaining=remaining, cancels=cancels)
+
+    def _gain(self, own: Subscription, former: Sequence[Worker]) -> Subscription | None:
+        """Return a subscription without what it already matched in these workers' code, or None if that is all."""
+        if reporting(former, own.version):
+            return None
+        recorded = self._store.tenant(DEFAULT_TENANT).subscriptions.versions(own.sub_id)
+        versions = {token: match for one in recorded for token, match in versions_of(one).items()}
+        earlier = [replace(own, match=match) for token, match in versions.items() if reporting(former, token)]
+        gained = without(own.match, earlier)
+        return None if gained is None else replace(own, match=gained)
+
+    def _is_release_of(self, former: Sequence[Worker]) -> bool:
+        """Two services can have the same name and queue. Unlike two releases, they run together and share no task."""
+        own_names = {name for name in self._tasks.keys() if not name.startswith(("outbox.", "celery."))}  # noqa: SIM118 - not a dict
+        if any(own_names.intersection(worker.tasks) for worker in former):
+            return True
+        alike = [worker for worker in self.workers if own_names.intersection(worker.tasks)]
+        return not any(_ran_together(one, other) for one in alike for other in former)
 
     def default_queues(self, names: Collection[str]) -> dict[str, str]:
         """Return the default queue of each of these tasks that another service, with another default queue, lacks."""
@@ -125,11 +135,6 @@ class Deployment:
                 queues[name] = newest.default_queue
         return queues
 
-    def _ended_at(self, sub_id: str, former: Sequence[Worker]) -> datetime | None:
-        starts = [worker.started_at for worker in self.live if sub_id in worker.tasks]
-        ends = [worker.seen_at if worker.stopped else worker.seen_at + SILENT_AFTER for worker in former]
-        return max(min(starts), *ends) if starts else None
-
     def _takes_over(self, new: Subscription, sub_id: str, old: Match) -> bool:
         """Return whether `new` matches events that another task has matched with `old`, but does not in this code."""
         dropped = given_up(old, self._own.get(sub_id))
@@ -137,3 +142,8 @@ class Deployment:
 
     def _others_have(self, name: str) -> bool:
         return any(name in worker.tasks for worker in self._others)
+
+
+def _ran_together(first: Worker, second: Worker) -> bool:
+    earlier, later = sorted((first, second), key=lambda worker: worker.started_at)
+    return earlier.alive or later.started_at < earlier.seen_at

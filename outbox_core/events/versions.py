@@ -54,6 +54,16 @@ def given_up(old: Match, new: Subscription | None) -> Match | None:
     return replace(old, **{term: dropped})
 
 
+def without(match: Match, others: Iterable[Subscription]) -> Match | None:
+    """Like `given_up`, for several subscriptions."""
+    for other in others:
+        rest = given_up(match, other)
+        if rest is None:
+            return None
+        match = rest
+    return match
+
+
 def _is_narrower(new: Sequence[str], old: Sequence[str]) -> bool:
     """A term without values matches everything."""
     if not new:

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import launch_key, task_key
 from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.outcomes import CANCELLED, TransitionValues
 from outbox_core.effects.pauses import holds
+from outbox_core.effects.states import State
 from outbox_core.events.backfill import give_events
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import mismatch
@@ -40,13 +42,15 @@ class Handovers:
         self._store = store
         self._runtime = runtime
         self._cursors: dict[str, str] = {}
+        self._incomplete: set[str] = set()
+        """The tokens of the handovers that must begin again, because they have met claimed work."""
 
     def carry_out(self, handover: Handover) -> bool:
         """Continue for about SLICE_TIME, and return whether it has finished. May raise TransientError."""
         runtime = self._runtime
         scan = TaskScan(
             now=self._store.maintenance.now(),
-            states=(TaskState.WAITING, TaskState.SCHEDULED),
+            states=(TaskState.WAITING, TaskState.SCHEDULED, TaskState.RETRYING, TaskState.RUNNING),
             kinds=KINDS["all"],
             subscription=handover.sub_id,
             oldest_first=True,
@@ -57,31 +61,37 @@ class Handovers:
             page = query.page(after=self._cursors.pop(handover.token, ""), limit=_PAGE)
             waiting = rows_by_id(self._store, [task.effect_id for task in page.tasks])
             for tenant_id, rows in by_tenant(waiting).items():
-                self._hand_over(handover, self._store.tenant(tenant_id), rows)
+                if not self._hand_over(handover, self._store.tenant(tenant_id), rows):
+                    self._incomplete.add(handover.token)
             if not page.next_after:
-                return True
+                is_complete = handover.token not in self._incomplete
+                self._incomplete.discard(handover.token)
+                return is_complete
             self._cursors[handover.token] = page.next_after
         return False
 
-    def _hand_over(self, handover: Handover, tenant: TenantStore, rows: Sequence[StoredEffect]) -> None:
+    def _hand_over(self, handover: Handover, tenant: TenantStore, rows: Sequence[StoredEffect]) -> bool:
+        """Returns False if some work is claimed, as that of a killed worker is until its lease expires."""
         subscriptions = {one.sub_id: one for one in tenant.subscriptions.enabled() if one.declared}
         is_paused = holds(tenant.subscriptions.pauses(), handover.sub_id, handover.sub_id)
         if is_paused or handover.sub_id not in subscriptions:  # The tenant's own subscription may replace it.
-            return
+            return True
         unstarted = [row for row in rows if _is_unstarted(row, handover.sub_id)]
         stored = tenant.log.get({row.origin_event_id for row in unstarted}).values()
         events = [event for event in stored if isinstance(event, Event) and not handover.stays(event)]
-        events.sort(key=lambda event: event.seq)
-        unwanted_ids = {event.event_id for event in events if handover.came_too_late(event)}
+        claimed_ids = {row.origin_event_id for row in unstarted if row.state == State.CLAIMED}
+        free = [event for event in events if event.event_id not in claimed_ids]
+        taken_ids: set[str] = set()
+        backfilled_ids = {row.origin_event_id for row in unstarted if row.rank == BACKFILL_RANK}
         for successor in handover.successors:
-            taken = [event for event in events if mismatch(successor, event.attributes) is None]
+            taken = [event for event in free if mismatch(successor, event.attributes) is None]
             if taken and successor.sub_id in subscriptions:
-                give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken)
+                give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken, backfilled_ids)
                 self._undo_cancellations(tenant, successor.sub_id, taken)
-                unwanted_ids.update(event.event_id for event in taken)
+                taken_ids.update(event.event_id for event in taken)
                 _log.info("task %s takes over %d events of task %s", successor.sub_id, len(taken), handover.sub_id)
-        if handover.cancels:
-            self._cancel(tenant, [row for row in unstarted if row.origin_event_id in unwanted_ids])
+        moved = [row for row in unstarted if row.origin_event_id in taken_ids] if handover.cancels else []
+        return self._cancel(tenant, moved) == len(moved) and len(free) == len(events)
 
     def _undo_cancellations(self, tenant: TenantStore, sub_id: str, events: Sequence[Event]) -> None:
         """After a rollback, events return to a task whose work for them an earlier handover has cancelled."""
@@ -96,15 +106,17 @@ class Handovers:
             tenant.effects.rerun(transaction, cancelled, (), cause)
             transaction.commit()
 
-    def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> None:
+    def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
         request = operator_request(_BY, _WHY_CANCELLED, self._runtime.entropy.token())
-        TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request).change_unfinished(tenant, rows)
+        changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
+        return changer.change_unfinished(tenant, rows).settled
 
 
 def _is_unstarted(work: StoredEffect, name: str) -> bool:
     """Return whether it is a match or call of a task that stands for one event, and has done nothing for it yet."""
     has_begun = work.steps or work.is_replacement or work.retries
-    return work.name == name and not (has_begun or work.merged_calls or work.is_revoked)
+    is_copy = work.is_task and work.first_call.task_id != work.task_id
+    return work.name == name and not (has_begun or is_copy or work.merged_calls or work.is_revoked)
 
 
 def _was_handed_over(work: StoredEffect) -> bool:

@@ -141,6 +141,7 @@ def test_every_secret_setting_is_registered_for_redaction(monkeypatch: pytest.Mo
     monkeypatch.setenv("OUTBOX_BROKER_URL", "sentinel://:of-broker-1@a;sentinel://:of-broker-2@b")
     monkeypatch.setenv("OUTBOX_POSTGRES_URL", "postgresql://ada:of-postgres@db/")
     monkeypatch.setenv("OUTBOX_GITHUB_SECRET", "of-github")
+    monkeypatch.setenv("OUTBOX_WEBHOOK_PROXY", "http://ada:of-proxy@proxy:3128")
     key = "MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
     monkeypatch.setenv("OUTBOX_WEBHOOK_SECRETS", json.dumps({"shop": [f"whsec_{key}"]}))
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20of-traces-1,x-api-key=of-traces-2")
@@ -152,6 +153,7 @@ def test_every_secret_setting_is_registered_for_redaction(monkeypatch: pytest.Mo
         "of-broker-1",
         "of-broker-2",
         "of-github",
+        "of-proxy",
         key,
         "of-traces-1",
         "of-traces-2",
@@ -160,9 +162,14 @@ def test_every_secret_setting_is_registered_for_redaction(monkeypatch: pytest.Mo
     text = f"of-mongo of-broker-1 of-github {key} of-traces-2"
     assert redact(text) == "*** *** *** *** ***"
     secret_fields = [name for name, one in Settings.model_fields.items() if "SecretStr" in str(one.annotation)]
-    assert secret_fields == ["mongo_url", "broker_url", "postgres_url", "github_secret", "webhook_secrets"], (
-        "see secrets_of"
-    )
+    assert secret_fields == [
+        "mongo_url",
+        "broker_url",
+        "postgres_url",
+        "github_secret",
+        "webhook_secrets",
+        "webhook_proxy",
+    ], "see secrets_of"
 
 
 def test_a_command_prints_an_error_without_secrets(capsys: pytest.CaptureFixture[str]) -> None:

@@ -45,7 +45,9 @@ def test_a_damaged_field_is_read_with_its_declared_type(reader, value):
 
 def test_fields_that_were_not_read_are_empty():
     stored = StoredEffect({"_id": "acme|#task|t1"})
-    assert {name for name in properties(StoredEffect) if getattr(stored, name)} == {"stored_id", "effect_id"}
+    filled = {name for name in properties(StoredEffect) if getattr(stored, name)}
+    assert filled == {"stored_id", "effect_id", "call_key", "first_call"}
+    assert (stored.call_key, stored.first_call) == ("acme|#task|t1", ("", 0))
 
 
 def test_the_id_is_required_and_keeps_its_type():

@@ -64,7 +64,9 @@ def test_work_that_was_left_to_a_worker_still_runs_after_that_has_stopped(site):
 def test_a_dropped_type_does_not_run_once_its_last_worker_has_stopped(site):
     old = site.start({"send": {"placed", "paid"}})
     site.start({"send": {"placed"}})
+    site.run_for(2)
     site.stop(old)
+    site.run_for(1.5)
     publish_spaced(site, ["paid"] * 3)
     site.run_for(30)
     assert site.runs == []
@@ -99,8 +101,53 @@ def test_the_moved_events_that_still_wait_return_with_a_rollback(site):
     assert {run.task for run in site.runs} == {"send", "ship"}
 
 
+@pytest.mark.parametrize(
+    "releases",
+    [
+        ({"send_ordered": {"shipped"}}, {"ship_ordered": {"shipped"}}),
+        ({"send_ordered": {"placed", "shipped"}}, {"send_ordered": {"placed"}, "ship_ordered": {"shipped"}}),
+    ],
+    ids=["rename", "split"],
+)
+def test_a_backlog_runs_once_and_in_order_through_a_deploy_a_rollback_and_the_next_deploy(site, releases):
+    published = []
+    for release in (*releases, *releases):
+        worker = site.start(release)
+        published += [site.publish("shipped", seconds=1) for _ in range(6)]
+        site.run_for(3)
+        site.stop(worker)
+    site.start(releases[1])
+    site.run_for(40)
+    assert [run.event_id for run in site.runs] == published
+
+
+def test_the_calls_of_a_killed_worker_are_handed_over_when_their_leases_expire(site):
+    old = site.start({"send_ordered": {"placed"}})
+    published = [site.publish("placed", seconds=2) for _ in range(3)]
+    site.run_for(1)
+    old.kill()
+    site.start({"mail_ordered": {"placed"}})
+    site.run_for(150)
+    assert [run.event_id for run in site.runs if run.task == "mail_ordered"] == published
+
+
+def test_the_events_of_a_deleted_task_without_a_successor_wait_for_its_return(site, caplog):
+    newer = {"send": {"placed"}, "index": {"placed"}}
+    worker = site.start(newer)
+    publish_spaced(site, ["placed"] * 4)
+    site.stop(worker)
+    worker = site.start({"send": {"placed", "paid"}})
+    (event_id,) = publish_spaced(site, ["placed"])
+    site.run_for(2)
+    assert "`outbox subscriptions remove index`" in caplog.text
+    site.stop(worker)
+    site.start(newer)
+    site.run_for(3)
+    assert site.tasks_of(event_id) == ["index", "send"]
+
+
 @pytest.mark.parametrize("is_drained", [False, True])
-def test_a_renamed_task_gets_the_waiting_events_but_a_later_subscriber_does_not(site, caplog, is_drained):
+def test_a_renamed_task_gets_the_waiting_events_but_a_later_subscriber_does_not(site, is_drained):
     if is_drained:
         site.start({"invoice": {"paid"}}, "billing", "billing")
     site.stop(site.start({"send": {"placed"}}))
@@ -108,7 +155,7 @@ def test_a_renamed_task_gets_the_waiting_events_but_a_later_subscriber_does_not(
     site.run_for(8)
     site.start({"mail": {"placed"}})
     site.run_for(12)
-    assert "`outbox subscriptions remove send`" in caplog.text
+    assert [one.sub_id for one in site.outbox.subscriptions("*") if one.sub_id != "invoice"] == ["mail"]
     site.start({"mail": {"placed"}, "index": {"placed"}})
     site.run_for(3)
     assert site.tasks_of(event_id) == ["mail"]
@@ -139,8 +186,9 @@ def test_another_service_claims_neither_a_match_nor_its_call(site):
     }
 
 
-def test_a_service_with_the_same_queue_does_not_delay_events_after_a_restart(site):
-    site.start({"invoice": {"placed"}}, "billing")
+@pytest.mark.parametrize("name", ["billing", "shop"])
+def test_a_service_with_the_same_queue_does_not_delay_events_after_a_restart(site, name):
+    site.start({"invoice": {"placed"}}, name)
     site.stop(site.start({"send": {"placed"}}))
     published = publish_spaced(site, ["placed"] * 5)
     site.run_for(70)

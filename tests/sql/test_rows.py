@@ -41,6 +41,8 @@ NOT_CARRIED = {
     "may_exist",  # Any row may be moved twice.
     "follows",  # A follow-on is stored with an outcome, in MongoDB.
     "origin",  # So is a subscription's call.
+    "matched_at",  # Only such a call has this.
+    "copy_of",  # An operator's command stores a copy directly.
     "new_arguments",  # So is a retry.
     "is_occurrence",  # So is a periodic call.
     "revoked",  # Only a follow-on has these two.

@@ -593,7 +593,8 @@ def test_the_bot_ends_within_its_own_limit(monkeypatch: pytest.MonkeyPatch, harn
     assert bot.time_limit > outbox_core.webhook.TOTAL_TIME
     monkeypatch.setattr(outbox_core.webhook, "TOTAL_TIME", timedelta(seconds=0.3))
     # With the sender's clock stopped, the whole limit remains for the read, however long the earlier steps take.
-    monkeypatch.setattr(sending, "time", mock.Mock(monotonic=lambda: 0.0))
+    for module in (sending, outbox_core.webhook.connections):
+        monkeypatch.setattr(module, "time", mock.Mock(monotonic=lambda: 0.0))
     server = scripted(silent)
     effect_id = owed(harness, url=f"http://127.0.0.1:{server.port}/", secret="shop")  # noqa: S106 - its name
     run_slice(harness.acme, runtime_of(harness))

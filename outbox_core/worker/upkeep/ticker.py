@@ -56,6 +56,7 @@ class Ticker:
         }
         self._passes: deque[Pass] = deque()
         self._pause_is_over = False
+        self._peer_ids: set[str] = set()
         self.loop = Loop("running periodic checks", self._step)
 
     def add(self, name: str, run: Callable[[], None], interval: timedelta) -> None:
@@ -77,6 +78,10 @@ class Ticker:
 
     def note_polled(self, polled: Polled) -> None:
         """Run the ticks that are overdue, or have no valid time, and lift the pauses that are over."""
+        peer_ids = {peer.worker_id for peer in polled.peers}
+        if not peer_ids >= self._peer_ids:  # A worker has left, perhaps the last with a version of `on`.
+            self.receive("subscriptions")
+        self._peer_ids = peer_ids
         if polled.pause_is_over:
             self._pause_is_over = True
             self.loop.wake()
