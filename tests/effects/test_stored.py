@@ -47,7 +47,7 @@ def test_fields_that_were_not_read_are_empty():
     stored = StoredEffect({"_id": "acme|#task|t1"})
     filled = {name for name in properties(StoredEffect) if getattr(stored, name)}
     assert filled == {"stored_id", "effect_id", "call_key", "first_call"}
-    assert (stored.call_key, stored.first_call) == ("acme|#task|t1", ("", 0))
+    assert (stored.call_key, stored.first_call) == ("|#task|", ("", 0))  # Both are composed of empty fields.
 
 
 def test_the_id_is_required_and_keeps_its_type():
