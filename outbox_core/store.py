@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.leases import LeaseStore
     from outbox_core.effects.limits import LimiterStore
+    from outbox_core.effects.outcomes import RunRecord
     from outbox_core.effects.pauses import PauseStore, Scope
     from outbox_core.effects.store import EffectStore, EffectWriter
     from outbox_core.effects.stored import StoredEffect
@@ -132,6 +133,10 @@ class Store(Protocol):
     @property
     def declarations(self) -> DeclarationStore:
         """The subscriptions that tasks declare for all tenants."""
+
+    @property
+    def all_tenants(self) -> SubscriptionStore:
+        """The subscriptions under the tenant ALL_TENANTS. Change the declared ones only through `declarations`."""
 
     @property
     def workers(self) -> WorkerStore:
@@ -341,6 +346,14 @@ class Search(Protocol):
         self, name: str, tenant_ids: Sequence[str] | None, *, failed: bool
     ) -> CountsBySubscription | None:
         """Count the failed, or else the waiting, work of a task or bot. Returns None until its indexes are built."""
+
+    def recent_launches(
+        self, sub_id: str, tenant_id: str | None, limit: int
+    ) -> Sequence[tuple[StoredEffect, RunRecord | None]] | None:
+        """Return a subscription's newest launches in one tenant or in all, with their last runs, which lack `args`.
+
+        Examines only those that it returns. Returns None until its indexes are built.
+        """
 
     def stretch(self, scan: TaskScan, size: int) -> Stretch:
         """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""

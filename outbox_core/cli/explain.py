@@ -226,7 +226,9 @@ def _subscription_lines(found: SubscriptionExplanation) -> Iterator[str]:
     if found.rule is not None:
         yield f"runs {found.rule.bot_id}, created at {moment(found.rule.created_at)}; {_terms(found.rule)}"
         since = f"the log was at sequence number {found.rule.horizon.highest}"
-        yield f"applies to events stored since {moment(found.rule.created_at) if found.rule.declared else since}"
+        if found.rule.for_all_tenants:
+            since = moment(found.rule.created_at)
+        yield f"applies to events stored since {since}"
     if found.looked_at:
         yield f"events {found.first_seq} to {found.last_seq}: {found.matched} matched"
     for reason in found.reasons:

@@ -19,23 +19,24 @@ from outbox_core.cli.backfill import backfill
 from outbox_core.cli.opening import load_handlers, opened, warn_if_unknown_tenant
 from outbox_core.cli.options import declared_or_tenant_option, stacked, tenant_command
 from outbox_core.cli.output import print_json, print_result, print_table
-from outbox_core.common.ids import ALL_TENANTS, require_id
+from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.declaring import remove_declared
+from outbox_core.events.shared import start_time, store_to_change
 from outbox_core.events.staged import relay_tenant
 from outbox_core.events.subscribing import (
-    add_subscription,
     check_handler,
     enable_subscription,
     require_storable,
+    subscribe,
     target_of,
     unmatchable_terms,
     update_subscription,
-    with_route,
 )
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
 from outbox_core.handlers import registry
+from outbox_core.operations.deliveries import endpoint_of
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 
 if TYPE_CHECKING:
@@ -119,7 +120,7 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
     """Create a subscription that runs a bot for future events.
 
     Give ID and --bot, or --file. An event must pass every filter you set. Repeat a filter to accept any of its values;
-    repeated --label values are all required.
+    repeated --label values are all required. With --tenant '*', a webhook or other bot gets all tenants' events.
 
     Adding an identical subscription does nothing, even if it is disabled. Reusing an id for a different subscription is
     an error.
@@ -142,12 +143,14 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
         if not allow_unknown_bot:
             load_handlers(outbox)
         check = (lambda _: None) if allow_unknown_bot else partial(_require_bot, outbox)
-        relay_tenant(outbox.tenant(tenant), outbox.runtime)
-        added = add_subscription(outbox.tenant(tenant), with_route(sub, outbox.tasks), check)
+        added = subscribe(outbox.store, outbox.runtime, sub, outbox.tasks, check)
     stored = added.rule
     state = "matches" if stored.enabled else "is disabled; once enabled, it matches"
     unchanged = "" if added.fresh else " unchanged:"
-    text = f"{stored.sub_id}{unchanged} {state} events from sequence number {stored.horizon.highest + 1}"
+    events = (
+        "new events of all tenants" if stored.shared else f"events from sequence number {stored.horizon.highest + 1}"
+    )
+    text = f"{stored.sub_id}{unchanged} {state} {events}"
     print_result({"subscription": _subscription_document(stored), "changed": added.fresh}, text, as_json=as_json)
 
 
@@ -188,18 +191,19 @@ def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **
 
 @tenant_command(subscriptions, "list", declared_or_tenant_option)
 def list_subscriptions(*, tenant: str, as_json: bool) -> None:
-    """List a tenant's subscriptions by id, and then those that tasks declare for all tenants.
+    """List a tenant's subscriptions by id, and then those for all tenants.
 
     \b
     JSON: {"subscriptions": [{FILE's fields of `add`, "paused",
       "from_seq", "created_at", "waiting", "failed", "exact"}, ...]}
     "paused" is true if the subscription or its task or bot is paused.
     The counts are lower bounds unless "exact", and null if unknown.
+    A webhook also has "endpoint": {"origin", "key"}.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         subs = outbox.subscriptions(tenant)
         if not subs and tenant == ALL_TENANTS:
-            raise click.UsageError("no task declares a subscription; give --tenant to list those of a tenant")
+            raise click.UsageError("there is no subscription for all tenants; give --tenant to list those of a tenant")
         if not subs:
             warn_if_unknown_tenant(outbox, tenant)
         backlogs = backlogs_of(outbox.store, [dataclasses.replace(sub, tenant_id=tenant) for sub in subs])
@@ -214,16 +218,21 @@ def list_subscriptions(*, tenant: str, as_json: bool) -> None:
 def _listed_document(sub: Subscription, backlog: Backlog) -> Mapping[str, Any]:
     waiting, failed = backlog
     counts = {"waiting": waiting.number, "failed": failed.number, "exact": waiting.exact and failed.exact}
-    return {**_subscription_document(sub), **counts}
+    document = {**_subscription_document(sub), **counts}
+    if endpoint := endpoint_of(sub):
+        document["endpoint"] = endpoint._asdict()
+    return document
 
 
 def _table_row(sub: Subscription, backlog: Backlog) -> tuple[object, ...]:
     enabled = "not yet" if sub.declared else "no"
     if sub.enabled:
         enabled = "paused" if sub.paused else "yes"
-    start = "all tenants" if sub.declared else sub.horizon.highest + 1
+    start = "all tenants" if sub.for_all_tenants else sub.horizon.highest + 1
     counts = (backlog.waiting.text, backlog.failed.text)
-    return sub.sub_id, sub.bot_id, sub.mode, enabled, start, _describe_filters(sub), *counts
+    endpoint = endpoint_of(sub)
+    runs = f"{sub.bot_id} to {endpoint.origin} {endpoint.key}" if endpoint else sub.bot_id
+    return sub.sub_id, runs, sub.mode, enabled, start, _describe_filters(sub), *counts
 
 
 @tenant_command(subscriptions, "disable")
@@ -238,7 +247,7 @@ def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     JSON: {"sub_id", "changed": true or false}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        changed = outbox.tenant(tenant).subscriptions.set_enabled(sub_id, enabled=False)
+        changed = store_to_change(outbox.store, tenant, sub_id).set_enabled(sub_id, enabled=False)
     _print_changed(sub_id, "disabled", changed=changed, as_json=as_json)
 
 
@@ -251,8 +260,12 @@ def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     JSON: {"sub_id", "changed": true or false}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        relay_tenant(outbox.tenant(tenant), outbox.runtime)
-        changed = enable_subscription(outbox.tenant(tenant), sub_id)
+        stored = store_to_change(outbox.store, tenant, sub_id)
+        if tenant == ALL_TENANTS:
+            changed = stored.set_enabled(sub_id, enabled=True, since=start_time(outbox.store, outbox.runtime))
+        else:
+            relay_tenant(outbox.tenant(tenant), outbox.runtime)
+            changed = enable_subscription(outbox.tenant(tenant), sub_id)
     _print_changed(sub_id, "enabled", changed=changed, as_json=as_json)
 
 
@@ -269,10 +282,11 @@ def remove(*, tenant: str, sub_id: str, as_json: bool) -> None:
     JSON: {"sub_id", "changed": true}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        if tenant == ALL_TENANTS:
+        if tenant == ALL_TENANTS and sub_id in outbox.store.declarations.all():
             remove_declared(outbox.store, sub_id)
-        elif not outbox.tenant(tenant).subscriptions.remove(sub_id):
-            raise SubscriptionNotFoundError(f"tenant {tenant} has no subscription {sub_id!r}")
+        elif not store_to_change(outbox.store, tenant, sub_id).remove(sub_id):
+            advice = "; for a tenant's own, name its tenant" if tenant == ALL_TENANTS else ""
+            raise SubscriptionNotFoundError(f"tenant {tenant} has no subscription {sub_id!r}{advice}")
     _print_changed(sub_id, "removed", changed=True, as_json=as_json)
 
 
@@ -422,7 +436,7 @@ def _parse_vars(pairs: Iterable[str]) -> dict[str, Any]:
 
 def _subscription(tenant: str, given: _SubscriptionInput) -> Subscription:
     subscription = Subscription(
-        tenant_id=require_id(tenant, "tenant"),
+        tenant_id=tenant,
         sub_id=given.id,
         bot_id=target_of(given.bot, {})[0],
         match=Match(**given.match.model_dump()),

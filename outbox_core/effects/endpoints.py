@@ -30,6 +30,10 @@ class EndpointGoneError(DefinitiveError):
         """The URL's scheme, host and port. Its path may contain a secret."""
 
 
+class NotSent(RetryLater):
+    """A delivery waits without having made a request."""
+
+
 def endpoint_key(url: object) -> str:
     """Return the name of an endpoint, which does not reveal its URL."""
     return ENDPOINT + sha256(str(url).encode()).hexdigest()[:_DIGEST_CHARS]
@@ -46,9 +50,9 @@ class EndpointHolds:
         try:
             remaining = self._store().effects.remaining_hold(endpoint_key(url))
         except TransientError as error:
-            raise RetryLater(1, f"the endpoint's hold cannot be read: {error}") from error
+            raise NotSent(1, f"the endpoint's hold cannot be read: {error}") from error
         if remaining:
-            raise RetryLater(remaining, "its endpoint has asked for a pause")
+            raise NotSent(remaining, "its endpoint has asked for a pause")
 
     def hold(self, url: str, length: timedelta, by: str) -> None:
         """Send nothing to the endpoint for this long. A longer hold stays."""

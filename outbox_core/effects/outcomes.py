@@ -112,6 +112,8 @@ class Postponed:
     delay: timedelta
     error: str
     deadline: datetime | None = None
+    run: RunRecord | None = None
+    """The delivery whose response has asked for the delay."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +145,9 @@ class PassedOver:
 @dataclass(frozen=True, slots=True)
 class Paused:
     """The effect's subscription or bot is paused."""
+
+    run: RunRecord | None = None
+    """The delivery whose response has caused the pause."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,8 +293,8 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
         case Hung():
             error = f"claimed {effect.claims} times without finishing; no attempts remain"
             return Settlement(edge=states.DEAD_LETTER_HUNG, error=error, error_class="NeverCameBack")
-        case Paused():
-            return Settlement(edge=states.PAUSE)
+        case Paused(run):
+            return Settlement(edge=states.PAUSE, run=run)
         case Suspended(wait, result):
             return Settlement(edge=states.SUSPEND, wait=wait, delay=wait.until - now, result=result)
         case Rerouted(placement):
@@ -298,7 +303,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
             delay = _pass_over_delay(effect, now)
             return Settlement(edge=states.PASS_OVER, error=bounded(error), error_class="Unknown", delay=delay)
         case Postponed():
-            return _postpone(effect, outcome, now, limits)
+            return replace(_postpone(effect, outcome, now, limits), run=outcome.run)
         case Retried(task, cause):
             failure = settlement(effect, replace(cause, expected=False), now, limits, jitter)
             return replace(failure, edge=states.RETRY_TASK, delay=task.delay(now), retry=task)

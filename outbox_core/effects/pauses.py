@@ -57,7 +57,7 @@ PAUSE_COPY_AGE = timedelta(milliseconds=1_250)
 class Scope:
     """The target of a pause. `name` is "" for a tenant; `tenant_id` is "" for one of TASK_KINDS in all tenants.
 
-    It is ALL_TENANTS for a declared subscription in all tenants.
+    It is ALL_TENANTS for a declared or shared subscription in all tenants.
     """
 
     kind: PauseKind
@@ -67,8 +67,8 @@ class Scope:
     def __post_init__(self) -> None:
         for field in ("tenant_id", "name"):
             object.__setattr__(self, field, as_id(getattr(self, field)))
-        is_declared = self.kind is PauseKind.SUBSCRIPTION and self.tenant_id == ALL_TENANTS
-        if not is_declared and (self.kind not in TASK_KINDS or self.tenant_id):
+        is_for_all = self.kind is PauseKind.SUBSCRIPTION and self.tenant_id == ALL_TENANTS
+        if not is_for_all and (self.kind not in TASK_KINDS or self.tenant_id):
             require_id(self.tenant_id, "tenant")
         if self.kind in _NAMES:
             if not _is_name(self.kind, self.name):
@@ -184,7 +184,9 @@ def mark_of(scope: Scope) -> str:
 
 
 def scopes_of_subscription(tenant_id: str, sub_id: str, bot_id: str) -> tuple[Scope, ...]:
-    """Return every scope that can pause a subscription."""
+    """Return every scope that can pause a subscription. For ALL_TENANTS, those of single tenants are left out."""
+    if tenant_id == ALL_TENANTS:
+        return Scope(PauseKind.SUBSCRIPTION, tenant_id, sub_id), Scope(PauseKind.BOT, "", bot_id)
     return (
         Scope(PauseKind.SUBSCRIPTION, tenant_id, sub_id),
         Scope(PauseKind.BOT, tenant_id, bot_id),

@@ -206,6 +206,8 @@ def _release_some(deployment: Store, store: TenantStore, sub_id: str) -> int:
         return store.effects.resume(sub_id, EFFECTS_PER_WRITE, but, default)
     if isinstance(subscription, str) or subscription.paused:
         return 0
+    if subscription.shared and subscription.is_held_by(store.subscriptions.pauses()):
+        return 0
     return store.effects.resume(sub_id, EFFECTS_PER_WRITE)
 
 

@@ -16,7 +16,6 @@ from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import append_events, append_in_session, check_event, event_of_fields, new_event, traced
 from outbox_core.events.model import NewEvent, TenantEvent
-from outbox_core.events.staged import relay_tenant
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.events.unjoined import warn_if_in_transaction
 from outbox_core.tasks.api import TaskMethods
@@ -156,6 +155,8 @@ class EventMethods(TaskMethods):
     ) -> Subscription:
         """Create a subscription that runs a bot or durable task for matching events appended from now on.
 
+        The tenant "*" subscribes a webhook or another bot for all tenants. For that, a task uses `on` instead.
+
         The match terms are `sources`, `types`, `actions`, `repos`, `authors`, `subject_states` and `labels`. An event
         must have all the labels and one value of each other term. An empty term matches everything.
 
@@ -188,9 +189,8 @@ class EventMethods(TaskMethods):
             )
         except TypeError:
             raise InvalidInputError(f"match: no such term among {', '.join(terms)}; see Outbox.subscribe") from None
-        routed = subscribing.with_route(subscription, tasks)
-        relay_tenant(self.tenant(tenant), self.runtime)  # Earlier events must be in the log, so that they do not match.
-        return subscribing.add_subscription(self.tenant(tenant), routed, partial(self._check_subscription, tasks)).rule
+        check = partial(self._check_subscription, tasks)
+        return subscribing.subscribe(self.store, self.runtime, subscription, tasks, check).rule
 
     def declare_subscriptions(self) -> None:
         """Store the subscriptions that the imported tasks declare with `on=`, as a worker does when it starts."""

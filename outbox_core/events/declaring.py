@@ -19,8 +19,9 @@ from outbox_core.effects.pauses import holds
 from outbox_core.effects.workers import CODE_FIELDS
 from outbox_core.errors import ContentionError, SubscriptionNotFoundError
 from outbox_core.events.retiring import Deployment, Handover
+from outbox_core.events.shared import shared_subscriptions
 from outbox_core.events.store import Declaration, DeclarationState
-from outbox_core.events.subscriptions import CatchUp, Match, with_declared
+from outbox_core.events.subscriptions import CatchUp, Match, with_all_tenants
 from outbox_core.events.versions import declared_by, reporting, versions_of
 
 if TYPE_CHECKING:
@@ -38,6 +39,10 @@ _DELETED = (
     "no worker has the task %s any more, and its events wait; "
     "if you have deleted or renamed it, run `outbox subscriptions remove %s`"
 )
+_ID_IS_TAKEN = (
+    "task %s gets no events, because a subscription for all tenants has its name as its id; "
+    "rename the task, or add that subscription under another id and remove it"
+)
 _log = logging.getLogger("outbox.subscriptions")
 
 
@@ -47,12 +52,13 @@ def earlier_workers(workers: Sequence[Worker]) -> list[Worker]:
 
 
 def subscriptions_of(store: Store, tenant_id: str) -> list[Subscription]:
-    """Return the subscriptions that apply to a tenant or, for ALL_TENANTS, all declared ones."""
+    """Return the subscriptions that apply to a tenant or, for ALL_TENANTS, the declared and shared ones."""
     own = None if tenant_id == ALL_TENANTS else store.tenant(tenant_id).subscriptions.all()
-    declared = [one.subscription for one in store.declarations.all().values() if one.state in IN_USE]
-    pauses = [one.scope for one in store.pauses.all() if one.scope.applies_to(tenant_id)] if declared else []
-    declared = [replace(one, paused=holds(pauses, one.sub_id, one.bot_id)) for one in declared]
-    return declared if own is None else with_declared(own, declared)
+    of_all = [one.subscription for one in store.declarations.all().values() if one.state in IN_USE]
+    of_all += shared_subscriptions(store).values()
+    pauses = [one.scope for one in store.pauses.all() if one.scope.applies_to(tenant_id)] if of_all else []
+    of_all = [replace(one, paused=holds(pauses, one.sub_id, one.bot_id)) for one in of_all]
+    return of_all if own is None else with_all_tenants(own, of_all)
 
 
 def remove_declared(store: Store, sub_id: str) -> None:
@@ -122,7 +128,7 @@ class SubscriptionSync:
         in_use = [one for one in stored.values() if one.state in IN_USE]
         # All versions are added before any is dropped, so a type that moves between tasks always matches.
         current = dict(stored)
-        for sub_id, own in sorted(self._own.items()):
+        for sub_id, own in sorted(self._storable(stored).items()):
             wanted = self._with_own(own, stored.get(sub_id), partial(deployment.catch_up_of, own, in_use))
             # Another worker may be about to drop this version. A write makes it read the reports again.
             may_be_dropped = self._is_new and deployment.is_only_worker_with(own.version)
@@ -136,6 +142,16 @@ class SubscriptionSync:
         self._is_new = False
         declarations.set_routes(self.routes)
         declarations.name_default_queues(default_queues)
+
+    def _storable(self, stored: Mapping[str, Declaration]) -> dict[str, Subscription]:
+        """Return this process's declarations, except those whose id a shared subscription has."""
+        new_ids = self._own.keys() - stored.keys()
+        taken = new_ids & shared_subscriptions(self._store).keys() if new_ids else set()
+        for sub_id in sorted(taken):
+            self._has_more_to_do = True
+            if self._runtime.log_throttle.is_time(f"taken {sub_id}", self._runtime.clock.monotonic()):
+                _log.error(_ID_IS_TAKEN, sub_id)
+        return {sub_id: own for sub_id, own in self._own.items() if sub_id not in taken}
 
     def _own_routes(self, targets: Collection[str], default_queues: Mapping[str, str]) -> dict[str, Route]:
         routes = {}

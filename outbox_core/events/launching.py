@@ -14,7 +14,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.causes import caused_by, current_cause
 from outbox_core.effects.coroutines import run_coroutine
-from outbox_core.effects.endpoints import EndpointGoneError, EndpointHolds
+from outbox_core.effects.endpoints import EndpointGoneError, EndpointHolds, NotSent
 from outbox_core.effects.flow import (
     BACKFILL_RANK,
     DEFAULT_RETRIES,
@@ -37,9 +37,11 @@ from outbox_core.effects.outcomes import (
     Failed,
     PassedOver,
     Paused,
+    Postponed,
     Rerouted,
     RunRecord,
     Settlement,
+    bounded,
 )
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.running import (
@@ -92,7 +94,7 @@ _RECREATION_MIN_AGE = DONE_TTL / 2
 class ExecutionContext:
     """The data needed to run a claim's effects. An unreadable subscription or binding is given as its error string.
 
-    `finished` holds the ids of effects with a successful run. `pauses` apply to deleted subscriptions.
+    `finished` holds the ids of effects with a successful run. `pauses` apply to deleted and shared subscriptions.
     """
 
     finished: frozenset[str] = frozenset()
@@ -106,7 +108,9 @@ class ExecutionContext:
         subscription = self.subscriptions.get(effect.sub_id)
         if subscription is None:
             return holds(self.pauses, effect.sub_id, effect.bot_id)
-        return isinstance(subscription, Subscription) and subscription.enabled and subscription.paused
+        if isinstance(subscription, str) or not subscription.enabled:
+            return False
+        return subscription.is_held_by(self.pauses) if subscription.shared else subscription.paused
 
     def only(self, effect: Effect) -> ExecutionContext:
         """Return the part that one effect needs, which is sent to the process that runs it."""
@@ -267,7 +271,7 @@ def prepare_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Launch | 
     bot = runtime.bots.get(subscription.bot_id)
     if bot is None:
         return launch_task(runtime, job)
-    if bot.sends_webhooks and (waiting := check_delivery(stores(effect.tenant_id), bot, job)):
+    if bot.sends_webhooks and (waiting := check_delivery(stores(effect.tenant_id), bot, subscription, job)):
         return waiting
 
     def hold(until: HoldTime) -> None:
@@ -462,9 +466,13 @@ def _launch_bot(stores: Stores, runtime: Runtime, job: EventJob, launch: Launch)
         ):
             result = launch.call()
     except EndpointGoneError as error:
-        return pause_gone_endpoint(stores(job.effect.tenant_id), runtime, launch.subscription, error)
+        run = launch.record(job.now(), error=bounded(str(error)))
+        return pause_gone_endpoint(stores(job.effect.tenant_id), runtime, launch.subscription, error, run)
     except BaseException as error:  # noqa: BLE001 - user code may raise anything
-        return outcome_from_exception(error, launch.failure_recorder(job))
+        outcome = outcome_from_exception(error, launch.failure_recorder(job))
+        if isinstance(outcome, Postponed) and launch.bot.sends_webhooks and not isinstance(error, NotSent):
+            return replace(outcome, run=launch.record(job.now(), error=bounded(outcome.error)))
+        return outcome
     return Delivered(launch.record(job.now(), result))
 
 

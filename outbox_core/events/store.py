@@ -285,10 +285,13 @@ class SubscriptionStore(Protocol):
         if the stored subscription cannot be decoded.
         """
 
-    def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
+    def set_enabled(
+        self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None, since: datetime | None = None
+    ) -> bool:
         """Enable (with a new horizon) or disable a subscription. Return whether it changed.
 
-        An already enabled subscription keeps its horizon. Raises SubscriptionNotFoundError.
+        A shared one starts at the time `since` instead. An already enabled subscription keeps its start.
+        Raises SubscriptionNotFoundError.
         """
 
     def remember(self, subscriptions: Sequence[Subscription]) -> str:

@@ -9,14 +9,18 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Protocol
 
 from outbox_core.boards.model import CARD_TYPE
-from outbox_core.common.ids import task_bot_id
+from outbox_core.common.ids import ALL_TENANTS, task_bot_id
 from outbox_core.common.limits import MAX_SUBSCRIPTION_BYTES, MAX_VARS_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.common.user_code import signature_of
 from outbox_core.effects.model import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
-from outbox_core.effects.pausing import release_paused
+from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.effects.pausing import release_paused, resumable_subscriptions
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
+from outbox_core.events.shared import start_time, store_to_change
+from outbox_core.events.staged import relay_tenant
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, Subscription, differences
+from outbox_core.events.versions import declared_by
 from outbox_core.handlers import registry
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
 
@@ -24,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from outbox_core.events.bots import Bot
+    from outbox_core.events.store import SubscriptionStore
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.tasks.registry import Tasks
@@ -113,6 +118,34 @@ def _require_arguments(handler: Bot, arguments: Mapping[str, Any]) -> None:
         ) from None
 
 
+def subscribe(
+    store: Store, runtime: Runtime, subscription: Subscription, tasks: Tasks, check: Callable[[Subscription], None]
+) -> Added:
+    """Store a subscription for its tenant or for all, as `add_subscription` describes."""
+    if not subscription.for_all_tenants:
+        tenant = store.tenant(subscription.tenant_id)
+        relay_tenant(tenant, runtime)  # Earlier events must be in the log, so that they do not match.
+        return add_subscription(tenant, with_route(subscription, tasks), check)
+    require_storable(subscription)
+    _require_shareable(subscription, runtime, tasks)
+    sub_id = subscription.sub_id
+    existing = store.all_tenants.get([sub_id]).get(sub_id)
+    if sub_id in declared_by(tasks) or (isinstance(existing, Subscription) and existing.declared):
+        raise InvalidInputError(f"the task {sub_id} has declared a subscription with this id; use another id")
+    if existing is None:
+        check(subscription)
+    return _insert(store.all_tenants, replace(subscription, created_at=start_time(store, runtime)))
+
+
+def _require_shareable(subscription: Subscription, runtime: Runtime, tasks: Tasks) -> None:
+    name = subscription.bot_id
+    is_task = tasks.get(name) or name in getattr(tasks, "ordinary", ()) or _DOTTED_NAME.fullmatch(name)
+    if is_task and not runtime.bots.get(name):
+        raise InvalidInputError(f"the task {name} cannot be subscribed with the tenant '*'; give it `on=` instead")
+    if subscription.declared:
+        raise InvalidInputError(f"origin: {subscription.origin!r} is reserved for the subscriptions that tasks declare")
+
+
 def add_subscription(
     store: TenantStore, rule: Subscription, check: Callable[[Subscription], None] = lambda _: None
 ) -> Added:
@@ -124,10 +157,12 @@ def add_subscription(
     """
     require_storable(rule)
     existing = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
-    if isinstance(existing, Subscription) and existing.declared:
-        # The lookup prefers the declared subscription only if the tenant has none of this id, or has disabled it.
+    if isinstance(existing, Subscription) and existing.for_all_tenants:
+        # The lookup prefers that subscription only if the tenant has none of this id, or has disabled it.
         if disabled := [one for one in store.subscriptions.all() if one.sub_id == rule.sub_id]:
             return Added(disabled[0], fresh=False)
+        if existing.shared:
+            raise InvalidInputError(f"subscription {rule.sub_id!r} exists for all tenants; use another id")
         if existing.enabled:
             raise InvalidInputError(
                 f"the task {rule.sub_id} declares this subscription for all tenants; use another id"
@@ -137,10 +172,14 @@ def add_subscription(
         check(rule)
     cursor = store.progress.load()
     created = replace(rule, horizon=store.log.horizon(cursor.seq), created_at=cursor.now)
-    if store.subscriptions.add(created):
-        return Added(created, fresh=True)
-    prefix = f"tenant {store.tenant_id} already has a subscription {rule.sub_id!r}"
-    existing = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
+    return _insert(store.subscriptions, created)
+
+
+def _insert(subscriptions: SubscriptionStore, rule: Subscription) -> Added:
+    if subscriptions.add(rule):
+        return Added(rule, fresh=True)
+    prefix = f"tenant {rule.tenant_id} already has a subscription {rule.sub_id!r}"
+    existing = subscriptions.get([rule.sub_id]).get(rule.sub_id)
     if existing is None:
         raise TransientError(f"{prefix}, which is being created or removed; try again")
     if isinstance(existing, str):  # The reason why its document cannot be decoded.
@@ -206,13 +245,17 @@ def update_subscription(
     def change(current: Subscription) -> Subscription:
         updated = replace(current, match=replace(current.match, **terms), **fields)
         require_storable(updated)
+        if updated.shared and "bot_id" in fields:
+            _require_shareable(updated, runtime, tasks)
         check(updated)
         return with_route(updated, tasks) if updated.bot_id != current.bot_id else updated
 
-    subscription = store.tenant(tenant).subscriptions.update(sub_id, change)
+    subscription = store_to_change(store, tenant, sub_id).update(sub_id, change)
     if "bot_id" in changes:
         # Effects may have been waiting for the old bot's pause. After a crash here, the repair tick resumes them.
-        release_paused(store, runtime, [(tenant, sub_id)])
+        scope = Scope(PauseKind.SUBSCRIPTION, tenant, sub_id)
+        waiting = resumable_subscriptions(store, runtime, [scope]) if tenant == ALL_TENANTS else [(tenant, sub_id)]
+        release_paused(store, runtime, waiting)
     return subscription
 
 

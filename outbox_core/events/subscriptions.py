@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.effects.model import BOARD
+from outbox_core.effects.pauses import Scope, holds
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.model import Horizon, wrong_type
 
@@ -30,6 +31,9 @@ VERSION_BYTES = 12
 
 DIRECT = "direct"
 BOARD_MODE = "board"
+
+TASK_ORIGIN = "task"
+"""The origin of a subscription that a task declares."""
 
 EDITABLE = ("bot_id", "match", "repo", "mode", "consume_labels", "vars", "args_var", "delay")
 """The fields that an update may change."""
@@ -99,7 +103,7 @@ class Subscription:
     the card. A launch first removes `consume_labels` from the card, once each time they are added. It is
     due `delay` after its event was appended.
 
-    One that a task declares with `on=` has the tenant ALL_TENANTS. `route` is for the workers that lack its task.
+    One with the tenant ALL_TENANTS is `declared` or `shared`. `route` is for the workers that lack its task.
     """
 
     tenant_id: str
@@ -126,7 +130,7 @@ class Subscription:
     version: str = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
-        if not self.declared:
+        if not self.for_all_tenants:
             require_id(self.tenant_id, "tenant")
         require_id(self.sub_id, "subscription id")
         require_id(self.bot_id, "bot id")
@@ -143,9 +147,19 @@ class Subscription:
         object.__setattr__(self, "version", _version_of(self))
 
     @property
-    def declared(self) -> bool:
-        """Whether a task declares it for all tenants."""
+    def for_all_tenants(self) -> bool:
+        """Whether it matches the events of every tenant."""
         return self.tenant_id == ALL_TENANTS
+
+    @property
+    def declared(self) -> bool:
+        """Whether a task declares it with `on`, so that workers keep it in step with their code."""
+        return self.for_all_tenants and self.origin == TASK_ORIGIN
+
+    @property
+    def shared(self) -> bool:
+        """Whether an application or operator has created it for all tenants."""
+        return self.for_all_tenants and not self.declared
 
     @property
     def matches(self) -> tuple[Match, ...]:
@@ -157,25 +171,30 @@ class Subscription:
         """Whether its target is known to be a task."""
         return self.mode == DIRECT and (self.declared or self.route is not None)
 
+    def is_held_by(self, pauses: Iterable[Scope]) -> bool:
+        """Return whether one of a tenant's pauses covers it. Its own is not paused with a shared one of the same id."""
+        applying = (scope for scope in pauses if self.for_all_tenants or scope.tenant_id != ALL_TENANTS)
+        return holds(applying, self.sub_id, self.bot_id)
+
     def began_after(self, event: Event) -> bool:
         """Return whether the event is older than it. One that spans all logs begins at a time, not a horizon."""
-        if self.declared and self.created_at is not None:
+        if self.for_all_tenants and self.created_at is not None:
             return event.recorded_at < self.created_at
         return self.horizon.covers(event.seq)
 
 
-def with_declared(own: Sequence[Subscription], declared: Iterable[Subscription]) -> list[Subscription]:
-    """Return the subscriptions that apply to a tenant. An enabled one of its own replaces a declared one of that id."""
+def with_all_tenants(own: Sequence[Subscription], of_all: Iterable[Subscription]) -> list[Subscription]:
+    """Return the subscriptions that apply to a tenant. An enabled one of its own replaces any other of that id."""
     taken = {one.sub_id for one in own if one.enabled}
-    return [*own, *(one for one in declared if one.enabled and one.sub_id not in taken)]
+    return [*own, *(one for one in of_all if one.enabled and one.sub_id not in taken)]
 
 
 def by_id(found: Iterable[tuple[str, Subscription | str]]) -> dict[str, Subscription | str]:
-    """Index a tenant's own and the declared subscriptions, or their errors, choosing as `with_declared` does."""
+    """Index a tenant's own and all tenants' subscriptions, or their errors, choosing as `with_all_tenants` does."""
 
     def precedence(entry: tuple[str, Subscription | str]) -> tuple[bool, bool]:
         one = entry[1]
-        return (True, True) if isinstance(one, str) else (one.enabled, not one.declared)
+        return (True, True) if isinstance(one, str) else (one.enabled, not one.for_all_tenants)
 
     return dict(sorted(found, key=precedence))
 
@@ -267,7 +286,7 @@ def name_of_set(subscriptions: Iterable[Subscription]) -> str:
 def _version_of(subscription: Subscription) -> str:
     parts = [getattr(subscription, name) for name in _VERSIONED_FIELDS]
     parts += [subscription.delay] if subscription.delay else []  # Stored digests predate this field.
-    parts += [subscription.created_at] if subscription.declared else []
+    parts += [subscription.created_at] if subscription.for_all_tenants else []
     parts += [subscription.catch_up] if subscription.catch_up else []
     parts += map(_terms, subscription.other_matches)
     terms = _terms(subscription.match)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key
 from outbox_core.effects.dead_letters import OperatorRequest
-from outbox_core.effects.outcomes import Outcome, Paused, Postponed
-from outbox_core.effects.pauses import PauseKind, Scope, holds
+from outbox_core.effects.outcomes import Outcome, Paused, Postponed, RunRecord
+from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.events.subscriptions import Subscription
 
 if TYPE_CHECKING:
@@ -23,19 +23,21 @@ _EARLIER_DELIVERY_WAIT = timedelta(seconds=10)
 _log = logging.getLogger("outbox.run")
 
 
-def pause_gone_endpoint(store: TenantStore, runtime: Runtime, sent: Subscription, error: EndpointGoneError) -> Outcome:
+def pause_gone_endpoint(
+    store: TenantStore, runtime: Runtime, sent: Subscription, error: EndpointGoneError, run: RunRecord
+) -> Outcome:
     """Pause a subscription, and return the outcome that keeps its delivery. May raise TransientError.
 
     After a crash in between, the delivery's next claim finds the pause.
     """
     current = store.subscriptions.get([sent.sub_id]).get(sent.sub_id)
     if not isinstance(current, Subscription) or current.vars != sent.vars:
-        return Postponed(timedelta(0), "its subscription has changed during the delivery")
+        return Postponed(timedelta(0), "its subscription has changed during the delivery", run=run)
     scope = Scope(PauseKind.SUBSCRIPTION, sent.tenant_id, sent.sub_id)
     request = OperatorRequest(by="outbox", why=f"{error.origin} answered 410 Gone", operation=runtime.entropy.token())
     if store.subscriptions.pause(scope, request):
         _log.warning("%s is paused, and keeps its deliveries: %s", scope, request.why)
-    return Paused()
+    return Paused(run)
 
 
 def key_scope(bot: Bot, sub_id: str) -> str:
@@ -43,10 +45,10 @@ def key_scope(bot: Bot, sub_id: str) -> str:
     return f"{bot.bot_id}#{sub_id}" if bot.sends_webhooks else bot.bot_id
 
 
-def check_delivery(store: TenantStore, bot: Bot, job: Job) -> Outcome | None:
+def check_delivery(store: TenantStore, bot: Bot, subscription: Subscription, job: Job) -> Outcome | None:
     """Return the outcome of a claimed delivery that must wait after all. May raise TransientError."""
     effect = job.effect
-    if holds(store.subscriptions.pauses(), effect.sub_id, bot.bot_id):  # Another one may have got a 410 meanwhile.
+    if subscription.is_held_by(store.subscriptions.pauses()):  # Another one may have got a 410 meanwhile.
         return Paused()
     return _wait_for_earlier_delivery(store, bot, job) if effect.ordering_key else None
 

@@ -30,6 +30,7 @@ _ROUTES = {
     "/dead": pages.DeadLettersPage,
     "/delivery": pages.DeliveryPage,
     "/subscriptions": pages.SubscriptionsPage,
+    "/subscription": pages.SubscriptionPage,
     "/backfill": backfill_page.BackfillPage,
     "/consumers": pages.ConsumersPage,
     "/pauses": pages.PausesPage,

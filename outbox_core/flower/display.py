@@ -12,6 +12,7 @@ from tornado.escape import xhtml_escape
 from outbox_core.common.ids import effect_label as effect_label  # noqa: PLC0414 - for the templates
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.common.terminal import printable
+from outbox_core.operations.deliveries import endpoint_of as endpoint_of  # noqa: PLC0414 - for the templates
 from outbox_core.operations.explain.history import run_end as run_end  # noqa: PLC0414 - for the templates
 from outbox_core.operations.explain.history import span
 from outbox_core.operations.explain.history import task_action as task_action  # noqa: PLC0414 - for the templates
@@ -27,7 +28,7 @@ _PRECISE_BELOW = 10
 _COLORS = {
     **dict.fromkeys(("active", "succeeded"), "success"),
     **dict.fromkeys(("overdue", "failing", "broken", "failed"), "danger"),
-    **dict.fromkeys(("paused", "retrying"), "warning"),
+    **dict.fromkeys(("paused", "retrying", "held"), "warning"),
     "running": "info",
 }
 

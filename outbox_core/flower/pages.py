@@ -8,12 +8,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS
+from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import LetterNotFoundError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
+from outbox_core.operations.deliveries import SubscriptionDetail, subscription_detail
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 
 if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import LetterGroup
+
+_SHOWN_PAUSES = 5
 
 DEAD_FILTERS = ("tenant", "kind", "bot", "consumer", "error_class", "since", "until")
 
@@ -57,13 +61,42 @@ class SubscriptionsPage(PerTenantPage):
         listing = self.listing(lambda one: ((sub.sub_id, sub) for sub in self.outbox.tenant(one).subscriptions.all()))
         if not self.given("after"):
             tenant = self.given("tenant") or ALL_TENANTS
-            declared = [one for one in self.outbox.subscriptions(tenant) if one.declared]
-            listing["rows"][:0] = [replace(one, tenant_id=tenant) for one in declared]
+            of_all = [one for one in self.outbox.subscriptions(tenant) if one.for_all_tenants]
+            listing["rows"][:0] = [replace(one, tenant_id=tenant) for one in of_all]
         keys = [(one.tenant_id, one.sub_id) for one in listing["rows"]]
         backlogs = self.count(("backlogs", *keys), partial(backlogs_of, self.outbox.store, listing["rows"]))
         if backlogs is None:
             return {**listing, "paused": paused, "backlogs": dict.fromkeys(keys, Backlog()), "refresh": 1}
         return {**listing, "paused": paused, "backlogs": backlogs}
+
+
+class SubscriptionPage(Page):
+    """One subscription, why its work waits, and its recent deliveries."""
+
+    template = "subscription"
+    section = "subscriptions"
+
+    def _variables(self) -> dict[str, Any]:
+        owner = self.given("tenant") or ALL_TENANTS
+        detail = subscription_detail(self.outbox.store, owner, self.given("id"), ROWS)
+        own_scope = Scope(PauseKind.SUBSCRIPTION, owner, self.given("id"))
+        widest_first = sorted(detail.pauses, key=lambda pause: not pause.scope.applies_to(owner))
+        return {
+            "detail": detail,
+            "owner": owner,
+            "state": _state_of(detail, owner),
+            "pauses": widest_first[:_SHOWN_PAUSES],
+            "verb": "resume" if any(pause.scope == own_scope for pause in detail.pauses) else "pause",
+            "refresh": self.auto_refresh,
+        }
+
+
+def _state_of(detail: SubscriptionDetail, tenant_id: str) -> str:
+    if not detail.subscription.enabled:
+        return "not active" if detail.subscription.declared else "disabled"
+    if any(pause.scope.applies_to(tenant_id) for pause in detail.pauses):
+        return "paused"
+    return "held" if detail.held_until else "active"
 
 
 class ConsumersPage(PerTenantPage):

@@ -87,9 +87,9 @@ class OperatorMethods(Wiring):
             after = page[-1]
 
     def subscriptions(self, tenant: Id) -> Sequence[Subscription]:
-        """Return a tenant's readable subscriptions, including disabled ones, and then those that tasks declare.
+        """Return a tenant's readable subscriptions, including disabled ones, and then those for all tenants.
 
-        For the tenant "*", return only the declared ones. One that is not active yet is not `enabled`.
+        For the tenant "*", return only the latter. A declared one that is not active yet is not `enabled`.
         """
         from outbox_core.events.declaring import subscriptions_of
 

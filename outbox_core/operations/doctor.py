@@ -11,6 +11,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.events.declaring import IN_USE, earlier_workers, hindrance
+from outbox_core.events.shared import shared_subscriptions
 from outbox_core.events.versions import declared_by
 from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.events.unmatched import unmatched_types
@@ -62,13 +63,13 @@ class _InUse(NamedTuple):
 def uses_events(outbox: OperatorMethods) -> bool:
     """Return whether a deployment has subscriptions or consumers, including ended and retired ones."""
     return any(next(outbox.tenants(having=kind), "") for kind in ("subscriptions", "consumers")) or bool(
-        outbox.store.declarations.all()
+        outbox.store.all_tenants.all()
     )
 
 
 def _has_subscriptions(outbox: OperatorMethods) -> bool:
     """Return whether a subscription is in use. A declared one keeps its document after it has ended."""
-    if any(outbox.tenants(having="subscriptions")):
+    if any(outbox.tenants(having="subscriptions")) or shared_subscriptions(outbox.store):
         return True
     return any(declaration.state in IN_USE for declaration in outbox.store.declarations.all().values())
 

@@ -40,7 +40,7 @@ class PauseMethods(Wiring):
         """Keep creating a subscription's effects, but do not run them. Raises SubscriptionNotFoundError.
 
         Disabling the subscription would instead skip new events and drop queued effects. With the tenant "*", a
-        subscription that a task declares is paused for all tenants.
+        subscription for all tenants is paused in all of them.
         """
         return self.pause(Scope(PauseKind.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
 

@@ -9,7 +9,7 @@ from outbox_core.common.ids import ALL_TENANTS, task_bot_id
 from outbox_core.common.user_code import signature_of
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.subscribing import require_storable, unmatchable_terms
-from outbox_core.events.subscriptions import Match, Subscription
+from outbox_core.events.subscriptions import TASK_ORIGIN, Match, Subscription
 
 _EXAMPLE = 'Match(types=["order.placed"])'
 _log = logging.getLogger("outbox.run")
@@ -31,7 +31,7 @@ def declaration_of(task: Any, *, is_durable: bool) -> Subscription | None:
     _require_event_parameter(task)
     name = task_bot_id(task.name)
     match = Match(**{term: tuple(sorted(getattr(on, term))) for term in Match.__slots__})
-    subscription = Subscription(tenant_id=ALL_TENANTS, sub_id=name, bot_id=name, match=match, origin="task")
+    subscription = Subscription(tenant_id=ALL_TENANTS, sub_id=name, bot_id=name, match=match, origin=TASK_ORIGIN)
     try:
         require_storable(subscription)
     except InvalidInputError as error:

@@ -186,6 +186,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "schedules",
         "task_schedules",
         "declarations",
+        "all_tenants",
         "workers",
         "tenant",
         "group",
@@ -204,7 +205,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "read",  # Numbers alone.
     }
     assert port_methods(Search) == (  # Reads only.
-        *("subscribed_tasks", "matches", "count_by_subscription"),
+        *("subscribed_tasks", "matches", "count_by_subscription", "recent_launches"),
         *("stretch", "tasks", "count_tasks", "tasks_with_id", "started", "count_errors", "error_classes"),
         *("heads", "locate", "owners"),
     )

@@ -152,6 +152,7 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
             "retention",
             "bots",
             "following",
+            "deliveries",
         ]
         site.progress()
         new_worker = psutil.Process(site.worker().pid)

@@ -256,7 +256,7 @@ def test_subscriptions_are_paged_across_tenants(flower, app):
     client = flower()
     first = loaded(client, "/outbox/subscriptions")
     second = loaded(client, re.search(r'rel="next" href="([^"]+)', first)[1])
-    assert sorted(map(int, re.findall(r"<td>sub(\d+)", first + second))) == list(range(60))
+    assert sorted(map(int, re.findall(r">sub(\d+)</a>", first + second))) == list(range(60))
 
 
 def test_bad_input_gets_an_error_page(flower):

@@ -1,9 +1,15 @@
-import pytest
+import shlex
 
+import pytest
+from click.testing import CliRunner
+
+from outbox_core import Outbox
+from outbox_core.cli import outbox as commands
 from outbox_core.effects.flow import Flow
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import webhook
+from tests.tasks.conftest import app  # noqa: F401 - a fixture
 from tests.webhook.servers import VARIABLES, Endpoints, Proxy
 
 
@@ -25,3 +31,18 @@ def kit(monkeypatch):
         monkeypatch.setenv(name, value)
     in_order = Bot(bot_id="in-order", function=webhook, flow=Flow(ordering_key=lambda _: "all"))
     return OutboxTest(bots={"webhook": webhook, "in-order": in_order})
+
+
+@pytest.fixture
+def command(kit, monkeypatch):
+    """Run a command on the kit's outbox, and return its output."""
+    monkeypatch.setenv("OUTBOX_BOTS", "outbox_core.webhook")
+    monkeypatch.setattr(Outbox, "from_settings", lambda: kit.outbox)
+    monkeypatch.setattr(kit.outbox, "close", lambda: None)
+
+    def run(line, *, fails=False):
+        result = CliRunner().invoke(commands, shlex.split(line), catch_exceptions=False)
+        assert bool(result.exit_code) == fails, result.output
+        return result.output
+
+    return run

@@ -61,19 +61,6 @@ def test_80_healthy_endpoints_get_every_event_in_order_beside_20_others(outbox, 
     assert {pause.scope.name for pause in outbox.paused()} == set(gone)
     assert list(outbox.dead_letters()) == []
     assert len(proxy.requests) >= len(healthy) * (EVENTS + 1)
-    print(
-        "FIG",
-        refused,
-        [
-            round(
-                max(r.at for r in endpoints.requests if r.status == 204 and r.event["data"]["number"] == n)
-                - endpoints.requests[0].at,
-                1,
-            )
-            for n in range(11)
-        ],
-        len(endpoints.requests),
-    )
 
 
 def test_a_backlog_waits_for_the_end_of_a_hold_and_is_then_delivered_once(outbox, endpoints):
@@ -87,3 +74,21 @@ def test_a_backlog_waits_for_the_end_of_a_hold_and_is_then_delivered_once(outbox
     during_hold = [request for request in endpoints.requests if request.at < endpoints.requests[0].at + 8]
     assert len(during_hold) <= WORKERS * PROCESSES // 2
     assert sorted(endpoints.accepted("shop")) == list(range(200))
+
+
+@pytest.mark.promise("E73")
+def test_410_pauses_a_webhook_for_all_tenants_and_keeps_their_deliveries(outbox, endpoints):
+    def wait_for_paused(count):
+        wait_until(lambda: len(list(outbox.find_tasks(subscription="all", state="paused"))) == count, timeout=40)
+
+    endpoints.answers["all"] = (410, {})
+    outbox.subscribe("*", "all", "webhook", vars=endpoints.vars("all"))
+    publish(outbox, [0], ["acme"])
+    wait_for_paused(1)
+    publish(outbox, [1, 2])  # The workers are idle, so their drains store launches already claimed.
+    wait_for_paused(21)
+    assert len(endpoints.requests) == 1
+    endpoints.answers.clear()
+    outbox.resume_subscription("*", "all", by="ann", why="it is back")
+    wait_until(lambda: len(endpoints.accepted("all")) >= 21, timeout=40)
+    assert sorted(endpoints.accepted("all")) == [0, *[1] * 10, *[2] * 10]

@@ -74,18 +74,19 @@ def subscription_in(store: Store, tenant_id: str, sub_id: str) -> Subscription |
 
 
 def require_subscription(store: Store, sub_id: str, tenant_ids: Iterable[str], place: str) -> None:
-    """Raise unless a task declares the subscription or one of the tenants has it, and it can be backfilled."""
-    declarations = store.declarations.all()
-    exists = sub_id in declarations
-    is_enabled = exists and declarations[sub_id].subscription.enabled
+    """Raise unless the subscription is for all tenants or one of these has it, and it can be backfilled."""
+    of_all = {one.sub_id: one for one in store.all_tenants.all()}
+    exists = sub_id in of_all
+    is_enabled = exists and of_all[sub_id].enabled
     for tenant_id in tenant_ids:
         if subscription := subscription_in(store, tenant_id, sub_id):
             exists = True
             is_enabled |= subscription.enabled
     if not exists:
-        similar = get_close_matches(sub_id, declarations, n=1, cutoff=0.8)
+        similar = get_close_matches(sub_id, of_all, n=1, cutoff=0.8)
         advice = f"did you mean {similar[0]!r}?" if similar else "for a new task with `on`, start its worker first"
         raise SubscriptionNotFoundError(f"there is no subscription {sub_id!r} in {place}; {advice}")
     if not is_enabled:
-        advice = "start a worker that declares it" if sub_id in declarations else "enable it first"
+        is_declared = sub_id in of_all and of_all[sub_id].declared
+        advice = "start a worker that declares it" if is_declared else "enable it first"
         raise InvalidInputError(f"subscription {sub_id!r} is not enabled in {place}; {advice}")

@@ -295,6 +295,10 @@ def _explain_subscription(context: ExplainContext, sub_id: str, *, limit: int) -
     """
     store = context.store
     subscription = context.subscriptions.get(sub_id)
+    if subscription is None:
+        disabled = store.subscriptions.get([sub_id]).get(sub_id)
+        if disabled is not None and not isinstance(disabled, str) and disabled.shared:
+            subscription = disabled
     if subscription is None and not store.subscriptions.versions(sub_id):
         unreadable = store.subscriptions.get([sub_id]).get(sub_id)
         why = f": it cannot be read: {unreadable}" if isinstance(unreadable, str) else ""

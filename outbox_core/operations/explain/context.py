@@ -72,8 +72,8 @@ class ExplainContext:
     def subscriptions(self) -> Mapping[str, Subscription]:
         """Current subscriptions, including disabled ones. Decoding errors are collected in `unreadable`."""
         own = self.store.subscriptions.all(self.unreadable.append)
-        declared = [one for one in self.store.subscriptions.enabled() if one.declared]
-        return {subscription.sub_id: subscription for subscription in (*own, *declared)}
+        of_all = [one for one in self.store.subscriptions.enabled() if one.for_all_tenants]
+        return {subscription.sub_id: subscription for subscription in (*own, *of_all)}
 
     @cached_property
     def subscribed_tasks(self) -> frozenset[str]:

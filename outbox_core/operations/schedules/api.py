@@ -1,7 +1,5 @@
 """The methods of `Outbox` with which operators read, pause, resume and run the schedules of tasks."""
 
-# ruff: noqa: PLC0415 - the other modules load cronsim
-
 from __future__ import annotations
 
 from dataclasses import replace

@@ -327,7 +327,7 @@ def subscription_or_error(document: dict[str, Any]) -> Subscription | str:
         values["consume_labels"] = tuple(stored.consume_labels)
         values["horizon"] = Horizon(stored.from_seq, tuple((first, last) for first, last in stored.holes))
         values["paused"] = any((stored.paused, stored.paused_at, stored.bot_paused_at, stored.everywhere_paused_at))
-        values["paused"] &= stored.tenant_id != ALL_TENANTS  # Pauses hold the tasks of a declared subscription.
+        values["paused"] &= stored.tenant_id != ALL_TENANTS  # Its pauses differ by tenant, so claims check them.
         values["route"] = stored.route and Route(**dict(stored.route))
         values["delay"] = as_duration(stored.delay, "delay")
         return Subscription(**values)

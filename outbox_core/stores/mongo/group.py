@@ -14,7 +14,7 @@ from pymongo.errors import BulkWriteError
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.errors import InvariantError
 from outbox_core.events.model import Event, Undecodable
-from outbox_core.events.subscriptions import Subscription, by_id, with_declared
+from outbox_core.events.subscriptions import Subscription, by_id, with_all_tenants
 from outbox_core.store import MAX_SUBSCRIPTIONS, LaunchData, Undrained
 from outbox_core.stores.codec.events import new_cursor
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
@@ -126,23 +126,23 @@ class MongoGroup:
             documents = list(raw(self._cursors).aggregate(pipeline, batchSize=_BATCH))
         found = {}
         with suppress(ValueError):
-            declared = _readable(one[_SUBSCRIPTION] for one in documents if _SUBSCRIPTION in one)
+            of_all = _readable(one[_SUBSCRIPTION] for one in documents if _SUBSCRIPTION in one)
             for document in (one for one in documents if _SUBSCRIPTION not in one):
                 with suppress(ValueError, InvariantError):
-                    found[document["_id"]] = self._decode(document, declared)
+                    found[document["_id"]] = self._decode(document, of_all)
         return found
 
     def add_cursors(self, tenant_ids: Sequence[str]) -> bool:
         cursors = [new_cursor(one) for one in self._tenants if one in tenant_ids]
         return len(insert_all(self._cursors, cursors)) < len(cursors)
 
-    def _decode(self, document: RawBSONDocument, declared: Sequence[Subscription]) -> Undrained:
+    def _decode(self, document: RawBSONDocument, of_all: Sequence[Subscription]) -> Undrained:
         cursor = self._progress[document["_id"]].decode(decode(_detached(document["cursor"])))
         subscriptions = _readable(document["subscriptions"])
         if len(subscriptions) > MAX_SUBSCRIPTIONS:
             raise ValueError("too many subscriptions")
         entries = [entry for one in document["log"] if (entry := decode_entry(_detached(one))) is not None]
-        return Undrained(cursor, entries, with_declared(subscriptions, declared))
+        return Undrained(cursor, entries, with_all_tenants(subscriptions, of_all))
 
     def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
         prepared = [

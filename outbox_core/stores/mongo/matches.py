@@ -17,7 +17,7 @@ from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import AccessDeniedError
-from outbox_core.events.subscriptions import DIRECT
+from outbox_core.events.subscriptions import DIRECT, TASK_ORIGIN
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.workers import WORKERS
@@ -55,7 +55,8 @@ class MongoMatches:
 
     def task_names(self) -> frozenset[str]:
         """Return the names whose launches are matches. There are none until the indexes of launches are built."""
-        of_tasks = {"mode": DIRECT, "$or": [{"tenant_id": ALL_TENANTS}, {"route": {"$ne": None}}]}
+        declared = {"tenant_id": ALL_TENANTS, "origin": TASK_ORIGIN}
+        of_tasks = {"mode": DIRECT, "$or": [declared, {"route": {"$ne": None}}]}
         with translated():
             targets = self._database["trigger_subscriptions"].distinct("bot_id", {"bot_id": {"$gt": ""}, **of_tasks})
         subscribed = frozenset(filter(is_id, targets))

@@ -102,7 +102,7 @@ class MongoPauses:
                     raise _NoChangeError(done=active.get("operation") == request.operation)
                 if _was_audited(transaction, scope, AUDIT_PAUSED, request):
                     raise _NoChangeError(done=True)
-                if not marked and scope.kind is PauseKind.SUBSCRIPTION and not _is_declared(transaction, scope):
+                if not marked and scope.kind is PauseKind.SUBSCRIPTION and not _is_for_all_tenants(transaction, scope):
                     raise SubscriptionNotFoundError(f"tenant {scope.tenant_id} has no subscription {scope.name!r}")
                 write_pause(transaction, scope, request, duration)
 
@@ -203,7 +203,10 @@ class MongoPauses:
         filters: list[dict[str, Any]] = []
         unmarked = [document for document in self._unmarked(tenants, scopes) if is_id(document.get("sub_id"))]
         if unmarked:
-            filters.append({name: {"$in": sorted({one[name] for one in unmarked})} for name in ("tenant_id", "sub_id")})
+            owners = {one["tenant_id"] for one in unmarked}
+            tenant_ids = sorted(tenants if ALL_TENANTS in owners else owners)
+            sub_ids = sorted({one["sub_id"] for one in unmarked})
+            filters.append({"tenant_id": {"$in": tenant_ids}, "sub_id": {"$in": sub_ids}})
         with_tasks = [tenant for tenant in tenants if may_hold_tasks(scopes, tenant)]
         if with_tasks:
             filters.append({"tenant_id": {"$in": with_tasks}, "sub_id": TASKS})
@@ -217,8 +220,10 @@ class MongoPauses:
                 continue
             query, hint = _subscriptions_in(scope)
             if not scope.tenant_id:
-                query["tenant_id"] = {"$in": list(tenants)}
-            elif scope.tenant_id not in tenants:
+                query["tenant_id"] = {"$in": [*tenants, ALL_TENANTS]}
+            elif scope.tenant_id in tenants:
+                query["tenant_id"] = {"$in": [scope.tenant_id, ALL_TENANTS]}
+            elif scope.tenant_id != ALL_TENANTS:
                 continue
             branches.setdefault(hint, []).append({**query, **_UNMARKED})
         for hint, concerned in branches.items():
@@ -315,7 +320,7 @@ class _RejectedError(Exception):
         self.rejection = rejection
 
 
-def _is_declared(transaction: Transaction, scope: Scope) -> bool:
+def _is_for_all_tenants(transaction: Transaction, scope: Scope) -> bool:
     query = {"tenant_id": ALL_TENANTS, "sub_id": scope.name}
     return transaction.database[_SUBSCRIPTIONS].find_one(query, {"_id": 1}, session=session_of(transaction)) is not None
 

@@ -613,6 +613,18 @@ _FOLLOWING = (
     Collection(name="event_sequences", indexes=(_index("numbered", "numbered_at"),)),
 )
 
+_LAUNCHES: dict[str, Any] = {"partialFilterExpression": {"kind": LAUNCH}}
+_DELIVERIES = (
+    Collection(
+        name="trigger_effects",
+        # A subscription's newest launches, in all tenants and in one. Claims and outcomes change none of the keys.
+        indexes=(
+            _index("launches", "sub_id", "created_at", "seq", **_LAUNCHES),
+            _index("launches_by_tenant", "sub_id", "tenant_id", "created_at", "seq", **_LAUNCHES),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -646,6 +658,8 @@ STEPS = (
     SchemaStep(number=24, name="events", collections=_EVENT_LISTS, needed=False),
     # Until this is applied, each poll of a process that follows events reads every tenant's counter.
     SchemaStep(number=25, name="following", collections=_FOLLOWING, needed=False),
+    # Only operators list a subscription's deliveries.
+    SchemaStep(number=26, name="deliveries", collections=_DELIVERIES, needed=False),
 )
 
 

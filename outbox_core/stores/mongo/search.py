@@ -26,6 +26,7 @@ from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import STATE_INDEX
+from outbox_core.stores.mongo.launches import read_recent_launches
 from outbox_core.stores.mongo.matches import MongoMatches
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, Stretch
 
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
+    from outbox_core.effects.outcomes import RunRecord
     from outbox_core.tasks.scan import TaskScan
 
 _MAX_ERROR_GROUPS = 2_000
@@ -56,6 +58,11 @@ class MongoSearch:
         self, name: str, tenant_ids: Sequence[str] | None, *, failed: bool
     ) -> CountsBySubscription | None:
         return self._matches.count_by_subscription(name, tenant_ids, failed=failed)
+
+    def recent_launches(
+        self, sub_id: str, tenant_id: str | None, limit: int
+    ) -> Sequence[tuple[StoredEffect, RunRecord | None]] | None:
+        return read_recent_launches(self._database, sub_id, tenant_id, limit)
 
     def stretch(self, scan: TaskScan, size: int) -> Stretch:
         found = [self._stretch(part, size) for part in scan.parts()]

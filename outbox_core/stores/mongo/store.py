@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import require_id
+from outbox_core.common.ids import ALL_TENANTS, require_id
 from outbox_core.errors import InvariantError
 from outbox_core.store import TenantStore
 from outbox_core.stores.mongo.audit import MongoAuditLog
@@ -79,6 +79,7 @@ class MongoStore:
         self.maintenance = MongoMaintenance(database, limits)
         self.metrics = MongoMetricsStore(database)
         self.pauses = MongoPauses(database, limits, clock, entropy, self._transactions)
+        self.all_tenants = MongoSubscriptions(database, ALL_TENANTS, self._history, self.pauses)
         self._handle = lru_cache(maxsize=_CACHED_HANDLES)(self._new_handle)
 
     def tenant(self, tenant_id: str) -> TenantStore:

@@ -20,7 +20,7 @@ from outbox_core.events.subscriptions import (
     by_id,
     name_of_set,
     require_readable,
-    with_declared,
+    with_all_tenants,
 )
 from outbox_core.stores.codec.base import document_id, prefix_range, why_invalid
 from outbox_core.stores.codec.events import (
@@ -84,7 +84,8 @@ class MongoSubscriptions:
     def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
         found = self._find({**self._owners, "enabled": {"$ne": False}})
         enabled = [one for one in readable_subscriptions(map(decode_subscription, found), unreadable) if one.enabled]
-        return with_declared([one for one in enabled if not one.declared], (one for one in enabled if one.declared))
+        own = [one for one in enabled if not one.for_all_tenants]
+        return with_all_tenants(own, (one for one in enabled if one.for_all_tenants))
 
     def all(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
         return readable_subscriptions(map(decode_subscription, self._find({})), unreadable)
@@ -109,10 +110,14 @@ class MongoSubscriptions:
         self._pauses.rewrite(write)
         return require_readable(self.get([sub_id]).get(sub_id), self._tenant, sub_id)
 
-    def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
+    def set_enabled(
+        self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None, since: datetime | None = None
+    ) -> bool:
         changed: dict[str, Any] = {"enabled": enabled}
         if horizon is not None:
             changed |= encode_horizon(horizon)
+        if since is not None:
+            changed["created_at"] = since
         query = {"tenant_id": self._tenant, "sub_id": sub_id}
         # A subscription without the field is enabled.
         other: Any = False if enabled else {"$ne": False}
@@ -127,7 +132,7 @@ class MongoSubscriptions:
     def remember(self, subscriptions: Sequence[Subscription]) -> str:
         name = name_of_set(subscriptions)
         if name:
-            is_shared = all(one.declared for one in subscriptions)
+            is_shared = all(one.for_all_tenants for one in subscriptions)
             self._history.keep(ALL_TENANTS if is_shared else self._tenant, name, subscriptions)
         return name
 

@@ -174,6 +174,8 @@ def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> N
         "related": 0,
         "by_chunk": 0,
         "by_call_id": 0,
+        "launches": 0,
+        "launches_by_tenant": 0,
         "done_ttl": 20,
         "done": 20,
         "dead": 10,

@@ -63,7 +63,16 @@ def test_workers_wait_for_every_unique_index():
     for step in STEPS:
         is_unique = any(model.document.get("unique") for one in step.collections for model in one.indexes)
         assert step.needed or not is_unique, step.name
-    assert background_steps() == {"activity", "causes", "retention", "bots", "matches", "events", "following"}
+    assert background_steps() == {
+        "activity",
+        "causes",
+        "retention",
+        "bots",
+        "matches",
+        "events",
+        "following",
+        "deliveries",
+    }
 
 
 @pytest.mark.quick
