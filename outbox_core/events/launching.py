@@ -112,6 +112,11 @@ class ExecutionContext:
             return False
         return subscription.is_held_by(self.pauses) if subscription.shared else subscription.paused
 
+    def is_shared(self, effect: Effect) -> bool:
+        """Return whether the effect's subscription is a shared one."""
+        subscription = self.subscriptions.get(effect.sub_id)
+        return isinstance(subscription, Subscription) and subscription.shared
+
     def only(self, effect: Effect) -> ExecutionContext:
         """Return the part that one effect needs, which is sent to the process that runs it."""
         return ExecutionContext(

@@ -74,6 +74,8 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
     jobs = [new_job(runtime, claim, effect) for effect in claim.effects]
     held.add(jobs)
     try:
+        if contexts and group and _has_shared_launch(claim, contexts):
+            pauses = group.pauses()
         pauses = _with_missing_pauses(stores, claim, pauses)
         shared = contexts or (read_shared(group, claim.effects) if group else {})
         _read_contexts(stores, claim, jobs, pauses, shared)
@@ -123,6 +125,11 @@ def new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:
         lease_ends=claim.lease_ends,
         clock=runtime.clock,
     )
+
+
+def _has_shared_launch(claim: Claim, contexts: Mapping[str, ExecutionContext]) -> bool:
+    """Return whether a drain has claimed a launch of a shared subscription, whose pauses it cannot see."""
+    return any(contexts[effect.tenant_id].is_shared(effect) for effect in claim.effects)
 
 
 def _with_missing_pauses(stores: Stores, claim: Claim, known: TenantPauses) -> TenantPauses:

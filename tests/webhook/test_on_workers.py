@@ -14,6 +14,7 @@ BOTS = """
 from outbox_core import bot
 from outbox_core.webhook import webhook
 bot("in-order", ordering_key=lambda event: "all")(webhook)
+bot("plain")(lambda run: None)
 """
 TENANTS = [f"shop{number}" for number in range(10)]
 EVENTS = 10
@@ -92,3 +93,13 @@ def test_410_pauses_a_webhook_for_all_tenants_and_keeps_their_deliveries(outbox,
     outbox.resume_subscription("*", "all", by="ann", why="it is back")
     wait_until(lambda: len(endpoints.accepted("all")) >= 21, timeout=40)
     assert sorted(endpoints.accepted("all")) == [0, *[1] * 10, *[2] * 10]
+
+
+@pytest.mark.promise("E73")
+def test_a_pause_holds_the_launches_of_another_bot_that_a_drain_has_claimed(outbox):
+    outbox.subscribe("*", "all", "plain")
+    outbox.pause_subscription("acme", "all", by="ann", why="test")
+    for number in range(5):
+        publish(outbox, [number], ["acme"])
+        wait_until(lambda count=number + 1: len(list(outbox.find_tasks(subscription="all", state="paused"))) == count)
+    assert list(outbox.find_tasks(subscription="all", state="succeeded")) == []
