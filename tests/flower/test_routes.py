@@ -31,6 +31,7 @@ EVENT_PAGES = ["/events", "/effects", "/dead", "/subscriptions", "/consumers"]
 LISTS = ["", "/tasks", "/errors", "/workflows", "/workers", "/schedules", "/limits", "/pauses", *EVENT_PAGES]
 PAGES = [*LISTS, "/progress", "/action?do=replay-all", "/action?do=retry-tasks"]
 ROUTES = [
+    "/subscription?id=s&tenant=acme",
     *PAGES,
     "/backfill?id=a",
     "/task?id=a",
