@@ -31,6 +31,7 @@ EVENT_PAGES = ["/events", "/effects", "/dead", "/subscriptions", "/consumers"]
 LISTS = ["", "/tasks", "/errors", "/workflows", "/workers", "/schedules", "/limits", "/pauses", *EVENT_PAGES]
 PAGES = [*LISTS, "/progress", "/action?do=replay-all", "/action?do=retry-tasks"]
 ROUTES = [
+    "/subscription?id=s&tenant=acme",
     *PAGES,
     "/backfill?id=a",
     "/task?id=a",
@@ -256,7 +257,7 @@ def test_subscriptions_are_paged_across_tenants(flower, app):
     client = flower()
     first = loaded(client, "/outbox/subscriptions")
     second = loaded(client, re.search(r'rel="next" href="([^"]+)', first)[1])
-    assert sorted(map(int, re.findall(r"<td>sub(\d+)", first + second))) == list(range(60))
+    assert sorted(map(int, re.findall(r">sub(\d+)</a>", first + second))) == list(range(60))
 
 
 def test_bad_input_gets_an_error_page(flower):

@@ -105,7 +105,7 @@ class Claimer:
             match self._inbox.popleft():
                 case Claimed(room, claim, contexts):
                     capacity.reserved -= room
-                    # A drain, which has contexts, has seen that neither the tenants nor the subscriptions are paused.
+                    # A drain, which has contexts, has seen that its tenants and their own subscriptions are not paused.
                     self._accept(claim, dict.fromkeys(contexts, frozenset()), contexts)
                 case notice:
                     self.planner.receive(notice)
