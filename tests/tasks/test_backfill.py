@@ -218,3 +218,35 @@ def test_the_command_needs_a_reason_and_a_confirmation(named_outbox):
         assert message in refused.stderr
     assert json.loads(run("--why", "new", "--yes", "--json").stdout)["given"] == 450
     assert run("--why", "new").stdout == "0 events given to index; it already had 450\n"
+
+
+def test_running_again_follows_the_order_of_the_events(app, kit, add_task, seen):
+    publish(kit, 1, 2)
+    add_task(ordering_key=by_subject)
+    publish(kit, 3)
+    kit.run_to_the_end()
+    app.tasks["index"].apply_async(({"subject": "a", "data": {"n": "direct"}},), tenant="test")
+    kit.backfill("index")
+    kit.run_to_the_end()
+    publish(kit, 4)
+    kit.run_to_the_end()
+    for why in ("fixed", "fixed properly"):
+        seen.clear()
+        kit.outbox.find_tasks(name="index").change("again", by="ann", why=why)
+        kit.run_to_the_end()
+        assert seen == [1, 2, 3, "direct", 4]
+
+
+@pytest.mark.parametrize("options", [{}, {"ordering_key": lambda _event: "all"}])
+def test_a_unique_task_takes_the_live_event_that_is_merged_into_it(kit, add_task, seen, options):
+    publish(kit, 1, subject="first")
+    publish(kit, "old")
+    add_task(rate_limit="1/m", unique_key=by_subject, **options)
+    kit.backfill("index")
+    kit.drain_and_run_all()
+    publish(kit, 2, subject="other")  # With an ordering key, this raises the rank of the waiting task.
+    kit.drain_and_run_all()
+    publish(kit, "live", event_id="live")
+    kit.run_to_the_end()
+    assert sorted(map(str, seen)) == ["1", "2", "live"]
+    assert [task.event_id for task in kit.outbox.find_tasks(search="n=live")] == ["live"]

@@ -4,7 +4,7 @@ A copy's id is computed from the operator's reason and the id of the first call,
 that is repeated after a crash, or runs twice at once, makes each call once. A task and its copies count as one.
 
 All tasks are selected before the first copy is stored. The copies are then stored in the order of the first calls, so
-an interrupted command has stored the beginning of each ordering key.
+an interrupted command has stored the beginning of each ordering key. The calls for events follow the events' order.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from uuid import NAMESPACE_OID, uuid5
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.effects.dead_letters import AUDIT_CALLED_AGAIN, SettleReport
+from outbox_core.effects.flow import BACKFILL_POSITIONS
 from outbox_core.effects.hints import hint_queue
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import with_retries
@@ -37,7 +38,30 @@ _CALLS_PER_TRANSACTION = 25
 class _Selected(NamedTuple):
     position: int
     """The first call's position in its ordering key, or 0."""
+    seq: int
+    """The number of its event, or 0."""
+    key: tuple[str, str]
+    """Its tenant and ordering key."""
     effect_id: str
+
+    @classmethod
+    def of(cls, task: StoredEffect) -> _Selected:
+        position = task.first_call.position % BACKFILL_POSITIONS
+        seq = task.origin.seq if task.origin else 0
+        return cls(position, seq, (task.tenant_id, task.ordering_key), task.effect_id)
+
+
+def _in_order(tasks: Iterable[_Selected]) -> list[_Selected]:
+    """Sort by position, but move a backfilled call ahead of its key's calls for newer events."""
+    earliest: dict[tuple[str, str], int] = {}
+    placed = []
+    for task in sorted(tasks, key=lambda task: (task.seq, task.position), reverse=True):
+        position = task.position
+        if task.seq:
+            position = min(position, earliest.get(task.key, position))
+            earliest[task.key] = position
+        placed.append(task._replace(position=position))
+    return sorted(placed, key=lambda task: (task.position, task.seq))
 
 
 class Repeater:
@@ -69,9 +93,9 @@ class Repeater:
                     report += SettleReport(failed=1, failures={row.effect_id: refusal})
                     continue
                 else:
-                    self._selected.append(_Selected(row.first_call.position, row.effect_id))
+                    self._selected.append(_Selected.of(row))
                 seen.add(copy_id)
-        self._selected.sort(key=lambda selected: selected.position)
+        self._selected = _in_order(self._selected)
         return replace(report, settled=len(self._selected))
 
     def pages(self, limit: int) -> Iterator[Sequence[StoredEffect]]:

@@ -55,27 +55,44 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     origin = waiting.get("origin") or {}
     if origin.get("shared") or origin.get("sub_id") != (call.origin and call.origin.sub_id):
         fields |= _shared(waiting, call)
-    if waiting.get("rank") == BACKFILL_RANK and call.rank != BACKFILL_RANK:
+    becomes_live = _is_backfilled(waiting) and call.rank != BACKFILL_RANK
+    if becomes_live:
         fields |= _as_live_work(waiting, call)
-    if unique.debounce is not None:
-        if call.origin:
-            if call.origin.seq < origin.get("seq", 0):  # The newest event wins.
-                return fields
-            fields["origin"] = call.origin._replace(shared="origin" in fields)._asdict()
-        fields["not_before"] = _debounced_start(waiting, call, unique, now)
-        fields["message"] = _expiring(call.message, expires) if own else call.message
-        if call.origin or SOURCE in call.trace:  # It names the event from which these arguments come.
-            fields["trace"] = dict(call.trace)
-        if is_large(call.message):
-            fields["chunks"] = chunk_ids(call.message)
-            fields["queue"] = large_queue(waiting.get("queue") or "")
+    is_debounced = unique.debounce is not None
+    is_older = call.origin is not None and call.origin.seq < origin.get("seq", 0)
+    if is_debounced and is_older:  # The newest event wins.
         return fields
-    if expires != earlier:
+    if is_debounced or (becomes_live and not is_older):
+        fields["message"] = _expiring(call.message, expires) if own else call.message
+        fields |= _fields_of_arguments(waiting, call, is_shared="origin" in fields)
+    elif expires != earlier:
         fields["message"] = _expiring(waiting["message"], expires)
+    if is_debounced:
+        fields["not_before"] = _debounced_start(waiting, call, unique, now)
+        return fields
     requested = now + call.delay(now)
     if requested < waiting["not_before"]:
         fields["not_before"] = requested
     return fields
+
+
+def _fields_of_arguments(waiting: Mapping[str, Any], call: NewTask, *, is_shared: bool) -> dict[str, Any]:
+    """Return the other fields that change when a waiting task takes a call's message."""
+    fields: dict[str, Any] = {}
+    if call.origin:
+        fields["origin"] = call.origin._replace(shared=is_shared)._asdict()
+    # The trace names the event from which these arguments come.
+    if call.origin or SOURCE in call.trace or _is_backfilled(waiting):
+        fields["trace"] = dict(call.trace)
+    if is_large(call.message):
+        fields["chunks"] = chunk_ids(call.message)
+        fields["queue"] = large_queue(waiting.get("queue") or "")
+    return fields
+
+
+def _is_backfilled(waiting: Mapping[str, Any]) -> bool:
+    """The holder of an ordering key may have been given a live rank, but it keeps its position."""
+    return bool(waiting.get("rank") == BACKFILL_RANK or waiting.get("position", 0) >= BACKFILL_POSITIONS)
 
 
 def _as_live_work(waiting: Mapping[str, Any], call: NewTask) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.chunks import KEPT, LARGE, OUTLINED_ARGS
-from outbox_core.effects.flow import OrderingKey, broker_queue, limited_bot
+from outbox_core.effects.flow import BACKFILL_RANK, OrderingKey, broker_queue, limited_bot
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.tasks.display import ENCODED, PARAMETERS, WITHOUT_CANVAS, read_message
@@ -44,7 +44,7 @@ def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
         bot_id=effect.name,
         message=_message(effect),
         queue=effect.queue if has_own_limit else broker_queue(effect.queue),
-        rank=effect.rank,
+        rank=0 if effect.rank == BACKFILL_RANK else effect.rank,
         key=OrderingKey(effect.ordering_key, effect.blocks_when_failed) if effect.ordering_key else None,
         # An operator has asked for this call, so it runs even if its subscription is gone.
         origin=origin._replace(dependent=False) if origin else None,
