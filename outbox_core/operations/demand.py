@@ -41,6 +41,15 @@ def wanted_processes(store: Store, runtime: Runtime, now: datetime) -> Counter[s
     return wanted
 
 
+def default_queue_names(workers: Sequence[Worker]) -> set[str]:
+    """Return the queues that metrics label "". Beside another service, subscribed work is stored under these names."""
+    return {worker.default_queue for worker in workers}.difference(_named_queues(workers))
+
+
+def _named_queues(workers: Sequence[Worker]) -> list[str]:
+    return [queue for worker in workers for queue in worker.queues if queue != worker.default_queue]
+
+
 class _Estimate:
     """Adds up the processes of each queue. Work that is added earlier uses up the limits that later work shares."""
 
@@ -55,8 +64,8 @@ class _Estimate:
         self._recent_runs: Mapping[Series, RecentRuns] = {}
         if self._controls.overrides or any(quota.rate for quota in self._quotas.values()):
             self._recent_runs = store.metrics.recent_runs(now, _MINUTES)
-        named_queues = [queue for worker in workers for queue in worker.queues if queue != worker.default_queue]
-        self.by_queue = Counter(dict.fromkeys(named_queues, 0))
+        self._default_queues = default_queue_names(workers)
+        self.by_queue = Counter(dict.fromkeys(_named_queues(workers), 0))
         self._by_tenant: Counter[str] = Counter()
         self._by_limiter: Counter[str] = Counter()
         self._starting_by_limiter: Counter[str] = Counter()
@@ -65,6 +74,8 @@ class _Estimate:
         """Count the processes for one tenant's work in one stored queue."""
         name = limited_bot(demand.queue)
         queue = broker_queue(demand.queue)
+        if queue in self._default_queues:
+            queue = ""
         declared = self._quotas.get(name) or Quota(name)
         quota = self._controls.applied(declared, demand.tenant_id)
         ready = self._ready_runs(demand, name, quota)
