@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.bulk import confirm, ctrl_c, progress_bar
+from outbox_core.cli.changing import confirmation_options
 from outbox_core.cli.opening import load_handlers, opened, warn_if_unknown_tenant
-from outbox_core.cli.options import by_or_login_option, json_option, require_why
+from outbox_core.cli.options import json_option, require_why
 from outbox_core.cli.output import counted, print_result
 from outbox_core.common.terminal import say
 from outbox_core.operations.backfill.report import as_progress, summary
@@ -27,10 +28,7 @@ if TYPE_CHECKING:
 @click.option("--until", metavar="TIME", help="Only events before this time or age.")
 @click.option("--tenant", metavar="TENANT", help="Only this tenant.  [default: all that have the subscription]")
 @click.option("--type", multiple=True, metavar="TYPE", help="Only events of this type. Repeatable.")
-@click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run.")
-@by_or_login_option
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
-@click.option("--dry-run", is_flag=True, help="Only count.")
+@confirmation_options
 @json_option
 def backfill(*, sub_id: str, why: str, by: str, yes: bool, dry_run: bool, as_json: bool, **filters: Any) -> None:  # noqa: ANN401 - click's options
     """Give a subscription the stored events that it matches now and has never had.

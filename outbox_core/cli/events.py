@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.bulk import confirm, ctrl_c, progress_bar
+from outbox_core.cli.changing import OTHER_BACKEND_WARNING, confirmation_options, report_document, say_what_remains
 from outbox_core.cli.opening import opened
-from outbox_core.cli.options import by_or_login_option, json_option, options_text, page_options, require_why, stacked
+from outbox_core.cli.options import json_option, options_text, page_options, require_why, stacked
 from outbox_core.cli.output import counted, echo, fields_of, instant_text, print_fields, print_json, print_table
 from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import Exit, say
@@ -100,10 +101,7 @@ def show(*, event_id: str, tenant: str | None, as_json: bool) -> None:
 @events.command()
 @click.argument("event_ids", metavar="[EVENT_ID]...", nargs=-1)
 @_filter_options
-@click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run.")
-@by_or_login_option
-@click.option("--dry-run", is_flag=True, help="Only count.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@confirmation_options
 @json_option
 def erase(
     *, event_ids: tuple[str, ...], why: str, by: str, yes: bool, dry_run: bool, as_json: bool, **terms: str | None
@@ -111,7 +109,7 @@ def erase(
     """Remove the subject and data of events.
 
     Their tasks and bots are erased too, with the tasks that those have called. Failed ones can no longer be retried.
-    Ids and numbers are kept.
+    Each event keeps its id, type, number and `reason`.
 
     Give event ids or a filter. The command counts the events and asks first. Ctrl-C stops it, and the same command
     continues. Exits with 1 if it was stopped, or if an event was kept because its work is unfinished.
@@ -129,6 +127,9 @@ def erase(
         report = counts = run(dry_run=True)
         if terms["search"]:
             say("warning: --search does not find values that are hidden as secrets")
+        if counts.settled:
+            say(OTHER_BACKEND_WARNING)
+            say("warning: each event keeps its id, type and `reason`")
         if counts.settled and not dry_run:
             if not yes:
                 confirm("erase", counted(counts.settled, "event"), "erased")
@@ -184,8 +185,7 @@ def _print_detail(detail: EventDetail) -> None:
 
 def _print_erasure(report: SettleReport, *, dry_run: bool, as_json: bool) -> None:
     if as_json:
-        counts = {"action": "erase", "dry_run": dry_run, "changed": report.settled, "unchanged": report.taken}
-        print_json({**counts, **fields_of(report, ("failed", "failures", "ended"))})
+        print_json({**report_document("erase", report, dry_run=dry_run), "failed": report.failed})
         return
     parts = [f"{counted(report.settled, 'event')} {'would be ' if dry_run else ''}erased"]
     if report.taken:
@@ -193,7 +193,4 @@ def _print_erasure(report: SettleReport, *, dry_run: bool, as_json: bool) -> Non
     if report.failed:
         parts.append(f"{report.failed} cannot be erased yet")
     echo("; ".join(parts))
-    for key, reason in report.failures.items():
-        say(f"event {key}: {reason}")
-    if not report.ended:
-        say("stopped; run the same command to continue")
+    say_what_remains(report, lambda key: f"event {key}")

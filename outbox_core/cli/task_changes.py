@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.bulk import confirm, ctrl_c, parse_rate, progress_bar
+from outbox_core.cli.changing import OTHER_BACKEND_WARNING, confirmation_options, report_document, say_what_remains
 from outbox_core.cli.opening import opened
-from outbox_core.cli.options import by_or_login_option, json_option, require_why, stacked
-from outbox_core.cli.output import counted, echo, fields_of, print_json
+from outbox_core.cli.options import json_option, require_why, stacked
+from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.cli.task_filter import TaskFilter, filter_options
 from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
@@ -84,10 +85,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
     @click.argument("task_ids", metavar="[TASK_ID]...", nargs=-1)
     @filter_options
     @click.option("--all", "every", is_flag=True, help="Select every task that this command applies to.")
-    @click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run.")
-    @by_or_login_option
-    @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
-    @click.option("--dry-run", is_flag=True, help="Only count.")
+    @confirmation_options
     @click.option("--rate", default=f"{usual_rate}/s", metavar="N/s", show_default=True, help="Tasks per second.")
     @stacked(*own_options)
     @json_option
@@ -123,8 +121,8 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             report = counts = query.change(action, **options, dry_run=True)
             if to and not any(worker.alive and worker.consumes(to) for worker in outbox.workers()):
                 say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
-            if action is TaskAction.ERASE and filters.search:
-                say("warning: --search does not find hidden or large arguments, results, or the rest of a workflow")
+            if action is TaskAction.ERASE:
+                _warn_of_kept_data(filters, counts)
             if not task_ids and action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:
                 filters.report_left_out(outbox)
             if not counts.seen:
@@ -161,6 +159,13 @@ def _require_selection(action: TaskAction, task_ids: Sequence[str], filters: Tas
         raise InvalidInputError(f"--state: `{action}` applies only to tasks that are {', '.join(states)}")
 
 
+def _warn_of_kept_data(filters: TaskFilter, counts: SettleReport) -> None:
+    if filters.search:
+        say("warning: --search does not find hidden or large arguments, results, or the rest of a workflow")
+    if counts.settled:
+        say(OTHER_BACKEND_WARNING)
+
+
 def _explain_unchanged(action: TaskAction, tasks: Sequence[StoredTask]) -> None:
     for task in tasks:
         if task.state not in states_for(action, discard=True):
@@ -169,8 +174,7 @@ def _explain_unchanged(action: TaskAction, tasks: Sequence[StoredTask]) -> None:
 
 def _print_report(action: TaskAction, report: SettleReport, *, dry_run: bool, as_json: bool) -> None:
     if as_json:
-        counts = {"action": action.value, "dry_run": dry_run, "changed": report.settled, "unchanged": report.taken}
-        print_json({**counts, **fields_of(report, ("failures", "ended"))})
+        print_json(report_document(action.value, report, dry_run=dry_run))
         return
     line = f"{counted(report.settled, 'task')} {'would be ' if dry_run else ''}{_DONE[action]}"
     echo(f"{line}; {report.taken} unchanged" if report.taken else line)
@@ -178,7 +182,4 @@ def _print_report(action: TaskAction, report: SettleReport, *, dry_run: bool, as
         say("to see them, pass the same filter to `outbox tasks list`")
     if report.taken and action is TaskAction.CANCEL and not dry_run:
         say("a task that a worker has reserved or started is not cancelled; `outbox tasks terminate` stops it")
-    for effect_id, why in report.failures.items():
-        say(f"{effect_label(effect_id)}: {why}")
-    if not report.ended:
-        say("stopped; run the same command to continue")
+    say_what_remains(report, effect_label)

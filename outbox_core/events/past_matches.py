@@ -35,6 +35,14 @@ def drain_matches(event: Event, subscriptions: Sequence[Subscription], sub_id: s
     return any(one.sub_id == sub_id for one in receivers(event, subscriptions))
 
 
+def past_subscriptions(store: TenantStore, name: str) -> Sequence[Subscription] | None:
+    """Return the set of subscriptions that a journal entry names, or None if it is missing or damaged."""
+    subscriptions = store.subscriptions.remembered(name)
+    if subscriptions is None or name_of_set(subscriptions) != name:
+        return None
+    return subscriptions
+
+
 class PastMatches:
     """Reads one tenant's journal for one subscription. The journal is kept as long as its events."""
 
@@ -81,8 +89,8 @@ class PastMatches:
 
     def _read_set(self, name: str) -> Sequence[Subscription] | None:
         """Return None for a missing or damaged set. One that lacks the subscription is not worth matching."""
-        subscriptions = self._store.subscriptions.remembered(name)
-        if subscriptions is None or name_of_set(subscriptions) != name:
+        subscriptions = past_subscriptions(self._store, name)
+        if subscriptions is None:
             return None
         return subscriptions if any(one.sub_id == self._sub_id for one in subscriptions) else ()
 

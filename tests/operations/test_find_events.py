@@ -166,7 +166,7 @@ def test_secrets_are_neither_shown_nor_found(app, cli):
     ("words", "error"),
     [
         ("list --since 7", "has no unit"),
-        ("list --since soon", "is not a time"),
+        ("list --since soon", "is not a valid time"),
         ("list --since 1h --until 2h", "later than until"),
         ("list --after 7", "not the start of a page"),
         ("show 'a|b'", "is not an id"),
@@ -201,3 +201,12 @@ def test_an_unmatched_type_is_logged_once_and_is_a_warning_of_the_doctor(app, ca
     assert named in line
     result = dict(Doctor(outbox, "worker", lambda _: []).results())["event types"]
     assert (result.status, result.text) == ("warning", f"{UNMATCHED} {named}")
+
+
+def test_a_search_finds_a_whole_value_in_a_list(outbox):
+    data = {"to": [{"cc": ["bo@x.io"]}, "li@x.io"], "ids": [[170, 18]], "token": ["hunter2"]}
+    outbox.publish("order.placed", data, event_id="e")
+    for search in ("to=li@x.io", "cc=bo@x.io", "ids=18 to=li@x.io"):
+        assert list(statuses(outbox, search=search)) == ["e"]
+    for search in ("to=i@x.io", "to=bo@x.io", "ids=17", "token=hunter2"):
+        assert statuses(outbox, search=search) == {}

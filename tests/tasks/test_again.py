@@ -93,3 +93,39 @@ def test_an_erased_task_is_reported_and_the_others_run(kit, echo):
 def test_no_attribute_of_celerys_request_is_copied_as_a_header():
     attributes = {name: "value" for name in dir(Context) if not name.startswith("__")}
     assert custom_headers({**attributes, "shop": "north"}) == {"shop": "north"}
+
+
+def test_an_event_shows_the_state_of_the_newest_copy(app, kit):
+    divisors = [1, 0, 1]
+    app.task(name="bill", on=Match(types=["read"]))(lambda _event: 1 / divisors.pop())
+    kit.publish("read", event_id="e")
+    kit.run_to_the_end()
+    for state in ("failed", "succeeded"):
+        kit.advance("1m")
+        kit.outbox.find_tasks(name="bill").change("again", by="ada", why=state)
+        assert kit.outbox.event("e").event.status == "bill (waiting)"
+        kit.run_to_the_end()
+        assert [event.status for event in kit.outbox.find_events()] == [f"bill ({state})"]
+
+
+def test_a_replaced_subscriber_is_selected_by_the_name_of_its_replacement(app, kit, echo):
+    app.task(name="bill", bind=True, on=Match(types=["read"]))(lambda self, _event: self.replace(echo.s(1)))
+    kit.publish("read")
+    kit.run_to_the_end()
+    assert kit.outbox.find_tasks(name="bill").change("again", **FIXED).settled == 0
+    assert kit.outbox.find_tasks(name="echo").change("again", **FIXED).settled == 1
+
+
+def test_erasing_an_event_erases_the_copies_of_its_tasks(app, kit, echo, cli):
+    app.task(name="bill", on=Match(types=["read"]))(lambda event: echo.delay(event["data"]).id)
+    kit.publish("read", {"to": ["li@x.io"]})
+    kit.run_to_the_end()
+    assert kit.outbox.find_tasks(search="li@x.io").change("again", **FIXED).settled == 2
+    kit.run_to_the_end()
+    effects = kit.outbox.store.database["trigger_effects"]
+    assert sum("li@x.io" in repr(effect) for effect in effects.find({})) == 5
+    assert "such as Redis" in cli("tasks", "erase", "--name=bill", "--dry-run")
+    said = cli("events", "erase", "--search=to=li@x.io", "--why=asked", "--yes")
+    assert "such as Redis" in said
+    assert "`reason`" in said
+    assert "li@x.io" not in repr(list(effects.find({})))

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import re
-from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_text
-from outbox_core.common.limits import parse_duration
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.store import EventRange
 from outbox_core.events.subscriptions import require_readable
+from outbox_core.operations.events.times import event_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -20,34 +18,17 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.store import Store
 
-_NUMBER = re.compile(r"[0-9.]+")
 _MILLISECOND = timedelta(milliseconds=1)
-_EXAMPLES = "use an age such as 7d or 2h, or a time such as 2030-01-31T09:00:00Z"
 
 
 def event_range(since: object, until: object, types: object, now: datetime) -> EventRange:
     """Build the range of a backfill. Without `until`, it includes the present. Raises InvalidInputError."""
-    start = _time("since", since, now)
-    end = now + _MILLISECOND if until is None else _time("until", until, now)
+    start = event_time("since", since, lambda: now)
+    end = now + _MILLISECOND if until is None else event_time("until", until, lambda: now)
     if start >= end:
         bound = "now" if until is None else "until"
         raise InvalidInputError(f"since: {start:%Y-%m-%dT%H:%M:%SZ} is not earlier than {bound}")
     return EventRange(start, end, _types(types))
-
-
-def _time(name: str, value: object, now: datetime) -> datetime:
-    if isinstance(value, datetime) and value.tzinfo is None:
-        raise InvalidInputError(f"{name}: {value} has no time zone; use for example datetime(..., tzinfo=UTC)")
-    text = str(value).strip().removesuffix("ago").strip()
-    if _NUMBER.fullmatch(text):
-        raise InvalidInputError(f"{name}: {value!r:.60} has no unit; {_EXAMPLES}")
-    with suppress(ValueError, OverflowError):
-        moment = datetime.fromisoformat(text)
-        return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
-    with suppress(ValueError, OverflowError):
-        age = value if isinstance(value, timedelta) else parse_duration(text)
-        return now - age
-    raise InvalidInputError(f"{name}: {value!r:.60} is not a valid time; {_EXAMPLES}")
 
 
 def _types(given: object) -> tuple[str, ...]:

@@ -12,11 +12,14 @@ from typing import TYPE_CHECKING, Any, cast
 from outbox_core.common.ids import join_key, split_key, task_key
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.model import DEAD_EVENT
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.outcomes import ENQUEUED, REMATCHED
 from outbox_core.effects.states import State
 from outbox_core.events.matching import MATCHING_SKIPS, POISON, effects_for_event
+from outbox_core.events.past_matches import past_subscriptions
 from outbox_core.operations.events.model import StartedWork, StoredEvent
 from outbox_core.operations.explain.model import skip_text
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
@@ -69,11 +72,30 @@ class _Records:
             self._work[event_key][effect_id] = self._of_task(effect_id) or started
 
     def _read_tasks(self) -> dict[str, StoredEffect]:
-        """Return the tasks that the launches have called, and those that have replaced them."""
+        """Return the tasks that the launches have called, or their newest copies, and those that replaced them."""
         called = {task_key(split_key(key)[0], run.task_id) for key, run in self._runs.items() if run.task_id}
-        tasks = self._store.events.tasks(called)
-        replacing = self._store.events.tasks([key for task in tasks for key in _replacing_ids(task)])
-        return {task.effect_id: task for task in (*tasks, *replacing)}
+        tasks = {task.effect_id: task for task in self._store.events.tasks(called)}
+        tasks |= self._newest_copies(tasks)
+        replacing = self._store.events.tasks([key for task in tasks.values() for key in _replacing_ids(task)])
+        return {task.effect_id: task for task in replacing} | tasks
+
+    def _newest_copies(self, tasks: Mapping[str, StoredEffect]) -> dict[str, StoredEffect]:
+        """Return the last copy that `outbox tasks again` has made of each call, by the effect id of that call."""
+        event_ids = defaultdict(set)
+        for launch_id, run in self._runs.items():
+            tenant_id, event_id, *_ = split_key(launch_id)
+            task = tasks.get(task_key(tenant_id, run.task_id))
+            if task is None and run.task_id:  # A copy can be kept for longer than its first call.
+                event_ids[tenant_id].add(event_id)
+            elif task is not None and task.has_origin and task.state == State.DONE:
+                event_ids[tenant_id].add(task.origin_event_id)  # After a merge, this is another event.
+        found: list[StoredEffect] = []
+        with UnlessIndexIsPending():
+            for tenant_id, of_tenant in event_ids.items():
+                found += self._store.events.subscribed_tasks(tenant_id, of_tenant)
+        copies = [task for task in found if task.first_call.task_id != task.task_id]
+        copies.sort(key=lambda copy: copy.created_at or EPOCH)
+        return {task_key(copy.tenant_id, copy.first_call.task_id): copy for copy in copies}
 
     def _of_effect(self, effect: StoredEffect) -> StartedWork:
         name = effect.name or effect.kind
@@ -127,8 +149,8 @@ class _Records:
         if batch.rules is None:
             return None
         if batch.rules not in self._subscription_sets:
-            subscriptions = self._store.tenant(event.tenant_id).subscriptions
-            self._subscription_sets[batch.rules] = subscriptions.remembered(batch.rules)
+            tenant = self._store.tenant(event.tenant_id)
+            self._subscription_sets[batch.rules] = past_subscriptions(tenant, batch.rules)
         return self._subscription_sets[batch.rules]
 
     def _matches(self, event: Event) -> Iterator[NewEffect]:

@@ -14,37 +14,29 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _NUMBER = re.compile(r"[\d.]+")
+_EXAMPLES = "use an age such as 7d or 2h, or a time such as 2030-01-31T09:00:00Z"
 
 
 def time_range(since: object, until: object, now: Callable[[], datetime]) -> tuple[datetime | None, datetime | None]:
     """Return both times in UTC. Raises InvalidInputError."""
-    first = _time("since", since, now)
-    last = _time("until", until, now)
+    first = None if since is None else event_time("since", since, now)
+    last = None if until is None else event_time("until", until, now)
     if first and last and first > last:
         raise InvalidInputError("since is later than until, so no event can match")
     return first, last
 
 
-def _time(name: str, given: object, now: Callable[[], datetime]) -> datetime | None:
-    if given is None:
-        return None
-    with suppress(ValueError, OverflowError):
-        value = _parse(name, given) if isinstance(given, str) else given
-        if isinstance(value, timedelta):
-            return now() - value
-        if isinstance(value, datetime) and value.tzinfo:
-            return value.astimezone(UTC)
-    raise InvalidInputError(
-        f"{name}: {given!r:.60} is not a time with a zone, such as 2026-11-30T15:00Z, or an age with a unit, such as 2h"
-    )
-
-
-def _parse(name: str, given: str) -> datetime | timedelta:
-    """A text without a time zone is in UTC."""
-    text = given.strip().removesuffix("ago").strip()
+def event_time(name: str, value: object, now: Callable[[], datetime]) -> datetime:
+    """Return a time or an age as a time in UTC. A text without a time zone is in UTC. Raises InvalidInputError."""
+    if isinstance(value, datetime) and value.tzinfo is None:
+        raise InvalidInputError(f"{name}: {value} has no time zone; use for example datetime(..., tzinfo=UTC)")
+    text = str(value).strip().removesuffix("ago").strip()
     if _NUMBER.fullmatch(text):
-        raise InvalidInputError(f"{name}: {given!r:.60} has no unit; use for example 30m, 2h, 7d or 2026-11-30")
-    with suppress(ValueError):
+        raise InvalidInputError(f"{name}: {value!r:.60} has no unit; {_EXAMPLES}")
+    with suppress(ValueError, OverflowError):
         moment = datetime.fromisoformat(text)
-        return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-    return parse_duration(text)
+        return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
+    with suppress(ValueError, OverflowError):
+        age = value if isinstance(value, timedelta) else parse_duration(text)
+        return now() - age
+    raise InvalidInputError(f"{name}: {value!r:.60} is not a valid time; {_EXAMPLES}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 from uuid import UUID
 
@@ -63,13 +64,31 @@ class ArgumentSearch:
     def matches_event(self, event: Event) -> bool:
         """Return whether an event's subject and data have the terms. Redaction is slow, so it is checked last."""
         content = [event.attributes.subject, event.data]
-        return self._is_in(json_text(content)) and self._is_in(json_text(redact_value(content)))
+        return self._is_in(content) and self._is_in(redact_value(content))
 
-    def _is_in(self, text: str) -> bool:
-        return all(term.search(text) for term in self._terms) and self._has_pairs(text)
+    def _is_in(self, content: object) -> bool:
+        text = json_text(content)
+        if not all(term.search(text) for term in self._terms):
+            return False
+        has_named_list = '": [' in text
+        if self._pairs and has_named_list:
+            text = json_text([content, *_named_values(content, "")])
+        return self._has_pairs(text)
 
     def _has_pairs(self, arguments: str) -> bool:
         return all(any(found["pair"] for found in pair.finditer(arguments)) for pair in self._pairs)
+
+
+def _named_values(value: object, name: str) -> Iterator[dict[str, object]]:
+    """Yield each single value under its name. The members of a list have the name of the list."""
+    if isinstance(value, Mapping):
+        for key, member in value.items():
+            yield from _named_values(member, key)
+    elif isinstance(value, list | tuple):
+        for member in value:
+            yield from _named_values(member, name)
+    else:
+        yield {name: value}
 
 
 def _with_dashes(term: str) -> str:
