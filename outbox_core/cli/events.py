@@ -127,14 +127,14 @@ def erase(
         report = counts = run(dry_run=True)
         if terms["search"]:
             say("warning: --search does not find values that are hidden as secrets")
-        if counts.settled:
-            say(OTHER_BACKEND_WARNING)
-            say("warning: each event keeps its id, type and `reason`")
         if counts.settled and not dry_run:
             if not yes:
                 confirm("erase", counted(counts.settled, "event"), "erased")
             with progress_bar("erase", lambda: counts.seen, hidden=as_json) as progress, ctrl_c() as stopping:
                 report = run(as_of=counts.until, progress=progress, stopping=stopping)
+    if report.settled:
+        say(OTHER_BACKEND_WARNING)
+        say("warning: each event keeps its id, type and `reason`")
     _print_erasure(report, dry_run=dry_run, as_json=as_json)
     click.get_current_context().exit(Exit.REFUSED if report.failed or not report.ended else Exit.OK)
 

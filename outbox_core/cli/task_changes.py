@@ -121,8 +121,8 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             report = counts = query.change(action, **options, dry_run=True)
             if to and not any(worker.alive and worker.consumes(to) for worker in outbox.workers()):
                 say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
-            if action is TaskAction.ERASE:
-                _warn_of_kept_data(filters, counts)
+            if action is TaskAction.ERASE and filters.search:
+                say("warning: --search does not find hidden or large arguments, results, or the rest of a workflow")
             if not task_ids and action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:
                 filters.report_left_out(outbox)
             if not counts.seen:
@@ -159,13 +159,6 @@ def _require_selection(action: TaskAction, task_ids: Sequence[str], filters: Tas
         raise InvalidInputError(f"--state: `{action}` applies only to tasks that are {', '.join(states)}")
 
 
-def _warn_of_kept_data(filters: TaskFilter, counts: SettleReport) -> None:
-    if filters.search:
-        say("warning: --search does not find hidden or large arguments, results, or the rest of a workflow")
-    if counts.settled:
-        say(OTHER_BACKEND_WARNING)
-
-
 def _explain_unchanged(action: TaskAction, tasks: Sequence[StoredTask]) -> None:
     for task in tasks:
         if task.state not in states_for(action, discard=True):
@@ -173,6 +166,8 @@ def _explain_unchanged(action: TaskAction, tasks: Sequence[StoredTask]) -> None:
 
 
 def _print_report(action: TaskAction, report: SettleReport, *, dry_run: bool, as_json: bool) -> None:
+    if action is TaskAction.ERASE and report.settled:
+        say(OTHER_BACKEND_WARNING)
     if as_json:
         print_json(report_document(action.value, report, dry_run=dry_run))
         return

@@ -122,7 +122,9 @@ def test_no_copy_remains_and_other_events_are_unchanged(site, kind):
     site.work()
     before, kept = site.holding(ERASED), site.kept()
     assert len(before["trigger_effects"]) + len(before.get("runs", ())) > ("key" not in kind)
-    assert json.loads(site.cli("events", "erase", "--subject", ERASED, "--dry-run", "--json"))["changed"]
+    said = site.cli("events", "erase", "--subject", ERASED, "--dry-run", "--json")
+    _backend_warning, _reason_warning, document = said.split("\n", 2)  # This helper includes stderr.
+    assert json.loads(document)["changed"]
     assert site.holding(ERASED) == before
     site.erase()
     assert (site.holding(ERASED), site.kept()) == ({}, kept)

@@ -8,6 +8,7 @@ from tests.simulation.crash.event_erasure_plays import OF_EVENT_ERASURE
 from tests.simulation.crash.flow_plays import OF_FLOW
 from tests.simulation.crash.letter_plays import OF_LETTERS
 from tests.simulation.crash.lifecycle_plays import OF_LIFECYCLE
+from tests.simulation.crash.match_plays import OF_MATCHES
 from tests.simulation.crash.pause_plays import OF_PAUSES
 from tests.simulation.crash.plays import OF_EFFECTS
 from tests.simulation.crash.staged_plays import OF_STAGED
@@ -28,4 +29,5 @@ PLAYS = (
     *OF_DATA,
     *OF_BACKFILLS,
     *OF_EVENT_ERASURE,
+    *OF_MATCHES,
 )
