@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -13,21 +14,23 @@ from prometheus_client.registry import Collector
 
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.errors import OutboxError
+from outbox_core.effects.workers import CODE_FIELDS, Worker
+from outbox_core.errors import AccessDeniedError, OutboxError
+from outbox_core.operations.demand import default_queue_names
 from outbox_core.operations.overview import with_figure
 from outbox_core.operations.task_families import task_families
 from outbox_core.operations.tasks.summary import task_metrics
 from outbox_core.telemetry.meters import REST, Alarm, Count
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import timedelta
 
     from prometheus_client.core import Metric
 
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.telemetry.metrics import Overview, RelayBacklog
-    from outbox_core.telemetry.task_runs import Runs, Series
+    from outbox_core.telemetry.task_runs import Runs, Series, TaskMetrics
 
     Samples = Mapping[tuple[str, ...], float]
 
@@ -251,7 +254,15 @@ def _relay_families(backlog: RelayBacklog) -> Iterator[Metric]:
 
 def exported(outbox: OperatorMethods, top: int) -> Overview:
     """Return the overview with the figures of tasks."""
-    return with_figure(outbox.overview(top), "tasks", lambda: task_metrics(outbox.main_database.metrics))
+
+    def read_tasks() -> TaskMetrics:
+        workers: Sequence[Worker] = ()
+        if outbox.settings.uses_mongo:
+            with suppress(AccessDeniedError):
+                workers = outbox.store.workers.all(without=CODE_FIELDS)
+        return task_metrics(outbox.main_database.metrics, default_queue_names(workers))
+
+    return with_figure(outbox.overview(top), "tasks", read_tasks)
 
 
 def _never_fewer(before: Mapping[Series, Runs], now: Mapping[Series, Runs]) -> dict[Series, Runs]:

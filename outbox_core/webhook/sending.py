@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from http import HTTPStatus
 from typing import TYPE_CHECKING
+from urllib.parse import unquote
 
 import httpcore
 import httpx
@@ -271,10 +272,12 @@ def send(
             _pool(target, proxy, connect_s, deadline) as pool,
             pool.stream("POST", url, headers=all_headers, content=body) as response,
         ):
-            excerpt = "" if 200 <= response.status < 300 else _excerpt(response)  # noqa: PLR2004 - HTTP success range
             response_headers = {
                 name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers
             }
+            # A slow body must not delay the hold that the response asks for.
+            asks_for_pause = response.status in _RETRY_AFTER_STATUSES and "retry-after" in response_headers
+            excerpt = "" if httpx.codes.is_success(response.status) or asks_for_pause else _excerpt(response, target)
             return Response(target.origin, response.status, response_headers, excerpt)
     except _TRANSPORT_ERRORS as error:
         detail = " ".join(str(error).split())[:_EXCERPT_CHARS]
@@ -293,7 +296,7 @@ def _pool(target: Target, proxy: Proxy | None, connect_s: float, deadline: float
     return httpcore.ConnectionPool(ssl_context=ssl_context(), network_backend=_CheckedBackend(target.allowed, backend))
 
 
-def _excerpt(response: httpcore.Response) -> str:
+def _excerpt(response: httpcore.Response, target: Target) -> str:
     """Return the start of the body as one printable line, ignoring read errors."""
     body = b""
     with contextlib.suppress(*_TRANSPORT_ERRORS):
@@ -302,6 +305,10 @@ def _excerpt(response: httpcore.Response) -> str:
             if len(body) >= MAX_READ_BYTES:
                 break
     text = " ".join(body[:MAX_READ_BYTES].decode(errors="replace").split())
+    path, _, query = target.target.decode().partition("?")
+    for part in (path, unquote(path), query, unquote(query)):  # Error pages repeat the URL, which may have a token.
+        if len(part) > 1:
+            text = text.replace(part, "***")
     return "".join(char if char.isprintable() else "?" for char in text[:_EXCERPT_CHARS])
 
 

@@ -604,6 +604,13 @@ def test_the_bot_ends_within_its_own_limit(monkeypatch: pytest.MonkeyPatch, harn
     wait_until(lambda: server.connections == 1, what="the one connection")
 
 
+def test_an_error_page_that_repeats_the_url_does_not_reveal_it(harness: Harness, receiver: Receiver) -> None:
+    receiver.answers = [(400, {})]
+    receiver.body = b"Cannot POST /hooks/path-token?query-token=1"
+    row = played(harness, owed(harness, url=receiver.url, secret="shop"))  # noqa: S106 - its name
+    assert row["last_error"].endswith("answered 400: Cannot POST ***?***")
+
+
 HEADERS = {
     "content-type": "application/json",
     "webhook-id": "x",

@@ -319,5 +319,10 @@ def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
     document |= _changes(document, calls[1:], now)
     origin = Origin(**document["origin"]) if document.get("origin") else None
     return replace(
-        calls[0], message=document["message"], due=document["not_before"], origin=origin, trace=document["trace"]
+        calls[0],
+        message=document["message"],
+        due=document["not_before"],
+        origin=origin,
+        trace=document["trace"],
+        rank=document["rank"],
     )
