@@ -10,6 +10,7 @@ import click
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, required_audit_options, stacked
 from outbox_core.cli.output import echo, instant_text, print_fields, print_json, print_result, print_table
+from outbox_core.effects.endpoints import ENDPOINT
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.limits.api import parse_values
 
@@ -50,7 +51,7 @@ def list_limits(*, tenant: str | None, as_json: bool) -> None:
         print_json({"limits": list(map(asdict, found))})
     elif found:
         started = f"started in {found[0].started_within_s} s"
-        rows = ((one.name, one.setting.text, one.state, one.running, one.started, one.waiting) for one in found)
+        rows = ((one.name, one.setting.text, _state_text(one), one.running, one.started, one.waiting) for one in found)
         print_table(("limit", "allows", "state", "running", started, "waiting"), rows, folds=("allows", "state"))
     else:
         state = "is per tenant" if tenant else "is known"
@@ -159,6 +160,12 @@ def _print_change(limit: LimitStatus, *, changed: bool, as_json: bool) -> None:
     if own := [one.tenant_id for one in limit.tenants if one.override not in (None, setting.override)]:
         parts.append(f"these tenants keep their own overrides: {', '.join(own)}")
     print_result({"changed": changed, "limit": asdict(limit)}, "; ".join(parts), as_json=as_json)
+
+
+def _state_text(limit: LimitStatus) -> str:
+    """An endpoint's name is a digest, so its state names the host."""
+    is_held_endpoint = limit.name.startswith(ENDPOINT) and limit.setting.held_until
+    return f"held by {limit.setting.held_by}" if is_held_endpoint else limit.state
 
 
 def _override_text(setting: LimitSetting) -> str:

@@ -18,6 +18,7 @@ from outbox_core.cli.options import (
     tenant_option,
 )
 from outbox_core.cli.output import counted, echo, instant_text, print_json, print_table
+from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
 from outbox_core.errors import ConsumerNotFoundError
@@ -225,6 +226,7 @@ def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
             with _progress(shown=_on_a_terminal() and not as_json) as on_progress:
                 results[scope] = outbox.resume(scope, by=by, why=why or NO_REASON, tell=on_progress)
         names = {scope: _describe(outbox, scope) for scope in results}
+        remaining = {scope: _pause_for_all_tenants(outbox, scope) for scope in results}
     if as_json:
         reported = [
             {**scope_document(scope), "changed": item.changed, "rows": item.rows} for scope, item in results.items()
@@ -232,13 +234,24 @@ def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
         print_json({"resumed": reported})
         return
     for scope, item in results.items():
-        if not item.changed:
+        if wider := remaining[scope]:
+            result = f"the pause of {names[scope]} has ended, but" if item.changed else "nothing to do:"
+            echo(f"{result} {wider} is paused; use `{resume_command(wider)}`")
+        elif not item.changed:
             echo(f"nothing to do: {names[scope]} is not paused; `outbox paused` lists active pauses")
         elif item.rows:
             noun = "effect" if names[scope] == str(scope) else "task"
             echo(f"{names[scope]} is resumed; {counted(item.rows, noun)} resumed")
         else:
             echo(f"{names[scope]} is resumed")
+
+
+def _pause_for_all_tenants(outbox: Outbox, scope: Scope) -> Scope | None:
+    """Return the active pause of the same subscription for all tenants, if any."""
+    if scope.kind is not PauseKind.SUBSCRIPTION:
+        return None
+    wider = Scope(scope.kind, ALL_TENANTS, scope.name)
+    return wider if any(pause.scope == wider for pause in outbox.paused()) else None
 
 
 def _on_a_terminal() -> bool:

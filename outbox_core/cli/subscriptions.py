@@ -35,6 +35,7 @@ from outbox_core.events.subscribing import (
     update_subscription,
 )
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
+from outbox_core.events.webhooks import end_automatic_pause
 from outbox_core.handlers import registry
 from outbox_core.operations.deliveries import endpoint_of
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
@@ -248,6 +249,7 @@ def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         changed = store_to_change(outbox.store, tenant, sub_id).set_enabled(sub_id, enabled=False)
+        end_automatic_pause(outbox.store, outbox.runtime, tenant, sub_id)
     _print_changed(sub_id, "disabled", changed=changed, as_json=as_json)
 
 
@@ -284,7 +286,12 @@ def remove(*, tenant: str, sub_id: str, as_json: bool) -> None:
     with opened() as outbox:
         if tenant == ALL_TENANTS and sub_id in outbox.store.declarations.all():
             remove_declared(outbox.store, sub_id)
-        elif not store_to_change(outbox.store, tenant, sub_id).remove(sub_id):
+            existed = True
+        else:
+            existed = store_to_change(outbox.store, tenant, sub_id).remove(sub_id)
+            # Even if it is missing, because an earlier command may have been interrupted here.
+            end_automatic_pause(outbox.store, outbox.runtime, tenant, sub_id)
+        if not existed:
             advice = "; for a tenant's own, name its tenant" if tenant == ALL_TENANTS else ""
             raise SubscriptionNotFoundError(f"tenant {tenant} has no subscription {sub_id!r}{advice}")
     _print_changed(sub_id, "removed", changed=True, as_json=as_json)

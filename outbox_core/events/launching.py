@@ -68,7 +68,7 @@ from outbox_core.events.matching import named_default_queue, placement_of
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
-from outbox_core.events.webhooks import check_delivery, pause_gone_endpoint
+from outbox_core.events.webhooks import check_delivery, pause_gone_endpoint, postpone_delivery, refused_delivery
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -470,13 +470,15 @@ def _launch_bot(stores: Stores, runtime: Runtime, job: EventJob, launch: Launch)
             running(runtime, job, launch.bot.bot_id, launch.bot.limit(runtime.limits)),
         ):
             result = launch.call()
+    except NotSent as error:
+        return postpone_delivery(job, error.delay, str(error))
     except EndpointGoneError as error:
         run = launch.record(job.now(), error=bounded(str(error)))
         return pause_gone_endpoint(stores(job.effect.tenant_id), runtime, launch.subscription, error, run)
     except BaseException as error:  # noqa: BLE001 - user code may raise anything
         outcome = outcome_from_exception(error, launch.failure_recorder(job))
-        if isinstance(outcome, Postponed) and launch.bot.sends_webhooks and not isinstance(error, NotSent):
-            return replace(outcome, run=launch.record(job.now(), error=bounded(outcome.error)))
+        if isinstance(outcome, Postponed) and launch.bot.sends_webhooks:
+            return refused_delivery(runtime, job, outcome, launch.record(job.now(), error=bounded(outcome.error)))
         return outcome
     return Delivered(launch.record(job.now(), result))
 

@@ -316,6 +316,12 @@ class SubscriptionStore(Protocol):
     def pause(self, scope: Scope, request: OperatorRequest) -> bool:
         """Like `PauseStore.pause`, for a subscription of this tenant or of all tenants."""
 
+    def release_deliveries(self, sub_id: str) -> None:
+        """Move a subscription's deliveries out of the stored queues of endpoints, and make the postponed ones due.
+
+        For a shared subscription, this covers all tenants. Claimed deliveries are left alone.
+        """
+
     def remove(self, sub_id: str) -> bool:
         """Delete a subscription and return whether it existed."""
 
@@ -358,6 +364,9 @@ class DeclarationStore(Protocol):
 
     def targets(self) -> frozenset[str]:
         """Return the bots and tasks that any subscription names."""
+
+    def tenant_using(self, sub_id: str) -> str | None:
+        """Return any tenant that has its own subscription with this id, even a disabled one."""
 
     def set_routes(self, routes: Mapping[str, Route]) -> None:
         """Store each task's route in all the subscriptions that name it."""

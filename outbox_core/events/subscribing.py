@@ -21,6 +21,7 @@ from outbox_core.events.shared import start_time, store_to_change
 from outbox_core.events.staged import relay_tenant
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, Subscription, differences
 from outbox_core.events.versions import declared_by
+from outbox_core.events.webhooks import changes_endpoint
 from outbox_core.handlers import registry
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
 
@@ -133,6 +134,8 @@ def subscribe(
     if sub_id in declared_by(tasks) or (isinstance(existing, Subscription) and existing.declared):
         raise InvalidInputError(f"the task {sub_id} has declared a subscription with this id; use another id")
     if existing is None:
+        if owner := store.declarations.tenant_using(sub_id):
+            raise InvalidInputError(f"tenant {owner} already has a subscription {sub_id!r}; use another id")
         check(subscription)
     return _insert(store.all_tenants, replace(subscription, created_at=start_time(store, runtime)))
 
@@ -241,16 +244,22 @@ def update_subscription(
     tasks = runtime.tasks
     if "bot_id" in fields:
         fields["bot_id"], tasks = target_of(fields["bot_id"], tasks)
+    has_new_endpoint = False
 
     def change(current: Subscription) -> Subscription:
+        nonlocal has_new_endpoint
         updated = replace(current, match=replace(current.match, **terms), **fields)
         require_storable(updated)
         if updated.shared and "bot_id" in fields:
             _require_shareable(updated, runtime, tasks)
         check(updated)
+        has_new_endpoint = changes_endpoint(runtime, current, updated)
         return with_route(updated, tasks) if updated.bot_id != current.bot_id else updated
 
-    subscription = store_to_change(store, tenant, sub_id).update(sub_id, change)
+    subscriptions = store_to_change(store, tenant, sub_id)
+    subscription = subscriptions.update(sub_id, change)
+    if has_new_endpoint:
+        subscriptions.release_deliveries(sub_id)  # After a crash here, they wait until the former URL's hold ends.
     if "bot_id" in changes:
         # Effects may have been waiting for the old bot's pause. After a crash here, the repair tick resumes them.
         scope = Scope(PauseKind.SUBSCRIPTION, tenant, sub_id)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import join_key
+from outbox_core.common.ids import ALL_TENANTS, join_key
 from outbox_core.effects.dead_letters import OperatorRequest
-from outbox_core.effects.outcomes import Outcome, Paused, Postponed, RunRecord
+from outbox_core.effects.outcomes import Failed, Outcome, Paused, Postponed, RunRecord, overdue_text
 from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.effects.pausing import release_paused, resumable_subscriptions, resume_work
+from outbox_core.errors import RetryLater
 from outbox_core.events.subscriptions import Subscription
 
 if TYPE_CHECKING:
@@ -17,9 +20,11 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.events.bots import Bot
     from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantStore
+    from outbox_core.store import Store, TenantStore
 
 _EARLIER_DELIVERY_WAIT = timedelta(seconds=10)
+_PAUSED_BY = "outbox"
+_GONE = "answered 410 Gone"
 _log = logging.getLogger("outbox.run")
 
 
@@ -31,13 +36,47 @@ def pause_gone_endpoint(
     After a crash in between, the delivery's next claim finds the pause.
     """
     current = store.subscriptions.get([sent.sub_id]).get(sent.sub_id)
-    if not isinstance(current, Subscription) or current.vars != sent.vars:
-        return Postponed(timedelta(0), "its subscription has changed during the delivery", run=run)
+    if not isinstance(current, Subscription) or not current.enabled or current.vars != sent.vars:
+        return Postponed(timedelta(0), "its subscription has changed during the delivery", run.finished_at, run)
     scope = Scope(PauseKind.SUBSCRIPTION, sent.tenant_id, sent.sub_id)
-    request = OperatorRequest(by="outbox", why=f"{error.origin} answered 410 Gone", operation=runtime.entropy.token())
+    request = OperatorRequest(by=_PAUSED_BY, why=f"{error.origin} {_GONE}", operation=runtime.entropy.token())
     if store.subscriptions.pause(scope, request):
         _log.warning("%s is paused, and keeps its deliveries: %s", scope, request.why)
     return Paused(run)
+
+
+def end_automatic_pause(store: Store, runtime: Runtime, tenant_id: str, sub_id: str) -> None:
+    """End the pause that a 410 put on a subscription that is now disabled or removed. Workers drop its deliveries."""
+    automatic = [pause.scope for pause in store.pauses.all() if pause.by == _PAUSED_BY and pause.why.endswith(_GONE)]
+    scope = next((one for one in automatic if one.tenant_id == tenant_id and one.name == sub_id), None)
+    if scope is None:
+        return
+    request = OperatorRequest(by=_PAUSED_BY, why="it was disabled or removed", operation=runtime.entropy.token())
+    resume_work(store, runtime, scope, request)
+    if tenant_id == ALL_TENANTS:  # A search by scope does not find the deliveries of a removed subscription.
+        waiting = resumable_subscriptions(store, runtime)
+        release_paused(store, runtime, ((tenant, name) for tenant, name in waiting if name == sub_id))
+
+
+def changes_endpoint(runtime: Runtime, current: Subscription, updated: Subscription) -> bool:
+    """Return whether an update changes a webhook's URL. A bot that this process lacks may be a webhook."""
+    bot = runtime.bots.get(current.bot_id)
+    may_be_webhook = bot is None or bot.sends_webhooks
+    return may_be_webhook and current.vars.get("url") != updated.vars.get("url")
+
+
+def postpone_delivery(job: Job, delay: timedelta, reason: str) -> Postponed:
+    """Return a postponement that never fails the delivery, however long it has waited."""
+    return Postponed(delay, reason, deadline=job.now() + delay)
+
+
+def refused_delivery(runtime: Runtime, job: Job, asked: Postponed, run: RunRecord) -> Outcome:
+    """Return the outcome of a response with Retry-After. After RETRY_LATER_MAX, it uses an ordinary attempt."""
+    now = job.now()
+    waited = now - (job.effect.waiting_since or now)
+    if waited >= runtime.limits.retry_later_max:
+        return Failed(overdue_text(runtime.limits, asked.error), run=run, error_class=RetryLater.__name__)
+    return replace(postpone_delivery(job, asked.delay, asked.error), run=run)
 
 
 def key_scope(bot: Bot, sub_id: str) -> str:
@@ -61,4 +100,4 @@ def _wait_for_earlier_delivery(store: TenantStore, bot: Bot, job: Job) -> Postpo
     if not store.effects.has_earlier(join_key(other_scope, key), effect.sub_id, effect.seq):
         return None
     reason = "an earlier delivery with its ordering key has not succeeded"
-    return Postponed(_EARLIER_DELIVERY_WAIT, reason, deadline=job.now() + _EARLIER_DELIVERY_WAIT)
+    return postpone_delivery(job, _EARLIER_DELIVERY_WAIT, reason)

@@ -99,14 +99,21 @@ def test_ending_it_drops_its_waiting_deliveries(kit, endpoints, command, verb):
     assert len(endpoints.requests) == 1
 
 
-def test_a_tenants_earlier_subscription_of_its_id_is_independent(kit, endpoints):
-    kit.outbox.subscribe("acme", "all", "webhook", vars=endpoints.vars("own"))
+@pytest.mark.parametrize("verb", ["enable", "disable"])
+@pytest.mark.parametrize(("first", "second"), [("acme", "*"), ("*", "acme")])
+def test_it_cannot_share_an_id_with_a_tenants_subscription(kit, endpoints, command, first, second, verb):
+    kit.outbox.subscribe(first, "all", "webhook", vars=endpoints.vars("first"))
+    command(f"subscriptions {verb} --tenant '{first}' all")
+    with pytest.raises(InvalidInputError, match="use another id"):
+        kit.outbox.subscribe(second, "all", "webhook", vars=endpoints.vars("second"))
+
+
+def test_resuming_it_for_one_tenant_names_the_pause_for_all(kit, endpoints, command):
     subscribe(kit, endpoints)
-    kit.outbox.pause_subscription("*", "all", **OPERATOR)
+    endpoints.answers["all"] = (410, {})
     publish(kit, acme=1)
-    assert endpoints.accepted("own") == [1]
-    with pytest.raises(InvalidInputError, match="exists for all tenants"):
-        kit.outbox.subscribe("bolt", "all", "webhook", vars=endpoints.vars("own"))
+    output = command("resume subscription all --tenant acme --why test")
+    assert "for all tenants is paused; use `outbox resume subscription --tenant '*' all`" in output
 
 
 def test_tasks_and_their_ids_are_refused(app, endpoints):

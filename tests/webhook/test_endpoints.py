@@ -50,12 +50,13 @@ def test_without_retry_after_a_delivery_is_retried_and_only_429_holds_the_others
     assert sorted(endpoints.accepted("broken")) == [0, 1, 2]
 
 
-def test_an_operator_sees_a_hold_and_can_release_it(kit, endpoints):
+def test_an_operator_sees_a_hold_and_can_release_it(kit, endpoints, command):
     subscribe(kit, endpoints)
     endpoints.answers["broken"] = (429, {"Retry-After": "3600"})
     publish(kit, [0])
     (limit,) = kit.outbox.limits()
     assert "which answered 429" in repr(limit)
+    assert f"127.0.0.1:{endpoints.server_port}" in command("limits")
     assert "/broken" not in repr(limit)
     endpoints.answers.clear()
     kit.outbox.release_limit(limit.name, **OPERATOR)
@@ -110,3 +111,47 @@ def test_slow_endpoints_take_turns_until_they_answer_quickly():
     assert "a" in slow
     slow.note_ended("a", 0.1)
     assert "a" not in slow
+
+
+def test_a_retry_after_days_later_uses_one_attempt_and_fails_nothing(kit, endpoints):
+    subscribe(kit, endpoints)
+    endpoints.answers["broken"] = (429, {"Retry-After": "2"})
+    publish(kit, range(3))
+    kit.advance("2d")
+    kit.drain_and_run_all()
+    assert sum(effect.attempts for effect in kit.effects()) == 1
+    endpoints.answers.clear()
+    kit.run_to_the_end()
+    assert sorted(endpoints.accepted("broken")) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("tenant", ["acme", "*"])
+@pytest.mark.parametrize("bot", ["webhook", "in-order"])
+def test_only_a_new_url_makes_postponed_deliveries_due(kit, endpoints, tenant, bot):
+    kit.outbox.subscribe(tenant, "shop", bot, vars=endpoints.vars("old"))
+    endpoints.answers["old"] = (429, {"Retry-After": "3600"})
+    publish(kit, range(3), tenant="acme")
+    kit.outbox.update_subscription(tenant, "shop", types=["paid"])
+    assert not kit.outbox.overview().oldest_due
+    kit.outbox.update_subscription(tenant, "shop", vars=endpoints.vars("new"))
+    kit.drain_and_run_all()
+    assert sorted(endpoints.accepted("new")) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("tenant", ["acme", "*"])
+@pytest.mark.parametrize("verb", ["disable", "remove"])
+def test_ending_a_subscription_ends_only_an_automatic_pause(kit, endpoints, command, tenant, verb):
+    kit.outbox.subscribe(tenant, "shop", "webhook", vars=endpoints.vars("shop"))
+    endpoints.answers["shop"] = (410, {})
+    publish(kit, range(2), tenant="acme")
+    command(f"subscriptions {verb} --tenant '{tenant}' shop")
+    kit.drain_and_run_all()
+    assert list(kit.outbox.find_tasks(subscription="shop", state="paused")) == []
+    endpoints.answers.clear()
+    kit.outbox.subscribe(tenant, "shop", "webhook", vars=endpoints.vars("shop"))
+    command(f"subscriptions enable --tenant '{tenant}' shop")
+    publish(kit, [2], tenant="acme")
+    assert endpoints.accepted("shop") == [2]
+    kit.outbox.pause_subscription(tenant, "shop", **OPERATOR)
+    command(f"subscriptions {verb} --tenant '{tenant}' shop")
+    assert [pause.by for pause in kit.outbox.paused()] == ["ann"]

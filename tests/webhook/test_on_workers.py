@@ -14,6 +14,8 @@ BOTS = """
 from outbox_core import bot
 from outbox_core.webhook import webhook
 bot("in-order", ordering_key=lambda event: "all")(webhook)
+bot("limited", rate_limit="1/s")(webhook)
+bot("unserved", queue="unserved")(lambda run: None)
 bot("plain")(lambda run: None)
 """
 TENANTS = [f"shop{number}" for number in range(10)]
@@ -103,3 +105,32 @@ def test_a_pause_holds_the_launches_of_another_bot_that_a_drain_has_claimed(outb
         publish(outbox, [number], ["acme"])
         wait_until(lambda count=number + 1: len(list(outbox.find_tasks(subscription="all", state="paused"))) == count)
     assert list(outbox.find_tasks(subscription="all", state="succeeded")) == []
+
+
+def hold_endpoint(outbox, endpoints, tenant, bot):
+    endpoints.answers["held"] = (429, {"Retry-After": "600"})
+    outbox.subscribe(tenant, "held", bot, types=["paid"], vars=endpoints.vars("held"))
+    publish(outbox, [0], ["acme"])
+    wait_until(lambda: endpoints.requests)
+    time.sleep(2)  # Workers read the holds this often.
+
+
+def test_a_held_backlog_is_not_overdue_and_follows_a_new_url(outbox, endpoints):
+    hold_endpoint(outbox, endpoints, "*", "webhook")
+    publish(outbox, [1, 2])
+    wait_until(lambda: any(limit.waiting for limit in outbox.limits()))
+    outbox.subscribe("bolt", "unserved", "unserved", types=["paid"])
+    publish(outbox, [3], ["bolt"])
+    wait_until(lambda: outbox.overview().oldest_due.keys() == {"bolt"})
+    outbox.update_subscription("*", "held", vars=endpoints.vars("new"))
+    wait_until(lambda: len(endpoints.accepted("new")) >= 22)
+    assert sorted(endpoints.accepted("new")) == [0, *[1] * 10, *[2] * 10, 3]
+
+
+def test_a_held_backlog_does_not_use_the_rate_of_its_bot(outbox, endpoints):
+    hold_endpoint(outbox, endpoints, "acme", "limited")
+    outbox.subscribe("acme", "healthy", "limited", types=["shipped"], vars=endpoints.vars("healthy"))
+    publish(outbox, range(100), ["acme"])
+    wait_until(lambda: len(list(outbox.find_tasks(subscription="held"))) >= 100)
+    outbox.publish("shipped", {"number": 1}, tenant="acme")
+    wait_until(lambda: endpoints.accepted("healthy") == [1], timeout=30)

@@ -65,6 +65,12 @@ class MongoDeclarations:
         with translated():
             return frozenset(filter(is_id, self._subscriptions.distinct("bot_id", {"bot_id": {"$gt": ""}})))
 
+    def tenant_using(self, sub_id: str) -> str | None:
+        query = {"tenant_id": {"$gt": "", "$ne": ALL_TENANTS}, "sub_id": sub_id}
+        with translated():
+            found = self._subscriptions.find_one(query, ["tenant_id"], hint="by_sub_id")
+        return None if found is None else str(found["tenant_id"])
+
     def set_routes(self, routes: Mapping[str, Route]) -> None:
         writes = []
         for bot_id, route in routes.items():

@@ -15,6 +15,7 @@ from pymongo.errors import BulkWriteError, PyMongoError
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import LetterKind
+from outbox_core.effects.endpoints import ENDPOINT
 from outbox_core.effects.flow import broker_queue, is_left_queue, limited_bot
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.staged import EVENTS_KEY
@@ -42,6 +43,8 @@ from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.lifecycle.documents import before_now
+from outbox_core.stores.mongo.limiters import MongoLimiters
+from outbox_core.stores.mongo.maintenance import distinct_values
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.stores.mongo.task_counts import TaskCounter
 from outbox_core.stores.mongo.task_data import MongoTaskData
@@ -216,9 +219,13 @@ class MongoMetricsStore:
         """Return the longest waits by tenant and the number of tenants with due effects. Reads one key per tenant.
 
         Paused tenants are excluded after `$facet`. An earlier filter would become a scan predicate and force a read of
-        every key.
+        every key. That is needed only while deliveries wait for a held endpoint, because they are not overdue.
         """
         pending, claimed = (_first_due(state) for state in LIVE)
+        options: dict[str, Any] = {}
+        if held := _held_endpoint_queues(self._database):
+            pending = _first_due_outside(held, server_now(self._database))
+            options["hint"] = "due"
         others = {"$match": {"_id": {"$nin": list(paused)}}}
         pipeline: list[dict[str, Any]] = [
             *pending,
@@ -233,7 +240,7 @@ class MongoMetricsStore:
                 }
             },
         ]
-        found = self._of("trigger_effects").aggregate(pipeline).next()
+        found = self._of("trigger_effects").aggregate(pipeline, **options).next()
         ages = {str(one["_id"]): timedelta(milliseconds=int(one["age"])) for one in found["first"]}
         return ages, sum(one["n"] for one in found["tenants"])
 
@@ -391,6 +398,15 @@ class MongoMetricsStore:
         return self._database[collection].with_options(codec_options=TOLERANT)
 
 
+def _held_endpoint_queues(database: Database[dict[str, Any]]) -> list[str]:
+    """Return the stored queues of the endpoints that are held."""
+    held = {key for key in MongoLimiters(database).controls().holds if key.startswith(ENDPOINT)}
+    if not held:
+        return []
+    live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
+    return [queue for queue in distinct_values(database, "queue", live, "queued") if limited_bot(queue) in held]
+
+
 def _first_due(state: State) -> list[dict[str, Any]]:
     """Return a distinct scan for each tenant's longest overdue effect in a state."""
     return [
@@ -398,6 +414,15 @@ def _first_due(state: State) -> list[dict[str, Any]]:
         {"$sort": {"tenant_id": 1, "state": 1, "not_before": 1}},
         {"$group": {"_id": "$tenant_id", "due": {"$first": "$not_before"}}},
         _IS_OVERDUE,
+    ]
+
+
+def _first_due_outside(queues: list[str], now: datetime) -> list[dict[str, Any]]:
+    """Return a pipeline for each tenant's longest overdue pending effect that is in none of these stored queues."""
+    is_due = {"state": State.PENDING.value, "not_before": {"$gte": FIRST_DATE, "$lte": now}}
+    return [
+        {"$match": {**is_due, "tenant_id": {"$gt": ""}, "queue": {"$nin": queues}}},
+        {"$group": {"_id": "$tenant_id", "due": {"$min": "$not_before"}}},
     ]
 
 

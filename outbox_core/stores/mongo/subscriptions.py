@@ -31,6 +31,7 @@ from outbox_core.stores.codec.events import (
 )
 from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
+from outbox_core.stores.mongo.endpoints import release_deliveries
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.indexes import BY_ID
 
@@ -150,6 +151,9 @@ class MongoSubscriptions:
         if scope.tenant_id != ALL_TENANTS:
             require_own(self._tenant, scope.tenant_id, "a pause")
         return self._pauses.pause(scope, request)
+
+    def release_deliveries(self, sub_id: str) -> None:
+        release_deliveries(self._subscriptions.database, self._tenant, sub_id)
 
     def remove(self, sub_id: str) -> bool:
         with translated():

@@ -14,8 +14,9 @@ from outbox_core.effects.controls import Hold
 from outbox_core.effects.endpoints import ENDPOINT, endpoint_key
 from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue
 from outbox_core.effects.job import Result
-from outbox_core.effects.outcomes import Postponed, Rerouted
+from outbox_core.effects.outcomes import Rerouted
 from outbox_core.events.launching import EventJob, bot_of
+from outbox_core.events.webhooks import postpone_delivery
 
 if TYPE_CHECKING:
     from outbox_core.common.system import Clock
@@ -130,5 +131,5 @@ class Endpoints:
             return Rerouted(Placement(self.queue_of(job), job.effect.rank))
         # It must stay in the stored queue of its bot's limit.
         if remaining := self._remaining_hold(job):
-            return Postponed(remaining, "its endpoint has asked for a pause")
-        return Postponed(_LIMITED_DELAY, "its URL has too many deliveries in progress")
+            return postpone_delivery(job, remaining, "its endpoint has asked for a pause")
+        return postpone_delivery(job, _LIMITED_DELAY, "its URL has too many deliveries in progress")

@@ -12,7 +12,8 @@ from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.effects import states as lifecycle
 from outbox_core.effects.chords import CHECK, ChordStarted
 from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest, operator_request
-from outbox_core.effects.flow import OrderingKey
+from outbox_core.effects.endpoints import endpoint_key
+from outbox_core.effects.flow import OrderingKey, limited_queue
 from outbox_core.effects.leases import Held
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.outcomes import TransitionValues
@@ -428,6 +429,7 @@ ATTACKS: dict[str, Attack] = {
         ),
         True,
     ),
+    "subscriptions.release_deliveries": (lambda acme, _: acme.subscriptions.release_deliveries("sub"), None),
     "subscriptions.remove": (lambda acme, _: acme.subscriptions.remove("sub"), False),
     "cards.standing": (lambda acme, _: acme.cards.standing(["c1"]), frozenset()),
     "cards.get": (lambda acme, _: _raises(CardNotFoundError, lambda: acme.cards.get("c1")), True),
@@ -695,3 +697,14 @@ def test_retention_reads_no_arguments_or_results_across_tenants(harness):
         "done_at",
         "members",
     }
+
+
+def test_releasing_deliveries_moves_only_those_of_its_tenant_and_subscription(harness):
+    materialize(harness.acme, 1, now=harness.now())
+    queue = limited_queue("hooks", endpoint_key("former"))
+    harness.change("trigger_effects", "acme|e1|sub", queue=queue)
+    harness.store.tenant("other").subscriptions.release_deliveries("sub")
+    harness.acme.subscriptions.release_deliveries("another")
+    assert harness.row("acme|e1|sub")["queue"] == queue
+    harness.acme.subscriptions.release_deliveries("sub")
+    assert harness.row("acme|e1|sub")["queue"] == "hooks"
