@@ -276,8 +276,11 @@ def prepare_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Launch | 
     bot = runtime.bots.get(subscription.bot_id)
     if bot is None:
         return launch_task(runtime, job)
-    if bot.sends_webhooks and (waiting := check_delivery(stores(effect.tenant_id), bot, subscription, job)):
-        return waiting
+    if bot.sends_webhooks:
+        waiting = check_delivery(stores(effect.tenant_id), bot, subscription, job)
+        # If those reads outlasted the lease, another worker may have sent this delivery and later ones.
+        if waiting or runtime.clock.monotonic() >= job.lease_ends:
+            return waiting
 
     def hold(until: HoldTime) -> None:
         hold_limit(stores(effect.tenant_id), bot.flow.quota(bot.bot_id), f"bot {bot.bot_id}", until, job.now())

@@ -31,7 +31,10 @@ def refund(store: Store, runtime: Runtime, jobs: Sequence[Job]) -> None:
     for group in groups.values():
         effect = group[0].effect
         admission = Admission(store, runtime, effect.queue)
-        if admission.refund(effect.tenant_id, len(group), group[0].claimed_at) and any(map(_has_expired, group)):
+        if not admission.refund(effect.tenant_id, len(group), group[0].claimed_at):
+            continue
+        hint_queue(runtime.hints, effect.tenant_id, effect.queue)  # The next claim need not wait for the rate.
+        if any(map(_has_expired, group)):
             with suppress(TransientError):
                 _exempt_expired(admission, runtime, effect.queue, effect.tenant_id)
 

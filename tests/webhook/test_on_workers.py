@@ -130,7 +130,7 @@ def test_a_held_backlog_is_not_overdue_and_follows_a_new_url(outbox, endpoints):
 def test_a_held_backlog_does_not_use_the_rate_of_its_bot(outbox, endpoints):
     hold_endpoint(outbox, endpoints, "acme", "limited")
     outbox.subscribe("acme", "healthy", "limited", types=["shipped"], vars=endpoints.vars("healthy"))
-    publish(outbox, range(100), ["acme"])
-    wait_until(lambda: len(list(outbox.find_tasks(subscription="held"))) >= 100)
+    publish(outbox, range(300), ["acme"])
+    wait_until(lambda: len(list(outbox.find_tasks(subscription="held"))) >= 300)
     outbox.publish("shipped", {"number": 1}, tenant="acme")
     wait_until(lambda: endpoints.accepted("healthy") == [1], timeout=30)

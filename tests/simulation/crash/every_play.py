@@ -14,6 +14,7 @@ from tests.simulation.crash.staged_plays import OF_STAGED
 from tests.simulation.crash.step_plays import OF_STEPS
 from tests.simulation.crash.task_plays import OF_TASKS
 from tests.simulation.crash.unique_plays import OF_UNIQUE
+from tests.simulation.crash.webhook_plays import OF_WEBHOOKS
 
 PLAYS = (
     *OF_EFFECTS,
@@ -28,4 +29,5 @@ PLAYS = (
     *OF_DATA,
     *OF_BACKFILLS,
     *OF_EVENT_ERASURE,
+    *OF_WEBHOOKS,
 )
