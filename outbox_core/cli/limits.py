@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 import click
@@ -11,7 +11,7 @@ from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, required_audit_options, stacked
 from outbox_core.cli.output import echo, instant_text, print_fields, print_json, print_result, print_table
 from outbox_core.effects.endpoints import ENDPOINT
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.operations.limits.api import parse_values
 
 if TYPE_CHECKING:
@@ -132,8 +132,13 @@ def hold(*, name: str, tenant: str | None, duration: str, by: str, why: str, as_
 def release(*, name: str, tenant: str | None, by: str, why: str, as_json: bool) -> None:
     """End the holds that `hold` or a task's hold_limit() put on a limit. The JSON is the same as for `set`."""
     with opened() as outbox:
+        limit = outbox.limit(name, tenant)
         changed = outbox.release_limit(name, tenant, by=by, why=why)
-        _print_change(outbox.limit(name, tenant), changed=changed, as_json=as_json)
+        try:
+            limit = outbox.limit(name, tenant)
+        except LimitNotFoundError:  # A webhook's endpoint is listed only while it is held.
+            limit = replace(limit, setting=replace(limit.setting, held_until=None, held_by=""))
+        _print_change(limit, changed=changed, as_json=as_json)
 
 
 @limits.command()

@@ -59,7 +59,7 @@ def test_an_operator_sees_a_hold_and_can_release_it(kit, endpoints, command):
     assert f"127.0.0.1:{endpoints.server_port}" in command("limits")
     assert "/broken" not in repr(limit)
     endpoints.answers.clear()
-    kit.outbox.release_limit(limit.name, **OPERATOR)
+    command(f"limits release {limit.name!r} --why repaired")
     publish(kit, [1])
     assert endpoints.accepted("broken") == [1]
 
