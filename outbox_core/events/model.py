@@ -100,6 +100,8 @@ class Event:
     trace: Mapping[str, str]
     occurred_at: datetime | None
     recorded_at: datetime
+    awaits_subscriber: bool = True
+    """Whether a task that subscribes before its drain gets it. An event of release 0.4.0 keeps that release's rule."""
     erased: bool = False
     """Whether an operator has removed its subject and data."""
     backfilled: tuple[str, ...] = ()
@@ -116,6 +118,7 @@ class Event:
             trace=dict(self.trace),
             occurred_at=self.occurred_at,
             recorded_at=self.recorded_at,
+            awaits_subscriber=self.awaits_subscriber,
             erased=self.erased,
             backfilled=self.backfilled,
         )

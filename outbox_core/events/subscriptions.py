@@ -324,7 +324,7 @@ def mismatch(subscription: Subscription, attributes: Attributes) -> Term | None:
 def receivers(event: Event, subscriptions: Iterable[Subscription]) -> list[Subscription]:
     """Return those of a tenant's enabled subscriptions to which a drain gives an event."""
     matching = [one for one in subscriptions if mismatch(one, event.attributes) is None]
-    if all(one.began_after(event) for one in matching):
+    if event.awaits_subscriber and all(one.began_after(event) for one in matching):
         return [one for one in matching if one.catch_up]
     return [one for one in matching if one.catch_up is CatchUp.ALL or not one.began_after(event)]
 

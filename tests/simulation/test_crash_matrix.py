@@ -35,6 +35,7 @@ FOR_PEOPLE = "for people: nothing is decided by it"
 NOT_STRUCK = {
     "maintenance.revoked": "only the relay reads it, which needs PostgreSQL",
     "limiters.due_tenants": "it follows `survey` with no write between, and only orders the tenants",
+    "limiters.with_live_work": "it precedes a claim with no write between, and only orders the tenants",
     "effects.next_due": FOR_PEOPLE,
     "effects.key_holder": FOR_PEOPLE,
     "effects.limiter": FOR_PEOPLE,

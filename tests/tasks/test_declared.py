@@ -47,6 +47,17 @@ def test_the_kit_imports_and_stores_a_declared_subscription(app, kit, monkeypatc
     kit.assert_delivered("mail")
 
 
+def test_a_new_subscriber_gets_an_undrained_event_unless_an_earlier_release_has_stored_it(app, kit):
+    for event_id in ("released", "current"):
+        kit.publish("placed", event_id=event_id)
+    kit.outbox.twin.database["board_events"].update_one({"event_id": "released"}, {"$unset": {"awaits_subscriber": ""}})
+    kit.advance(1)
+    seen = []
+    app.task(name="mail", on=PLACED)(lambda event: seen.append(event["event_id"]))
+    kit.run_to_the_end()
+    assert seen == ["current"]
+
+
 def test_a_declared_subscription_is_paused_for_all_tenants_or_for_one(kit, cli, seen):
     cli("pause", "subscription", "mail", "--why", "test")
     kit.outbox.pause_subscription("acme", "mail", **OPERATOR)

@@ -42,6 +42,7 @@ class EventDocument(StoredAttributes):
     trace: dict[str, str] = {}
     occurred_at: datetime | None = None
     recorded_at: datetime
+    awaits_subscriber: bool = False
     erased: bool = False
     backfilled: list[str] | None = None
 
@@ -59,6 +60,7 @@ def encode_event(tenant_id: str, event: Event) -> dict[str, Any]:
         "trace": dict(event.trace),
         "occurred_at": event.occurred_at,
         "recorded_at": event.recorded_at,
+        "awaits_subscriber": event.awaits_subscriber,
     }
 
 
@@ -91,6 +93,7 @@ def decode_log_entry(seq: int, document: dict[str, Any]) -> LogEntry:
         trace=stored.trace,
         occurred_at=stored.occurred_at,
         recorded_at=stored.recorded_at,
+        awaits_subscriber=stored.awaits_subscriber,
         erased=stored.erased,
         backfilled=tuple(stored.backfilled or ()),
     )
