@@ -20,7 +20,7 @@ REFUSED = {
         "insert runs",
         "delete run_audit",
     ],
-    "worker": ["update board_events", "delete trigger_effects", "update run_audit", "drop runs"],
+    "worker": ["drop board_events", "delete trigger_effects", "update run_audit", "drop runs"],
 }
 OPERATIONS = {
     "find": lambda collection: collection.find_one(),

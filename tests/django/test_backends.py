@@ -43,6 +43,7 @@ for name in ("committed", "undone"):
         ship.apply_async(task_id=name)
         outbox.publish("placed", event_id=name)
         assert name == "committed"
+outbox.drain_tenant("default")
 """
 
 
