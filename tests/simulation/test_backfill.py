@@ -49,3 +49,28 @@ def test_the_launches_of_a_bot_that_the_backfill_did_not_know_do_not_wait_for_po
         list(Backfill(outbox.store, replace(outbox.runtime, bots={}), "new", wanted, request).run_tenant("acme"))
         simulation.scheduler.run_for(6)
         assert len(simulation.application.runs) == 40
+
+
+def test_the_tenants_that_join_a_backfill_do_not_start_before_a_live_event():
+    with simulated() as simulation:
+        scheduler = simulation.scheduler
+        outbox = simulation.outbox
+        subjects = []
+
+        @simulation.app.task(name="index", shared=False, ordering_key=lambda event: event["subject"])
+        def index(event):
+            subjects.append(event["subject"])
+            scheduler.sleep(0.15)
+
+        for tenant in range(20):
+            count = 60 if tenant == 0 else 12
+            outbox.append_many(tenant, [{"type": "job", "subject": f"key-{number}"} for number in range(count)])
+            outbox.subscribe(tenant, "index", index, args_var="event")
+        simulation.start_workers(1)
+        scheduler.run_for(2)
+        for tenant in range(20):
+            outbox.backfill("index", tenant=tenant, since="1h", by="ann", why="test")
+            scheduler.run_for(0.1)
+            if tenant == 8:
+                outbox.append(0, type="job", subject="live")
+        assert "live" in subjects

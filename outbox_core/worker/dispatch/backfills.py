@@ -27,9 +27,13 @@ class BackfillTurns:
 
     def note(self, queue: str, claim: Claim) -> None:
         """Note whether a claim has met a backfill."""
+        planner = self._planner
         if any(effect.rank == BACKFILL_RANK for effect in claim.effects):
             self._checks_left[queue] = _CHECKED_CLAIMS
-        self._planner.capacity.is_backfill = bool(self._checks_left.get(queue))
+            planner.backfill_queues.add(queue)
+        elif not self._checks_left.get(queue):
+            planner.backfill_queues.discard(queue)
+        planner.capacity.is_backfill = queue in planner.backfill_queues
 
     def choose(self, decision: NextClaim) -> Turn:
         """Return the planned turn, or one of the tenants with live work instead. May raise TransientError."""
@@ -41,7 +45,7 @@ class BackfillTurns:
         due = self._planner.due
         admission = decision.admission
         tenant_ids = [*turn.tenant_ids, *due.tenants(queue)]
-        if len(tenant_ids) == 1 or decision.starts_first or (admission and admission.across_tenants):
+        if len(tenant_ids) == 1 or (admission and admission.across_tenants):
             return turn
         live = self._store.limiters.with_live_work(queue, tenant_ids)
         if not live:

@@ -80,6 +80,8 @@ class Planner:
         self.spacing = Spacing(runtime)
         self.overflow = Overflow(runtime.clock, peers, self.due)
         self.found_by_poll = False
+        self.backfill_queues: set[str] = set()
+        """Their new effects do not start first. Most belong to the backfill, and would leave no room for live ones."""
 
     def receive(self, message: Notice) -> None:
         """Apply a message."""
@@ -173,6 +175,8 @@ class Planner:
         return None
 
     def _may_start_first(self, queue: str) -> bool:
+        if queue in self.backfill_queues:
+            return False
         if self._started_first.recent() >= _FIRST_PER_POLL or not self.capacity.has_quick_backlog():
             return False
         duties = self._pool.duties()
