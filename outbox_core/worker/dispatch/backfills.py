@@ -31,6 +31,7 @@ class BackfillTurns:
         if any(effect.rank == BACKFILL_RANK for effect in claim.effects):
             self._checks_left[queue] = _CHECKED_CLAIMS
             planner.backfill_queues.add(queue)
+            planner.capacity.claim_size.note_other_work()  # A live event may come to wait for the key of any outcome.
         elif not self._checks_left.get(queue):
             planner.backfill_queues.discard(queue)
         planner.capacity.is_backfill = queue in planner.backfill_queues
