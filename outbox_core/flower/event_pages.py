@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.model import DEFAULT_TENANT
@@ -41,8 +42,11 @@ class EventsPage(Page):
             after = ""
         page = event_query(self, filters).page(after=after, limit=ROWS)
         is_costly = "search" in filters or page.stopped_early
+        tenants = [] if filters else list(islice(self.outbox.tenants(), ROWS + 1))
         return {
             "filters": filters,
+            "linked_tenants": tenants[:ROWS],
+            "has_more_tenants": len(tenants) > ROWS,
             "page": page,
             "overview": self.count("overview", self.outbox.overview),
             "refresh": 0 if is_costly else self.auto_refresh,

@@ -31,3 +31,12 @@ def test_a_search_says_how_far_it_has_read_and_continues(app, flower, monkeypatc
     first = loaded(client, "/outbox/events?search=order%3D17")
     assert "Stopped after reading 100 events, back to" in first
     assert "type-17" in loaded(client, html.unescape(re.search('href="([^"]*)">Continue the search', first)[1]))
+
+
+def test_a_tenant_without_recent_events_has_a_link_to_its_log(app, flower):
+    app.outbox.append("quiet", type="long-ago")
+    app.outbox.append_many("busy", [{"type": "recent"}] * 150)
+    client = flower()
+    listed = loaded(client, "/outbox/events")
+    assert "long-ago" not in listed
+    assert "long-ago" in loaded(client, re.search('href="([^"]*)">quiet<', listed)[1])
