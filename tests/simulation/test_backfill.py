@@ -74,3 +74,27 @@ def test_the_tenants_that_join_a_backfill_do_not_start_before_a_live_event():
             if tenant == 8:
                 outbox.append(0, type="job", subject="live")
         assert "live" in subjects
+
+
+def test_a_tenant_outside_a_backfill_does_not_wait_for_a_round_of_a_shared_limit():
+    with simulated() as simulation:
+        scheduler = simulation.scheduler
+        outbox = simulation.outbox
+        subjects = []
+
+        @simulation.app.task(name="index", shared=False, concurrency=8)
+        def index(event):
+            subjects.append(event["subject"])
+            scheduler.sleep(0.5)
+
+        for tenant in range(50):
+            outbox.append_many(tenant, [{"type": "job"}] * 6)
+            outbox.subscribe(tenant, "index", index, args_var="event")
+        outbox.backfill("index", since="1h", by="ann", why="test")
+        simulation.start_workers(1)
+        scheduler.run_for(10)
+        for tenant in ("first", "second", "third", "fourth"):
+            outbox.subscribe(tenant, "index", index, args_var="event")
+            outbox.append(tenant, type="job", subject=tenant)
+            scheduler.run_for(3)
+            assert tenant in subjects

@@ -9,7 +9,6 @@ ordering key would wait for the backlog's next claim, and then for the jobs that
 
 from __future__ import annotations
 
-import sys
 from collections import OrderedDict
 from typing import TYPE_CHECKING, NamedTuple, assert_never
 
@@ -158,9 +157,11 @@ class Planner:
         group_size = MAX_SHARED_TENANTS
         if admission is not None:
             count = self.capacity.permits_wanted(first)
-            group_size = sys.maxsize if admission.across_tenants else admission.group_size
+            group_size = admission.group_size
         if count <= 0:
             return NoClaim(min(timings.BUSY_CHECK_S, self.overflow.wait_s(self.capacity.job_s)))
+        if admission is not None and admission.across_tenants:  # It chooses the tenant, so it must know all of them.
+            return NextClaim(self.due.take_tenants(first, self.due.tenants(first)), count, admission)
         return NextClaim(self.due.take(first, group_size), count, admission)
 
     def _turn_beside_backlog(self) -> Turn | None:
