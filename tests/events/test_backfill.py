@@ -61,12 +61,14 @@ def test_no_event_is_given_again_after_its_records_have_expired(harness):
     drained(harness, "during")
     assert backfill(harness).given == 1
     assert run_all(harness) == ["during", "before"]
+    drained(harness, "only-in-the-journal")
+    assert run_all(harness) == ["only-in-the-journal"]
     expire(harness)
     harness.acme.subscriptions.remove("s")
     drained(harness, "between")
     subscribe(harness)
     report = backfill(harness)
-    assert (report.given, report.already_had) == (1, 2)
+    assert (report.given, report.already_had) == (1, 3)
     assert run_all(harness) == ["between"]
 
 
@@ -90,7 +92,8 @@ def test_erased_and_damaged_events_do_not_stop_the_others(harness):
     harness.change("board_events", "acme|erased", erased=True)
     harness.change("board_events", "acme|damaged", type=17)
     subscribe(harness)
-    assert list(backfill(harness).failures) == ["acme|damaged"]
+    report = backfill(harness)
+    assert (report.given, list(report.failures)) == (1, ["acme|damaged"])
     assert run_all(harness) == ["whole"]
 
 
