@@ -83,6 +83,7 @@ class HeldJobs:
         self._marked: set[str] = set()
         self._unused: dict[Job, None] = {}
         self.on_unused: Callable[[Sequence[Job]], None] = lambda _: None
+        self.on_added: Callable[[], None] = lambda: None
         self.released = 0
 
     @property
@@ -99,6 +100,12 @@ class HeldJobs:
     def has_unreleased(self) -> bool:
         """Whether `release` has anything to do."""
         return bool(self.releases or self._unused)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no lease needs to be renewed or released."""
+        with self._lock:
+            return not (self.unfinished or self.outcomes or self.has_unreleased)
 
     def slowdown(self) -> Slowdown:
         """Return which claims must wait, because their outcomes are stored more slowly than their jobs finish."""
@@ -146,6 +153,7 @@ class HeldJobs:
             for job in jobs:
                 if not (self._abandoned and _held(job) in self._abandoned):
                     self._waiting[job] = start_by
+        self.on_added()
 
     def join(self, jobs: Sequence[Job]) -> list[Job]:
         """Make the waiting jobs of a batch the `others` of the first, and return that one unless none still waits."""

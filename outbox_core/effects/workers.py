@@ -17,7 +17,7 @@ CODE_FIELDS = ("tasks", "limits", "batches", "schedules", "declared")
 RECORD_INTERVAL = timedelta(seconds=10)
 SILENT_AFTER = 3 * RECORD_INTERVAL
 PEER_FOR = 1.5 * RECORD_INTERVAL
-"""How long other workers leave a share of the new work to a worker after its last report."""
+"""How long other workers leave new work to a worker after its last report."""
 
 GONE_AFTER = timedelta(minutes=1)
 """A schedule or subscription from the code ends once no worker has reported it for this long."""
@@ -77,18 +77,7 @@ class Peer:
     worker_id: str
     topics: frozenset[str]
     full: bool
-
-
-@dataclass(frozen=True, slots=True)
-class Share:
-    """The items whose number, modulo `count`, is one of `parts`."""
-
-    count: int = 1
-    parts: tuple[int, ...] = (0,)
-
-    def covers(self, number: int) -> bool:
-        """Return whether the item with this number is in the share."""
-        return number % self.count in self.parts
+    concurrency: int = 1
 
 
 class WorkerStore(Protocol):

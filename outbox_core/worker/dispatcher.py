@@ -26,7 +26,9 @@ from outbox_core.worker.dispatch.peers import Peers
 from outbox_core.worker.dispatch.poller import Poller
 from outbox_core.worker.dispatch.settler import Settler
 from outbox_core.worker.dispatch.staged import StagedRelay
+from outbox_core.worker.dispatch.standby import Standby
 from outbox_core.worker.dispatch.unblocker import Unblocker
+from outbox_core.worker.dispatch.wakeups import Wakeups
 from outbox_core.worker.upkeep.leases import Leases
 from outbox_core.worker.upkeep.oversight import Oversight
 
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.dispatch.watcher import Watcher
     from outbox_core.worker.loop import Loop
+    from outbox_core.worker.mailbox import Mailbox
     from outbox_core.worker.pool import Pool
 
 
@@ -48,18 +51,38 @@ class Dispatcher:
     """Claims effects for a pool, renews their leases and stores their outcomes. It also drains events."""
 
     def __init__(
-        self, store: Store, finder: WorkFinder, runtime: Runtime, pool: Pool, *, watch: bool, drain_in_pool: bool
+        self,
+        store: Store,
+        finder: WorkFinder,
+        runtime: Runtime,
+        pool: Pool,
+        mailbox: Mailbox,
+        *,
+        watch: bool,
+        drain_in_pool: bool,
     ) -> None:
         self._runtime = runtime
         self.held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
         self.peers = peers = Peers(runtime.worker)
-        self.poller = poller = Poller(store, finder.polling, runtime, pool, peers)
+        wakeups = Wakeups(mailbox, runtime.clock, peers)
+        standby = Standby(runtime.clock, pool, peers, wakeups)
+        self.poller = poller = Poller(store, finder.polling, runtime, pool, peers, standby)
         self._settler = Settler(self.held, runtime, pool)
         self.unblocker = Unblocker(store, runtime, pool, peers)
-        self.claimer = Claimer(store, finder, runtime, self.held, pool, peers, poller, self._settler)
+        self.claimer = Claimer(store, finder, runtime, self.held, pool, peers, wakeups, poller, self._settler)
         self.relay = StagedRelay(store, runtime, pool, peers)
         listener = QueueListener(
-            finder.announcing, pool, peers, poller, self.claimer, self.unblocker, self.relay, watch=watch
+            finder.announcing,
+            runtime,
+            self.held,
+            pool,
+            peers,
+            wakeups,
+            poller,
+            self.claimer,
+            self.unblocker,
+            self.relay,
+            watch=watch,
         )
         self.inserting_runtime = replace(runtime, hints=InsertHints(runtime.hints, listener.note_stored))
         self.direct = DirectClaims(self.claimer, poller, finder.now, self.held, runtime, pool)
@@ -70,14 +93,22 @@ class Dispatcher:
             self.inserting_runtime,
             pool,
             peers,
+            wakeups,
             self.direct,
             poller.poll_now,
             watch=watch,
             in_pool=drain_in_pool,
         )
-        poller.on_polled += [listener.note_polled, self.unblocker.note_polled, self.drainer.note_polled]
+        poller.on_polled += [
+            listener.note_polled,
+            listener.note_controls,
+            self.unblocker.note_polled,
+            self.drainer.note_polled,
+        ]
         self.leases = Leases(store, runtime, self.held, pool, poller.poll_now)
         self.oversight = Oversight(store.workers, finder, runtime, self.held, pool, peers)
+        self.oversight.on_topics_left = wakeups.hand_over
+        self.held.on_added = self.note_busy
         self.loops: list[Loop | Watcher[Any]] = [
             poller.loop,
             self.claimer.loop,
@@ -87,9 +118,15 @@ class Dispatcher:
             self.relay.loop,
             self.drainer.loop,
             self.oversight.loop,
+            listener.distributor.loop,
             listener.watcher,
             self.drainer.watcher,
         ]
+
+    def note_busy(self) -> None:
+        """Resume the checks that an idle worker leaves out. Never blocks."""
+        for loop in (self.leases.renewer, self.oversight.loop, self.claimer.loop):
+            loop.wake_if_resting()
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Take the result of a running job, and return how it will be settled. Never blocks."""

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 POLL_S = 1.0
 IDLE = math.inf
+REST_S = 5.0
+"""The wait of a loop that has nothing to check until its worker gets work. `wake_if_resting` ends it."""
 
+_BRIEF_S = 0.25
 _RETRY_S = 0.5
 _WARNING_INTERVAL_S = 60
 _log = logging.getLogger("outbox.dispatcher")
@@ -45,6 +48,7 @@ class Loop:
         self._warned_at = -float(_WARNING_INTERVAL_S)
         self._on_demand = on_demand
         self._is_started = False
+        self._may_rest = True
         self._thread: threading.Thread | None = None
         self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
 
@@ -69,6 +73,11 @@ class Loop:
             with suppress(RuntimeError):  # The process has too many threads. The next call tries again.
                 self._start_thread()
 
+    def wake_if_resting(self) -> None:
+        """Run the next step now, unless the last one has asked for only a brief wait."""
+        if self._may_rest:
+            self.wake()
+
     def stop(self) -> None:
         """End the thread after its current step."""
         self._stopped.set()
@@ -86,6 +95,7 @@ class Loop:
 
     def _run(self) -> None:
         while not self._stopped.is_set():
+            self._may_rest = True
             self._woken.clear()
             try:
                 wait_s = self._step()
@@ -93,6 +103,7 @@ class Loop:
                 self._report(error)
                 self._stopped.wait(_RETRY_S)
                 continue
+            self._may_rest = wait_s > _BRIEF_S
             if wait_s > 0 and not self._stopped.is_set():
                 self._woken.wait(POLL_S if wait_s == IDLE else wait_s)
             with self._lock:

@@ -77,45 +77,29 @@ class Rate:
 class Spacing:
     """Delays a step only while it would be very frequent, so that each run then handles several items."""
 
-    def __init__(self, runtime: Runtime, leader: Spacing | None = None, threshold_per_s: int = 120) -> None:
-        """The step is delayed from `threshold_per_s` items a second on, and also whenever its `leader` is."""
+    def __init__(self, runtime: Runtime, threshold_per_s: int = 120, gap_s: float = timings.GROUP_GAP_S) -> None:
+        """From `threshold_per_s` items a second on, the step runs about every `gap_s`."""
         self._runtime = runtime
         self._clock = runtime.clock
-        self._leader = leader
+        self._gap_s = gap_s
         self._frequent = int(threshold_per_s * timings.GROUP_WINDOW_S)
         self._items = Rate(runtime.clock, timings.GROUP_WINDOW_S, self._frequent)
         self._ran_at = 0.0
         self._frequent_until = 0.0
-        self._grouped_until = 0.0
-        self._of_all_workers = Rate(runtime.clock, POLL_S, timings.GROUP_QUEUE_RATE)
 
-    def follower(self) -> Spacing:
-        """Return a spacing for another step, which is also delayed whenever this one is."""
-        return Spacing(self._runtime, self)
-
-    def note(self, items: int, workers: int = 1) -> None:
-        """Record that the step has just handled everything that was waiting, as one of several `workers`."""
-        if workers > 1:
-            self._of_all_workers.note(items * workers)
-            if self._of_all_workers.recent() >= timings.GROUP_QUEUE_RATE:
-                self._grouped_until = self._clock.monotonic() + POLL_S
-        self._items.note(items)
+    def note(self, items: int) -> None:
+        """Record that the step has just handled everything that was waiting."""
         self._ran_at = self._clock.monotonic()
+        self._items.note(items)
         if self._items.recent() >= self._frequent:
             self._frequent_until = self._ran_at + POLL_S
 
     def is_frequent(self) -> bool:
-        """Return whether this worker's own items are frequent at the moment."""
-        return self._clock.monotonic() < self._frequent_until
-
-    def is_delayed(self) -> bool:
         """Return whether the step is delayed at the moment."""
-        follows = self._leader is not None and self._leader.is_delayed()
-        return follows or self._clock.monotonic() < max(self._frequent_until, self._grouped_until)
+        return self._clock.monotonic() < self._frequent_until
 
     def wait(self) -> None:
         """Sleep until the step may run again. The gap varies, so that workers do not all run at the same moment."""
-        if self.is_delayed():
-            gap_s = timings.GROUP_GAP_S
-            gap_s *= 2 * self._runtime.entropy.jitter() - 1  # From 0.6 to 1.4.
+        if self.is_frequent():
+            gap_s = self._gap_s * self._runtime.entropy.jitter()
             self._clock.sleep(max(0.0, self._ran_at + gap_s - self._clock.monotonic()))

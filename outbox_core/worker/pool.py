@@ -43,6 +43,9 @@ class Pool(Protocol):
     def is_stopping(self) -> bool:
         """Return whether the worker was asked to stop."""
 
+    def is_idle(self) -> bool:
+        """Return whether the worker holds no job and no ordinary task. A new one calls `Dispatcher.note_busy`."""
+
     def share(self) -> int:
         """Return how many processes the dispatcher may use."""
 

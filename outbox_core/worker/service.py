@@ -12,7 +12,7 @@ from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
 from outbox_core.operations.letter_retention import discard_old_letters
 from outbox_core.operations.tasks.data import Retention
-from outbox_core.stores.mongo.announcing import Watched
+from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.worker.dispatch.messages import PermitFreed
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.dispatcher import Dispatcher
@@ -20,7 +20,7 @@ from outbox_core.worker.loop import Loop
 from outbox_core.worker.pacing import Spacing
 from outbox_core.worker.upkeep.consumer_polls import ConsumerPolls
 from outbox_core.worker.upkeep.relaying import Relaying
-from outbox_core.worker.upkeep.scheduler import Scheduler
+from outbox_core.worker.upkeep.scheduler import Scheduler, entry_topics
 from outbox_core.worker.upkeep.schema import after_step, schema_completion_loop
 from outbox_core.worker.upkeep.ticker import Ticker
 from outbox_core.worker.upkeep.ticks import unblock_tenants
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.worker.dispatch.peers import Peers
+    from outbox_core.worker.mailbox import Mailbox
     from outbox_core.worker.pool import Pool
 
 
@@ -50,6 +51,7 @@ class WorkerService:
         self,
         create_outbox: Callable[[WorkerService], Outbox],
         pool: Pool,
+        mailbox: Mailbox,
         *,
         drain_in_pool: bool,
         entries: Entries,
@@ -65,13 +67,14 @@ class WorkerService:
         finder = outbox.finder
         if finder is not None:
             self.dispatcher = Dispatcher(
-                outbox.store, finder, outbox.runtime, pool, watch=settings.hints, drain_in_pool=drain_in_pool
+                outbox.store, finder, outbox.runtime, pool, mailbox, watch=settings.hints, drain_in_pool=drain_in_pool
             )
             self._loops += self.dispatcher.loops
             self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
             if outbox.tasks.keys():
                 self.ticker.add("subscriptions", self.dispatcher.drainer.subscriptions.sync, RECORD_INTERVAL)
             self.dispatcher.poller.app = entries.app
+            self.dispatcher.peers.offer(partial(list, entry_topics(entries)))
             schedulers = [Scheduler(outbox.store, outbox.runtime, entries)]
             has_computed_arguments = any(entry.build for entry in entries.by_key.values())
             if has_computed_arguments:
@@ -124,18 +127,22 @@ class WorkerService:
         return 0.0
 
     def _watch_cards(self, finder: WorkFinder, peers: Peers) -> Watcher[Any]:
-        """Two workers listen for each tenant, because an idle consumer that is not woken can wait for a minute."""
+        """Two workers listen, because an idle consumer that is not woken can wait for a minute."""
         outbox = self.outbox
-        topic = consumers_tick_name(observers.ids())
+        topic = f"deletions:{consumers_tick_name(observers.ids())}"
 
         def is_wanted() -> bool:
             return self._polls.is_wanted() and outbox.is_lifecycle_known and outbox.lifecycle is outbox.store
 
+        def wake(inserts: Sequence[Inserted]) -> None:
+            for inserted in inserts:
+                self._polls.wake(inserted.tenant_id)
+
         watcher = Watcher(
             Watched.LIFECYCLE,
-            select=lambda: peers.share(topic, copies=2),
-            watch=partial(finder.announcing.watch_tenants, Watched.LIFECYCLE),
-            on_insert=lambda inserted: self._polls.wake(inserted.tenant_id),
+            select=lambda: Watched.LIFECYCLE if peers.is_responsible(topic) else None,
+            watch=finder.announcing.watch_tenants,
+            on_inserts=wake,
             on_missed=lambda: self.ticker.receive("consumers_tick"),
             is_busy=lambda: False,
             spacing=Spacing(outbox.runtime),

@@ -28,13 +28,22 @@ STREAM_CHECK_S = 0.1
 REFUSED_STREAM_S = 30.0
 """A stream that lacks a privilege is tried again, because an operator may grant it."""
 
+STANDBY_AFTER_S = 5.0
+"""A worker that has had no work for this long goes on standby, if other workers watch for everything that it does."""
+
+STANDBY_POLL_S = 5.0
+"""The time between its polls."""
+
+STANDBY_CHECK_S = 1.25
+"""The time between its checks for overdue effects. With a poll and a claim, a lost wake-up costs under two seconds."""
+
 # Claims
 
 BUSY_CHECK_S = 0.05
 """How often a full pool is checked, because nothing announces the end of an ordinary task."""
 
-IDLE_CHECK_S = 0.25
-"""The same while nothing is due, to report whether the worker is full."""
+RUNNING_CHECK_S = 0.25
+"""The same while tasks run and nothing is due, to report whether the worker is full."""
 
 SLOW_JOB_S = 0.5
 """After a job of this length, a poll costs little in comparison."""
@@ -61,13 +70,16 @@ LONGEST_SLOWED_GAP_S = 2.0
 """A search may have been slow only because MongoDB was."""
 
 GROUP_GAP_S = 0.08
-"""The gap between frequent claims, drains or reads of a stream. It trades their delay for fewer commands."""
+"""The gap between frequent drains, relays or reads of a stream. It trades their delay for fewer commands."""
 
 GROUP_WINDOW_S = 0.25
 """Their frequency is measured over this time, so that a small burst is not delayed."""
 
-GROUP_QUEUE_RATE = 100
-"""Workers also group their claims while their queue has this many effects a second. At 30, that saves nothing."""
+FREQUENT_EFFECTS_PER_S = 72
+"""From this rate on, a listener reads new effects in groups. Below it, that would save few commands."""
+
+EFFECTS_GAP_S = 0.05
+"""The gap between those reads. Each group costs one claim, however many workers there are."""
 
 SLOW_CLAIM_S = 0.05
 """A claim that takes this much longer than the quickest recent one is slow because of its size or of MongoDB's load."""
@@ -89,8 +101,11 @@ LEASE_CHECK_S = 0.2
 
 # Other workers
 
+ANSWER_WAIT_S = 0.3
+"""A worker that has not answered a wake-up within this time gets no further work until it does."""
+
 FULL_AFTER_S = 0.5
-"""A worker reports that it is full only after this long, because others then open new streams."""
+"""A worker reports that it is full only after this long, because that takes a write, and others see it late."""
 
 QUICK_JOB_S = 0.2
 """A process that runs shorter jobs is free before another worker could take an effect."""
@@ -102,7 +117,7 @@ OVERFLOW_WAIT_S = 0.02
 """Otherwise it waits only so that a burst shares one notice."""
 
 OVERFLOW_GAP_S = 0.2
-"""The least time between notices, each of which makes every listener poll."""
+"""The least time between notices, each of which makes several workers poll."""
 
 YIELD_S = 0.5
 """How long a tenant is left to the worker that moved its cursor first."""

@@ -70,6 +70,7 @@ NAMED_EDGES = {
     "outbox_core/worker/celery/beat.py",
     "outbox_core/worker/celery/control.py",
     "outbox_core/worker/celery/feeder.py",
+    "outbox_core/worker/celery/mailbox.py",  # Each transport has its own errors.
     "outbox_core/worker/celery/health.py",
     "outbox_core/worker/celery/install.py",
     "outbox_core/worker/celery/intake.py",
@@ -256,9 +257,8 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     }
     assert set(port_methods(LeaseStore)) == {"overdue", "check_writes", "record_ends"}  # Ids and times only.
     # Tenant ids, queue names, delays, pauses, ticks and workers only.
-    assert set(port_methods(Polling)) == {"poll", "poll_rest", "due_tenants"}
+    assert set(port_methods(Polling)) == {"poll", "poll_rest", "has_due", "due_tenants"}
     assert set(port_methods(Announcing)) == {
-        "watch_effects",  # Ids, queue names and delays only.
+        "watch_effects",  # Ids, names and delays only.
         "watch_tenants",  # Tenant ids only.
-        "announce_overflow",  # Returns nothing.
     }

@@ -10,7 +10,6 @@ from pymongo.errors import OperationFailure
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
-from outbox_core.effects.workers import Share
 from outbox_core.stores.mongo.admin import SHARD_KEYS
 from tests.deploy.site import HOSTED
 from tests.stores.mongo.test_query_plans import profiled
@@ -160,24 +159,22 @@ def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_no_task(
 
 
 @pytest.mark.soak
-def test_each_new_task_is_announced_to_one_share_through_mongos(site, shards):
+def test_each_new_task_is_announced_once_through_mongos(site, shards):
     site.run("outbox", "schema", "--shard")
     site.database.client.admin.command("split", "outbox.trigger_effects", middle={"tenant_id": "m"})
     site.database.client.admin.command("moveChunk", "outbox.trigger_effects", find={"tenant_id": "z"}, to="two")
     announcing = site.outbox.finder.announcing
-    streams = {announcing.watch_effects({Share(2, (part,)): [""]}): [] for part in range(2)}
+    stream = announcing.watch_effects([""])
+    seen = []
 
     def read():
-        for stream, seen in streams.items():
-            seen.extend(one.effect_id for one in next(stream))
-        return sum(map(len, streams.values()))
+        seen.extend(one.effect_id for one in next(stream))
+        return len(seen)
 
     read()
     for number in range(20):
         site.tally.apply_async(task_id=f"t{number}", tenant="az"[number % 2])
     wait_until(lambda: read() >= 20, 90, "the change streams")
-    for stream in streams:
-        stream.close()
+    stream.close()
     stored = [effect_id for shard in shards for effect_id in shard.trigger_effects.distinct("_id")]
-    assert all(streams.values())
-    assert sorted(effect_id for seen in streams.values() for effect_id in seen) == sorted(stored)
+    assert sorted(seen) == sorted(stored)

@@ -39,7 +39,6 @@ def test_a_burst_that_exceeds_one_workers_processes_is_passed_to_the_others(seed
             assert [len(worker.running) for worker in workers] == [1, 1, 1, 1]
             simulation.scheduler.run_for(5.2)
         simulation.require_rest()
-        assert any(row.get("woken", "").startswith("*") for row in simulation.server.versions)
 
 
 @pytest.mark.promise("T21")

@@ -173,18 +173,6 @@ def test_a_worker_with_only_plain_tasks_starts_no_thread_for_other_features():
         )
 
 
-@pytest.mark.long
-def test_four_workers_group_their_claims_under_load():
-    with simulated() as simulation:
-        task = define(simulation, "plain")
-        simulation.start_workers(4, concurrency=8)
-        for _ in range(400):
-            simulation.client(task.delay)
-            simulation.scheduler.run_for(1 / 160)
-        simulation.run_to_rest()
-        assert len({row["claim_id"] for row in simulation.rows()[200:]}) < 100
-
-
 @pytest.mark.parametrize(
     ("backlog", "other", "queue"),
     [("plain", "narrow", "celery"), ("plain", "keyed", "mail"), ("narrow", "plain", "celery")],

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -45,13 +46,15 @@ class Worker:
         self.held = HeldJobs(self.store.tenant, self.runtime, lambda tenants: self.store.group(tenants).effects)
         self.jobs = []
         duties = Duties(queues, in_order)
-        pool = SimpleNamespace(duties=lambda: duties, is_stopping=lambda: False, submit=self._submit)
+        pool = SimpleNamespace(
+            duties=lambda: duties, is_stopping=lambda: False, is_idle=lambda: False, submit=self._submit
+        )
         pool.share = pool.spare = lambda: size
-        finder = SimpleNamespace(announcing=None, now=harness.now)
+        finder = SimpleNamespace(now=harness.now)
         peers = Peers(self.runtime.worker)
-        poller = Poller(self.store, None, self.runtime, pool, peers)
+        poller = Poller(self.store, None, self.runtime, pool, peers, Mock())
         settler = Settler(self.held, self.runtime, pool)
-        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, peers, poller, settler)
+        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, peers, Mock(), poller, settler)
 
     def _submit(self, jobs, *, first):
         at = 0 if first else len(self.jobs)

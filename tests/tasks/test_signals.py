@@ -11,7 +11,6 @@ from pymongo import AsyncMongoClient, MongoClient
 
 from outbox_core import EffectNotFoundError, InvalidInputError, StepTimeoutError
 from outbox_core.effects.steps import MAX_SIGNALS
-from outbox_core.effects.workers import Share
 from outbox_core.stores.mongo.announcing import Announcing, Inserted
 from tests.tasks.flows import Flows
 from tests.tasks.test_canvas import OPERATOR
@@ -238,7 +237,7 @@ def test_a_worker_is_notified_when_a_signal_makes_a_task_due(app, mongo_harness)
     flows = Flows(app)
     result = collector(flows, 1).apply_async(queue="mail", tenant="acme")
     app.outbox.run_slice("acme", queue="mail")
-    stream = Announcing(mongo_harness.database, timedelta(seconds=1)).watch_effects({Share(): ["mail"]})
+    stream = Announcing(mongo_harness.database, timedelta(seconds=1)).watch_effects(["mail"])
     next(stream)
     app.outbox.signal(result.id, "other")
     app.outbox.signal(result.id, "item")

@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,14 +17,13 @@ from outbox_core.effects.model import DueEffect, NewTask
 from outbox_core.effects.outcomes import Delivered
 from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, Scope
 from outbox_core.effects.pausing import pause_work, resume_work
-from outbox_core.effects.workers import Share
 from outbox_core.errors import TransientError
 from outbox_core.events.drain import drain_group, drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.finding import WorkFinder
-from outbox_core.worker.dispatch.peers import queue_topic
+from outbox_core.worker.dispatch.peers import EVENTS, queue_topic
 from outbox_core.worker.dispatcher import Dispatcher
 from outbox_core.worker.jobs import run_effect
 from outbox_core.worker.pool import Duties
@@ -55,10 +55,14 @@ class Worker:
             share=lambda: max(size - ordinary, (size + 1) // 2),
             spare=lambda: size - ordinary,
             is_stopping=lambda: False,
+            is_idle=lambda: False,
             submit=lambda jobs, **_: self.jobs.extend(jobs),
         )
         self.finder = WorkFinder(harness.database, SECOND)
-        self.parts = Dispatcher(harness.store, self.finder, self.runtime, pool, watch=True, drain_in_pool=False)
+        self.mailbox = Mock()
+        self.parts = Dispatcher(
+            harness.store, self.finder, self.runtime, pool, self.mailbox, watch=True, drain_in_pool=False
+        )
         self.claimer = self.parts.claimer
         harness.store.workers.record(report(worker_id=self.runtime.worker))
         self.poll()
@@ -105,43 +109,44 @@ def opened(stream):
     return closing(stream)
 
 
-def test_each_new_effect_is_announced_to_one_share_and_an_overflow_to_all(mongo_harness):
+def test_only_the_effects_of_the_listeners_queues_are_announced(mongo_harness):
     announcing = WorkFinder(mongo_harness.database, SECOND).announcing
-    queues = ["", "a.b", "aXb", "a.b#limit:task", "other"]
-    tasks = [call(f"t{number}", queue=queues[number % 5]) for number in range(100)]
-    with (
-        opened(announcing.watch_effects({Share(3, (0,)): ["", "a.b"]})) as first,
-        opened(announcing.watch_effects({Share(3, (1, 2)): ["", "a.b"]})) as second,
-    ):
-        mongo_harness.acme.effects.enqueue(tasks)
-        for queue in ("other", "a.b#limit:none", "a.b#limit:task"):
-            announcing.announce_overflow(queue, ["acme"])
-        seen = [[], []]
-        for found, stream in zip(seen, (first, second), strict=True):
-            while not (found and found[-1].overflow):
-                found.extend(read(stream, 1) or pytest.fail("the overflow was not announced"))
-    assert [found.pop() for found in seen] == [Inserted("acme", "a.b#limit:task", overflow=True)] * 2
-    wanted = [f"acme|#task|{task.task_id}" for task in tasks if task.queue not in {"aXb", "other"}]
-    assert sorted(one.effect_id for one in seen[0] + seen[1]) == sorted(wanted)
-    assert 0 < len(seen[0]) < len(seen[1])
+    queues = ["other", "", "a.b", "aXb", "a.b#limit:task"]
+    with opened(announcing.watch_effects(["", "a.b"])) as stream:
+        mongo_harness.acme.effects.enqueue([call(f"t{number}", queue=queue) for number, queue in enumerate(queues)])
+        seen = read(stream, 3)
+    assert seen == [Inserted("acme", queues[n], effect_id=f"acme|#task|t{n}", bot_id="task") for n in (1, 2, 4)]
 
 
-def test_a_tenants_events_are_all_announced_to_one_share(mongo_harness):
-    announcing, runtime = WorkFinder(mongo_harness.database, SECOND).announcing, mongo_harness.runtime()
-    tenants = [f"t{number}" for number in range(12)]
-    with (
-        opened(announcing.watch_tenants(Watched.EVENTS, Share(2, (0,)))) as first,
-        opened(announcing.watch_tenants(Watched.EVENTS, Share(2, (1,)))) as second,
-    ):
-        for tenant in tenants:
-            append(mongo_harness.store.tenant(tenant), runtime, "one", "two")
-        seen = [[], []]
-        while len(seen[0] + seen[1]) < 24:
-            seen[0] += next(first)
-            seen[1] += next(second)
-    shares = [{one.tenant_id for one in found} for found in seen]
-    assert all(shares)
-    assert sorted([*shares[0], *shares[1]]) == sorted(tenants)
+def test_the_tenant_of_each_event_is_announced(mongo_harness):
+    announcing = WorkFinder(mongo_harness.database, SECOND).announcing
+    with opened(announcing.watch_tenants(Watched.EVENTS)) as stream:
+        for tenant in ("a", "b"):
+            append(mongo_harness.store.tenant(tenant), mongo_harness.runtime(), "one", "two")
+        assert [one.tenant_id for one in read(stream, 4)] == ["a", "a", "b", "b"]
+
+
+@pytest.mark.promise("C02")
+@pytest.mark.parametrize(
+    "message",
+    [
+        b"\xff",
+        b'{"effects": [{"tenant_id": {"$gt": ""}}]}',
+        b'{"effects": [{"tenant_id": ""}], "undrained": ["a|b"]}',
+        b'{"effects": [{"tenant_id": "other", "effect_id": "acme|#task|t"}]}',
+        b'{"effects": [{"tenant_id": "other", "effect_id": "no key"}]}',
+    ],
+)
+def test_a_wrong_wakeup_claims_nothing_and_does_not_stop_the_next(mongo_harness, message):
+    mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")]))
+    worker = Worker(mongo_harness, 2)
+    _worker_id, receive = worker.mailbox.open.call_args.args
+    mongo_harness.acme.effects.enqueue([call("t")])
+    receive(message)
+    worker.parts.drainer.step()
+    assert worker.claimed() == []
+    receive(b'{"effects": [{"tenant_id": "acme", "effect_id": "acme|#task|t"}], "of a later release": 1}')
+    assert worker.claimed() == ["t"]
 
 
 def test_an_announced_task_is_claimed_in_one_command(counting_harness):
@@ -172,7 +177,7 @@ def test_priority_decides_if_more_is_announced_than_a_worker_can_take(mongo_harn
 
 
 def test_a_poll_finds_what_a_dead_listener_leaves(mongo_harness):
-    mongo_harness.store.workers.record(report(worker_id="dead", topics=[queue_topic(""), "events"]))
+    mongo_harness.store.workers.record(report(worker_id="dead", topics=[queue_topic(""), EVENTS]))
     worker = Worker(mongo_harness, 2)
     add_subscription(mongo_harness.acme, subscription("s"))
     append(mongo_harness.acme, worker.runtime, "event")
@@ -197,7 +202,7 @@ def test_a_pool_of_ordinary_tasks_leaves_work_to_a_free_worker_that_takes_it(mon
 
 def test_a_full_worker_notifies_the_others_a_few_times_and_then_leaves_it_to_their_polls(mongo_harness, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: elapsed_s)
-    monkeypatch.setattr("outbox_core.stores.mongo.announcing._OVERFLOW_WRITE_S", 10)
+    monkeypatch.setattr("outbox_core.worker.timings.ANSWER_WAIT_S", 600)
     mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")]))
     worker, announced_at = Worker(mongo_harness, 0), {}
     monkeypatch.setattr(worker.claimer.planner.overflow, "_clock", clock)
@@ -205,7 +210,7 @@ def test_a_full_worker_notifies_the_others_a_few_times_and_then_leaves_it_to_the
         elapsed_s = number / 16
         worker.send(call(f"t{number}"))
         worker.claimer.step()
-        announced_at.setdefault(mongo_harness.row("acme|#task|t0").get("woken"), number)
+        announced_at.setdefault(worker.mailbox.send.call_count, number)
     assert list(announced_at.values()) == [0, 1, 5, 9, 13, 17, 21]
 
 

@@ -1,6 +1,7 @@
 """What a worker's polls read while a limit is held."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,7 +23,9 @@ def test_a_poll_skips_a_held_backlog_and_finds_it_once_it_is_released(mongo_harn
     sharing.put("b", 1, "other")
     sharing.hold(key, hours=1)
     pool = SimpleNamespace(duties=lambda: SimpleNamespace(queues=[""]))
-    poller = Poller(mongo_harness.store, Polling(mongo_harness.database), sharing.runtime, pool, Peers("worker"))
+    poller = Poller(
+        mongo_harness.store, Polling(mongo_harness.database), sharing.runtime, pool, Peers("worker"), Mock()
+    )
     tenants = set()
     poller.on_waiting = lambda waiting, _: tenants.update(one.tenant_id for one in waiting)
 

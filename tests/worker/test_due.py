@@ -43,14 +43,14 @@ def test_a_freed_permit_is_reported_only_for_a_tenant_without_known_effects():
 def test_a_full_worker_notifies_the_others_six_times_and_again_after_it_has_caught_up():
     due, clock = DueWork(), Mock(**{"monotonic.return_value": 0})
     due.add("celery", ["acme"])
-    overflow = Overflow(clock, Mock(), due)
+    overflow = Overflow(clock, due)
 
     def notice():
         overflow.note("celery")
         clock.monotonic.return_value += 1
         overflow.wait_s(1)
-        return overflow.notices.pop("celery", None)
+        return overflow.notices.pop() if overflow.notices else None
 
-    assert [notice() for _ in range(7)] == [["acme"]] * 6 + [None]
+    assert [notice() for _ in range(7)] == ["celery"] * 6 + [None]
     overflow.note_caught_up()
-    assert notice() == ["acme"]
+    assert notice() == "celery"

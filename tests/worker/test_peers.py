@@ -1,69 +1,46 @@
-"""How workers divide new work, given what they know of each other."""
-
-from collections import Counter
-from itertools import product
+"""Which workers listen for new work, given what they know of each other."""
 
 import pytest
 
-from outbox_core.effects.workers import Peer, Share
-from outbox_core.worker.dispatch.peers import MAX_LISTENERS, Peers
+from outbox_core.effects.workers import Peer
+from outbox_core.worker.dispatch.peers import ISOLATED, Peers, queue_topic
 
-TOPIC = "queue:mail"
-NUMBERS = range(840)
-"""A multiple of every number of listeners."""
+TOPIC = queue_topic("mail")
 
 
 def view(number, count, full=(), topics=(TOPIC,)):
     """Return what one of `count` workers knows after a poll."""
     peers = Peers(f"w{number:02}")
     peers.offer(lambda: topics)
-    peers.update(Peer(f"w{other:02}", frozenset({TOPIC}), other in full) for other in range(count))
+    peers.update(Peer(f"w{other:02}", frozenset(topics), other in full) for other in range(count))
     peers.set_full(full=number in full)
     return peers
 
 
-def listeners_of_each(views, **options):
-    shares = [peers.share(TOPIC, **options) for peers in views]
-    return [[index for index, share in enumerate(shares) if share and share.covers(number)] for number in NUMBERS]
+def chosen(question, count, **options):
+    return [number for number in range(count) if question(view(number, count, **options), TOPIC)]
 
 
-@pytest.mark.parametrize("count", [1, 2, 3, 8, 9, 20])
-def test_each_item_has_one_listener_and_the_parts_are_equal(count):
-    found = listeners_of_each([view(number, count) for number in range(count)])
-    listeners = min(count, MAX_LISTENERS)
-    assert Counter(map(tuple, found)) == {(number,): len(NUMBERS) // listeners for number in range(listeners)}
+@pytest.mark.parametrize("full", [(), {0}])
+@pytest.mark.parametrize("count", [1, 2, 20])
+def test_a_topic_has_one_listener(count, full):
+    assert chosen(Peers.listens, count, full=full) == [0]
 
 
-def test_the_only_free_worker_listens_for_everything():
-    assert view(2, 4, full={0, 1, 3}).share(TOPIC) == Share()
-    assert view(19, 20, full=set(range(19))).share(TOPIC) == Share()
+def test_the_first_free_worker_also_listens_while_the_listener_is_full_and_cannot_wake_it():
+    assert chosen(Peers.listens, 5, full={0, 1}, topics=(TOPIC, ISOLATED)) == [0, 2]
 
 
-def test_workers_without_a_part_take_those_of_full_workers_first():
-    views = [view(number, 10, full={1, 5}) for number in range(10)]
-    assert listeners_of_each(views)[:8] == [[0], [1, 8], [2], [3], [4], [5, 9], [6], [7]]
+def test_the_first_two_workers_and_the_first_free_one_are_responsible():
+    assert chosen(Peers.is_responsible, 5) == [0, 1]
+    assert chosen(Peers.is_responsible, 5, full={0, 1, 2}) == [0, 1, 3]
 
 
-def test_no_item_is_left_out_while_workers_disagree_about_who_is_full():
-    beliefs = [set(), {0}, {1, 2}, {0, 1, 2}]
-    for believed in product(beliefs, repeat=3):
-        assert all(listeners_of_each([view(number, 3, full) for number, full in enumerate(believed)]))
-
-
-def test_work_that_needs_no_process_stays_with_a_full_worker():
-    views = [view(number, 2, full={0}) for number in range(2)]
-    assert listeners_of_each(views, needs_process=False)[:2] == [[0], [1]]
-
-
-def test_a_part_can_have_two_listeners():
-    assert {len(found) for found in listeners_of_each([view(number, 12) for number in range(12)], copies=2)} == {2}
-
-
-def test_workers_that_cannot_listen_get_no_part():
-    assert view(0, 3, topics=()).share(TOPIC) is None
+def test_workers_that_cannot_listen_or_have_an_earlier_release_are_not_relied_on():
+    assert chosen(Peers.listens, 3, topics=()) == []
     peers = view(0, 1)
-    peers.update([Peer("an earlier release", frozenset(), full=False)])
-    assert peers.share(TOPIC) == Share()
+    peers.update([Peer("an earlier release", frozenset({"queue:mail"}), full=False)])
+    assert peers.listens(TOPIC)
 
 
 def test_each_poll_and_change_is_passed_on_and_a_lone_worker_is_never_full():

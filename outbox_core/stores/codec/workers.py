@@ -66,7 +66,8 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
 
 def decode_peer(document: Mapping[str, Any]) -> Peer:
     """Decode the fields by which workers divide new work. A worker of an earlier release has no topics."""
-    return Peer(str(document["_id"]), frozenset(_names(document.get("topics"))), document.get("full") is True)
+    topics = frozenset(_names(document.get("topics")))
+    return Peer(str(document["_id"]), topics, document.get("full") is True, stored_count(document, "concurrency"))
 
 
 def _limits(stored: object) -> dict[str, Quota]:

@@ -169,6 +169,13 @@ class Polling:
                 found[document.get("source", _EFFECTS)].append(document)
         return found
 
+    def has_due(self, queues: Collection[str], patience: timedelta) -> bool:
+        """Return whether an effect has been due in these queues for longer than `patience`. This is much cheaper."""
+        until = estimated_now(self._database) - patience
+        query = {"state": _PENDING, "queue": in_queues(queues), "not_before": {"$gte": FIRST_DATE, "$lte": until}}
+        with translated():
+            return self._effects.find_one(query, ["_id"], hint="due") is not None
+
     def poll_rest(
         self, polled: Polled, queues: Collection[str], horizon: timedelta, closed: Collection[str] = ()
     ) -> Sequence[Waiting]:
@@ -249,7 +256,7 @@ def _tenants_of_each(queues: Collection[str], now: datetime) -> Stages:
 
 def _peers(now: datetime) -> dict[str, Any]:
     live = {"seen_at": {"$gt": now - PEER_FOR}, "stopped": {"$ne": True}}
-    return _union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1}}])
+    return _union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1, "concurrency": 1}}])
 
 
 def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
@@ -258,6 +265,11 @@ def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
     # A compiled pattern has a flag that prevents the server from using it as an index bound.
     limited = [Regex("^" + re.escape(prefix)) for prefix in prefixes if prefix > after]
     return [*(queue for queue in queues if queue > after), *limited]
+
+
+def in_queues(queues: Collection[str]) -> dict[str, Any]:
+    """Return the condition for the stored queues of these queues, including the default one."""
+    return {"$in": [*stored_queues(queues), *([None] if "" in queues else [])]}
 
 
 def _sample(queues: Collection[str], until: datetime, closed: Collection[str], after: str | None = None) -> Stages:

@@ -12,6 +12,7 @@ from outbox_core.errors import ConfigurationError
 
 _TIMEOUTS = {"socket_timeout": 5, "socket_connect_timeout": 5}  # Otherwise a publish to a hung broker never returns.
 _SOCKET_OPTIONS = {**_TIMEOUTS, "socket_keepalive": True}
+BOUNDED_OPTIONS = {**_TIMEOUTS, "read_timeout": 5, "max_retries": 1}
 RETRY_SETTINGS = {
     "broker_channel_error_retry": True,  # Otherwise a worker exits when Redis is read-only or full.
     "broker_connection_retry": True,
@@ -105,7 +106,7 @@ def waiting_in(producer: Any, queue: str) -> int:
 
 def bounded_connection(app: Any) -> Any:
     """Return a new connection to an app's broker that fails within seconds."""
-    return app.connection_for_write(transport_options={**_TIMEOUTS, "read_timeout": 5, "max_retries": 1})
+    return app.connection_for_write(transport_options=BOUNDED_OPTIONS)
 
 
 def consumed_queues(app: Any) -> set[str] | None:

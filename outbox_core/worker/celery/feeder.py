@@ -21,7 +21,7 @@ from outbox_core.worker.celery.pool_check import PoolCheck
 from outbox_core.worker.celery.receiving import Receiver
 from outbox_core.worker.celery.request import EffectRequest, OutboxRequest
 from outbox_core.worker.celery.stopping import RunStopper
-from outbox_core.worker.loop import POLL_S, Loop
+from outbox_core.worker.loop import POLL_S, REST_S, Loop
 from outbox_core.worker.pool import Duties
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ _logger = logging.getLogger("outbox.dispatcher")
 _EVENT_DELAY_S = 0.1
 _RECHECK_S = 0.05
 _BROKER_POLL_S = 0.05
-_IDLE_CHECK_S = 0.25
+_CHECK_S = 0.25
 
 
 def is_requested(shutdown: object) -> bool:
@@ -208,6 +208,7 @@ class PoolFeeder:
             self._queued.extendleft(reversed(work))
         else:
             self._queued.extend(work)
+        self.loop.wake_if_resting()
         self._wake()
 
     def note_released(self) -> None:
@@ -260,27 +261,31 @@ class PoolFeeder:
         """Ask for the pool's check. Feed a worker without an event loop, also while ordinary tasks may make room."""
         if self.is_stopping():
             self._installation.tasks.note_shutdown()
-        self._check_due = self._check.is_due() and not self.closing and self._has_work()
+        self._check_due = self._check.is_due() and not self.closing and not self.is_idle()
         if not (self._queued or self._resubmit or self._terminated or self._check_unwanted or self._check_due):
-            return _IDLE_CHECK_S
+            return REST_S if self.is_idle() else _CHECK_S
         if self.consumer.hub is not None:
             self._wake()
-            return _IDLE_CHECK_S
+            return _CHECK_S
         if self.is_solo:
             self.consumer.call_soon(self._feed)
         else:
             self._feed()
-        return _RECHECK_S if self._queued else _IDLE_CHECK_S
+        return _RECHECK_S if self._queued else _CHECK_S
 
-    def _has_work(self) -> bool:
+    def is_idle(self) -> bool:
+        """Return whether the worker holds no job and no ordinary task."""
         holds_jobs = hasattr(self, "dispatcher") and self.dispatcher.held.unfinished
-        return bool(holds_jobs or self._requests or state.reserved_requests)
+        return not (holds_jobs or self._queued or self._requests or state.reserved_requests)
 
     # Called in the event loop
 
     def _note_message(self, request: object) -> None:
         if not isinstance(request, OutboxRequest):
             self._ordinary_at = time.monotonic()
+            self.loop.wake_if_resting()
+            if hasattr(self, "dispatcher"):
+                self.dispatcher.note_busy()
 
     def _on_readable(self) -> None:
         with suppress(BlockingIOError):

@@ -20,6 +20,7 @@ from outbox_core.worker.celery.intake import Intake
 from outbox_core.worker.celery.internals import (
     survive_outages,
 )
+from outbox_core.worker.celery.mailbox import BrokerMailbox
 from outbox_core.worker.celery.outage import connect_while_serving
 from outbox_core.worker.loop import IDLE, Loop
 from outbox_core.worker.service import WorkerService
@@ -42,6 +43,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         super().__init__(consumer, **options)
         self._installation: Installation = consumer.app.outbox_installation
         self._feeder = PoolFeeder(consumer, self._installation)
+        self._mailbox = BrokerMailbox(consumer.app)
         self._service: WorkerService | None = None
         self._trimmer = Loop("trimming the hint queues of earlier releases", self._trim, on_demand=True)
         consumer.outbox_service = None
@@ -56,7 +58,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         entries = self._installation.entries
         if feeder.has_processes:
             entries = computed_in_pool(entries, feeder)
-        service = WorkerService(self._create_outbox, feeder, drain_in_pool=has_keys, entries=entries)
+        service = WorkerService(self._create_outbox, feeder, self._mailbox, drain_in_pool=has_keys, entries=entries)
         self._service = consumer.outbox_service = service
         feeder.start(service.dispatcher)
         survive_outages(consumer, feeder.flush_pool, self._reconnect)
@@ -105,6 +107,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         self._feeder.close()
         if service is not None:
             service.stop()
+        self._mailbox.close()
 
     def _trim(self) -> float:
         """Senders of earlier releases still publish hints, which no worker of this one consumes."""

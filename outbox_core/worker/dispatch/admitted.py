@@ -42,7 +42,7 @@ class AdmittedClaims:
     def claim(
         self, admission: Admission, turn: Turn, tenant_ids: Sequence[str], wanted: int, slowed: Sequence[WorkKind]
     ) -> Claim | None:
-        """Claim in order. Beside other listeners, take only as many effects as were announced to this one.
+        """Claim in order. Beside other workers, take only as many effects as were announced to this one.
 
         A limited task has its own stored queue, so the tenants in which it is `slowed` are left out. Under TENANT_SLOTS
         alone, unwritten outcomes keep their permits, which already bounds them.
@@ -106,4 +106,4 @@ class AdmittedClaims:
             message = Expected(effect, cause="turn") if turn.wait_s else Expected(effect)
             self._planner.receive(message)
         elif not turn.is_timed:
-            self._planner.overflow.notices[turn.queue] = [limit.tenant_id] if limit.quota.per_tenant else ()
+            self._planner.overflow.notices.append(turn.queue)

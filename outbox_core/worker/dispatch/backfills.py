@@ -23,18 +23,16 @@ class BackfillTurns:
     def __init__(self, store: Store, planner: Planner) -> None:
         self._store = store
         self._planner = planner
-        self._checks_left: dict[str, int] = {}
+        self._checks_left = planner.backfills
 
     def note(self, queue: str, claim: Claim) -> None:
         """Note whether a claim has met a backfill."""
         planner = self._planner
         if any(effect.rank == BACKFILL_RANK for effect in claim.effects):
             self._checks_left[queue] = _CHECKED_CLAIMS
-            planner.backfill_queues.add(queue)
             planner.capacity.claim_size.note_other_work()  # A live event may come to wait for the key of any outcome.
         elif not self._checks_left.get(queue):
-            planner.backfill_queues.discard(queue)
-        planner.capacity.is_backfill = queue in planner.backfill_queues
+            self._checks_left.pop(queue, None)
 
     def choose(self, decision: NextClaim) -> Turn:
         """Return the planned turn, or one of the tenants with live work instead. May raise TransientError."""
@@ -45,8 +43,10 @@ class BackfillTurns:
         self._checks_left[queue] -= 1
         due = self._planner.due
         admission = decision.admission
+        if admission and admission.across_tenants:
+            return turn
         tenant_ids = [*turn.tenant_ids, *due.tenants(queue)]
-        if len(tenant_ids) == 1 or (admission and admission.across_tenants):
+        if len(tenant_ids) == 1:
             return turn
         live = self._store.limiters.with_live_work(queue, tenant_ids)
         if not live:

@@ -29,6 +29,9 @@ _BACKLOG_SHARE = 0.4
 _BACKFILL_SHARE = 0.15
 """Less of a backfill is claimed ahead, because a live event may have to wait for three claims."""
 
+_STEADY_JOBS = 60
+"""This many recent jobs show that the next ones will be quick too."""
+
 _WEIGHT = 0.2
 """The weight of a new duration in a moving average."""
 
@@ -49,8 +52,6 @@ class Capacity:
         """The average duration of recent jobs."""
         self.backlog = False
         """Whether the last claim left due effects."""
-        self.is_backfill = False
-        """Whether the queue of the last claim has a backfill."""
         self._others_are_free = False
         self._permitted_at = -math.inf
         self._lead_s: dict[str, float] = {}
@@ -74,7 +75,7 @@ class Capacity:
 
     def note_caught_up(self, *, is_shared: bool) -> None:
         """Note that nothing is due. If other workers could start the next jobs, those must first prove to be quick."""
-        if is_shared:
+        if is_shared and self._finished.recent() < _STEADY_JOBS:
             self._held_when_caught_up = self._held.unfinished
             self._finished_since_caught_up = 0
 
@@ -119,10 +120,10 @@ class Capacity:
             free += sum(abs(job.started_at + self.job_s - now) < lead_s for job in self._held.running())
         return 0 if self._held.slowdown().is_total else min(free, self._limits.claim_batch)
 
-    def wanted(self) -> int:
+    def wanted(self, *, is_backfill: bool = False) -> int:
         """Return how many effects to claim."""
         processes = self._processes()
-        ahead = self._ahead(processes)
+        ahead = self._ahead(processes, _BACKFILL_SHARE if is_backfill else _BACKLOG_SHARE)
         unfinished = self._held.unfinished + self.reserved
         self.refill_at = processes + ahead // 2
         if unfinished > self.refill_at or self._held.slowdown().is_total:
@@ -133,15 +134,14 @@ class Capacity:
         """Return whether there is a backlog whose jobs are so quick that some are claimed ahead."""
         return self.backlog and self._ahead(self._processes()) > 0 and not self._held.slowdown().is_total
 
-    def _ahead(self, processes: int) -> int:
-        """Return how many jobs will start within CLAIM_AHEAD or, under load, a part of SLICE_TIME.
+    def _ahead(self, processes: int, share: float = _BACKLOG_SHARE) -> int:
+        """Return how many jobs will start within CLAIM_AHEAD or, under load, a `share` of SLICE_TIME.
 
         It is none until jobs finish, so that an idle worker does not take slow ones that others could start.
         """
         limits = self._limits
         within_s = limits.claim_ahead.total_seconds()
         if self.backlog and self._clock.monotonic() - self._permitted_at > POLL_S:
-            share = _BACKFILL_SHARE if self.is_backfill else _BACKLOG_SHARE
             within_s = max(within_s, share * limits.slice_time.total_seconds())
         expected = int(processes * within_s / max(self.job_s, 1e-6))
         later_jobs_finished = max(0, self._finished_since_caught_up - self._held_when_caught_up)

@@ -1,7 +1,7 @@
 """The thread that claims: it reads its messages, asks the planner for the next claim, and makes it.
 
 An effect that was announced to this worker is claimed by id, in one command. If more is due than the worker can take,
-or it does not know the ids, it claims in order. A lone job is claimed at once, and a steady stream in groups.
+or it does not know the ids, it claims in order.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import deque
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import BACKFILL_RANK
+from outbox_core.effects.flow import BACKFILL_RANK, broker_queue
 from outbox_core.effects.model import Claim, DueEffect, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
 from outbox_core.errors import OutboxError
@@ -20,6 +20,7 @@ from outbox_core.worker.dispatch.admitted import AdmittedClaims
 from outbox_core.worker.dispatch.backfills import BackfillTurns
 from outbox_core.worker.dispatch.endpoints import Endpoints, endpoint_of
 from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
+from outbox_core.worker.dispatch.peers import queue_topic
 from outbox_core.worker.dispatch.planner import NextClaim, Planner
 from outbox_core.worker.dispatch.slowed import SlowedSearches
 from outbox_core.worker.dispatch.unrunnable import UnrunnableTasks
@@ -39,11 +40,12 @@ if TYPE_CHECKING:
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.dispatch.settler import Settler
+    from outbox_core.worker.dispatch.wakeups import Wakeups
     from outbox_core.worker.pool import Pool
 
 
 class Claimer:
-    """Other threads call only `post` and `take_room`.
+    """Other threads call only `post`, `room` and `take_room`.
 
     The worker is crowded for a moment after another one took effects that it had chosen from a backlog, and then
     samples its candidates instead of taking the oldest.
@@ -57,6 +59,7 @@ class Claimer:
         held: HeldJobs,
         pool: Pool,
         peers: Peers,
+        wakeups: Wakeups,
         poller: Poller,
         settler: Settler,
     ) -> None:
@@ -65,6 +68,7 @@ class Claimer:
         self._runtime = runtime
         self._held = held
         self._pool = pool
+        self._wakeups = wakeups
         self._poller = poller
         self._settler = settler
         self.planner = Planner(store, runtime, held, pool, peers, poller)
@@ -79,15 +83,20 @@ class Claimer:
         self._crowded_until = 0.0
         self.loop = Loop("claiming work", self.step)
 
-    def post(self, message: Notice | Claimed) -> None:
-        """Queue a message. The end of a run wakes the thread only if that can lead to a claim."""
-        self._inbox.append(message)
-        if not isinstance(message, RunEnded) or self._held.unfinished <= self.planner.capacity.refill_at:
+    def post(self, *messages: Notice | Claimed) -> None:
+        """Queue messages. The end of a run wakes the thread only if that can lead to a claim."""
+        self._inbox.extend(messages)
+        has_news = not all(isinstance(message, RunEnded) for message in messages)
+        if has_news or self._held.unfinished <= self.planner.capacity.refill_at:
             self.loop.wake()
+
+    def room(self) -> int:
+        """Return how many new effects the worker could claim at once."""
+        return 0 if self._inbox or self._poller.is_on_standby else len(self._offer)
 
     def take_room(self, wanted: int) -> int:
         """Return how many new effects the caller may claim, and must post as `Claimed`. None overtakes a due one."""
-        return 0 if self._inbox else self._take_offer(wanted)
+        return self._take_offer(wanted) if self.room() else 0
 
     def _take_offer(self, wanted: int = sys.maxsize) -> int:
         taken = 0
@@ -116,8 +125,6 @@ class Claimer:
         self.read_messages()
         if self._pool.is_stopping():
             return POLL_S
-        if planner.due:
-            planner.spacing.wait()
         if not self._runtime.controls.is_read:  # The first poll has not ended.
             self._runtime.controls.update(self._store.limiters.controls(), self._finder.now())
         self._unrunnable.set_some_aside()
@@ -144,9 +151,7 @@ class Claimer:
     def _announce_overflow(self) -> None:
         notices = self.planner.overflow.notices
         while notices:
-            queue, tenant_ids = notices.popitem()
-            with suppress(OutboxError):  # The other workers' polls find the effects.
-                self._finder.announcing.announce_overflow(queue, tenant_ids)
+            self._wakeups.ask_some_to_poll(queue_topic(broker_queue(notices.pop())))
 
     def _claim(self, decision: NextClaim) -> None:
         _planned, wanted, admission, starts_first = decision
@@ -189,7 +194,6 @@ class Claimer:
             reserved=Reservation(runtime.entropy.token(), rows, self._finder.now()),
         )
         planner.capacity.backlog = queue in planner.due or (planner.capacity.backlog and bool(planner.due))
-        planner.note_emptied(queue, len(claim.effects))
         return claim
 
     def _claim_in_order(
@@ -222,7 +226,6 @@ class Claimer:
         if claim.more or claim.dead_lettered:
             planner.due.add_again(queue, tenant_ids, claim)
             return claim
-        planner.note_emptied(queue, len(claim.effects))
         if planner.found_by_poll and claim.effects:
             self._poller.note_found()
         planner.found_by_poll = False

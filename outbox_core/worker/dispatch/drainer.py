@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.events.declaring import SubscriptionSync
 from outbox_core.events.drain import Step, drain_group
 from outbox_core.operations.handover import Handovers
-from outbox_core.stores.mongo.announcing import Watched
+from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.stores.mongo.polling import SAMPLE
 from outbox_core.worker import timings
 from outbox_core.worker.celery.pool_process import PoolCall
 from outbox_core.worker.dispatch.peers import EVENTS
+from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import IDLE, POLL_S, Loop
 from outbox_core.worker.pacing import Spacing, TenantQueue
 from outbox_core.worker.upkeep.ticks import hint_undrained
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.effects.workers import Peer
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.announcing import Announcing
@@ -33,7 +37,7 @@ if TYPE_CHECKING:
 
 
 _FREQUENT_PER_SECOND = 80
-"""Drains are spaced sooner than claims, because each takes more commands."""
+_MAX_DRAINERS = 4
 
 
 class Drainer:
@@ -41,17 +45,18 @@ class Drainer:
 
     Those functions are user code, which must not delay the renewal of leases in the main process.
 
-    Workers divide the tenants among them. A change stream costs the server time for every write to any collection, so
+    A change stream costs the server time for every write to any collection. So only one worker listens for events, and
     a worker without subscribers relies on its polls until it meets an event.
     """
 
-    def __init__(  # noqa: PLR0913 - the dispatcher's parts
+    def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
         store: Store,
         announcing: Announcing,
         runtime: Runtime,
         pool: Pool,
         peers: Peers,
+        wakeups: Wakeups,
         direct: DirectClaims,
         poll_now: Callable[[], None],
         *,
@@ -62,6 +67,7 @@ class Drainer:
         self._runtime = runtime
         self._pool = pool
         self._peers = peers
+        self._wakeups = wakeups
         self._direct = direct
         self._poll_now = poll_now
         self._watch = watch
@@ -77,13 +83,14 @@ class Drainer:
         self.loop = Loop("looking for new events", self.step, on_demand=True)
         self.watcher = Watcher(
             Watched.EVENTS,
-            select=lambda: peers.share(EVENTS, needs_process=in_pool) if self.is_on_duty() else None,
-            watch=partial(announcing.watch_tenants, Watched.EVENTS),
-            on_insert=lambda inserted: self.announce(inserted.tenant_id),
+            select=lambda: Watched.EVENTS if peers.listens(EVENTS) else None,
+            watch=announcing.watch_tenants,
+            on_inserts=self._divide,
             on_missed=self._search_now,
-            is_busy=lambda: bool(self._tenants),
+            is_busy=lambda: peers.is_alone and bool(self._tenants),
             spacing=Spacing(runtime, threshold_per_s=_FREQUENT_PER_SECOND),
         )
+        wakeups.on_received.append(self._note_wakeup)
         peers.offer(self._topics)
         peers.on_update.append(self.watcher.follow)
 
@@ -108,11 +115,34 @@ class Drainer:
         self._tenants.add(tenant_id)
         self.loop.wake()
 
+    def _divide(self, inserts: Sequence[Inserted]) -> None:
+        """Give each tenant to the same worker every time, because two drains of one tenant repeat each other's work."""
+        drainers = self._drainers()
+        tenants = defaultdict(list)
+        for inserted in inserts:
+            tenants[drainers[crc32(inserted.tenant_id.encode()) % len(drainers)]].append(inserted.tenant_id)
+        for peer, tenant_ids in tenants.items():
+            wakeup = Wakeup(undrained=tenant_ids)
+            if peer.worker_id == self._runtime.worker:
+                self._note_wakeup(wakeup)
+            else:
+                self._wakeups.send(peer, wakeup)
+
+    def _drainers(self) -> list[Peer]:
+        """The listener drains alone, unless events are frequent or it lacks a process that a drain needs."""
+        own = self._peers.own
+        able = [peer for peer in (own, *self._wakeups.reachable(EVENTS)) if not (self._in_pool and peer.full)]
+        return able[: _MAX_DRAINERS if self.watcher.spacing.is_frequent() else 1] or [own]
+
+    def _note_wakeup(self, wakeup: Wakeup) -> None:
+        for tenant_id in wakeup.undrained:
+            self.announce(tenant_id)
+
     def note_polled(self, polled: Polled) -> None:
         """Take the undrained tenants that no other worker is draining."""
         if not self.is_on_duty():
             return
-        watched = bool(self._peers.listeners(EVENTS))
+        watched = bool(self._peers.members(EVENTS))
         now = self._runtime.clock.monotonic()
         for tenant_id, neglected in polled.undrained.items():
             stuck = now < self._stuck_until.get(tenant_id, 0.0)

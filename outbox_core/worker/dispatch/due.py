@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.common.limits import MAX_CLAIM_BATCH, MAX_SHARED_TENANTS
+from outbox_core.common.limits import MAX_CLAIM_BATCH
 from outbox_core.effects.flow import broker_queue
 
 if TYPE_CHECKING:
@@ -120,10 +120,6 @@ class DueWork:
         if queue not in self._queues:
             self._queues[queue] = _Rounds()
         return self._queues[queue]
-
-    def newest(self, queue: str) -> list[str]:
-        """Return the tenants that were last added to a stored queue."""
-        return self.tenants(queue)[-MAX_SHARED_TENANTS:]
 
     def first_queue(self, duties: Duties) -> str | None:
         """Return the stored queue whose turn is next. Queues that are not consumed are forgotten."""

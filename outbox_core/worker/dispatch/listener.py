@@ -1,26 +1,30 @@
-"""Tell a worker's claimer about due effects, from its share of the announcements and from its polls."""
+"""Tell a worker's claimer about due effects, from announcements, wake-ups and its polls."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
-from zlib import crc32
 
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import DueEffect
 from outbox_core.stores.mongo.announcing import Watched
+from outbox_core.worker import timings
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
-from outbox_core.worker.dispatch.messages import Expected, Found, OthersPolled
-from outbox_core.worker.dispatch.peers import EVENTS, queue_topic
+from outbox_core.worker.dispatch.distributor import Distributor
+from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled
+from outbox_core.worker.dispatch.peers import EVENTS, ISOLATED, queue_topic
+from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import POLL_S
+from outbox_core.worker.pacing import Spacing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.hints import Hints
-    from outbox_core.effects.workers import Share
-    from outbox_core.stores.mongo.announcing import Announcing, Inserted, QueueShares
+    from outbox_core.runtime import Runtime
+    from outbox_core.stores.mongo.announcing import Announcing, Inserted
     from outbox_core.stores.mongo.polling import Polled, Waiting
     from outbox_core.worker.dispatch.claimer import Claimer
     from outbox_core.worker.dispatch.peers import Peers
@@ -57,21 +61,24 @@ class InsertHints:
         return True
 
 
-class _Shares(NamedTuple):
-    """What a worker listens for: a share of each of its queues, and of the tenants that stage events."""
+class _Selection(NamedTuple):
+    """What a worker listens for: the effects of some of its queues, and perhaps staged events."""
 
-    queues: QueueShares
-    events: Share | None
+    queues: list[str]
+    events: bool
 
 
 class QueueListener:
-    """Leaves an effect that has only just become due to the worker whose share it is in."""
+    """Leaves an effect that has only just become due to the worker that its queue's listener has chosen."""
 
-    def __init__(  # noqa: PLR0913 - the dispatcher's parts
+    def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
         announcing: Announcing,
+        runtime: Runtime,
+        held: HeldJobs,
         pool: Pool,
         peers: Peers,
+        wakeups: Wakeups,
         poller: Poller,
         claimer: Claimer,
         unblocker: Unblocker,
@@ -81,20 +88,24 @@ class QueueListener:
     ) -> None:
         self._pool = pool
         self._peers = peers
+        self._wakeups = wakeups
         self._poller = poller
         self._claimer = claimer
         self._unblocker = unblocker
         self._relay = relay
         self._watch = watch
+        self._controls_version: int | None = None
+        self.distributor = Distributor(runtime, held, peers, wakeups, claimer.room, self._take)
         self.watcher = Watcher(
             Watched.EFFECTS,
-            select=self._shares,
-            watch=lambda shares: announcing.watch_effects(shares.queues, shares.events),
-            on_insert=self._note_insert,
-            on_missed=poller.poll_now,
-            is_busy=lambda: bool(claimer.planner.due),
-            spacing=claimer.planner.spacing.follower(),
+            select=self._selection,
+            watch=lambda selection: announcing.watch_effects(selection.queues, events=selection.events),
+            on_inserts=self._note_inserts,
+            on_missed=self._note_missed,
+            is_busy=lambda: peers.is_alone and bool(claimer.planner.due),
+            spacing=Spacing(runtime, timings.FREQUENT_EFFECTS_PER_S, timings.EFFECTS_GAP_S),
         )
+        wakeups.on_received.append(self._note_wakeup)
         peers.offer(self._topics)
         peers.on_update.append(self.watcher.follow)
         poller.on_waiting = self._note_waiting
@@ -104,31 +115,51 @@ class QueueListener:
         return [queue for queue in queues if not queue.endswith(TICKS_SUFFIX)]
 
     def _topics(self) -> list[str]:
-        return list(map(queue_topic, self._queues())) if self._watch and not self.watcher.refused else []
+        topics = list(map(queue_topic, self._queues())) if self._watch and not self.watcher.refused else []
+        shared = [topic for topic in topics if self._peers.is_first(topic) and self._peers.others(topic)]
+        is_isolated = self._peers.own.full and not all(map(self._wakeups.reachable, shared))
+        return [*topics, ISOLATED] if is_isolated else topics
 
-    def _shares(self) -> _Shares | None:
-        shares: dict[Share, list[str]] = defaultdict(list)
-        for queue in sorted(self._queues()):
-            if share := self._peers.share(queue_topic(queue)):
-                shares[share].append(queue)
-        events = None if self._pool.is_stopping() else self._peers.share(EVENTS, needs_process=False)
-        return _Shares(shares, events) if shares or events else None
+    def _listened_queues(self) -> list[str]:
+        return [queue for queue in sorted(self._queues()) if self._peers.listens(queue_topic(queue))]
+
+    def _selection(self) -> _Selection | None:
+        selection = _Selection(self._listened_queues(), self._peers.listens(EVENTS))
+        return selection if any(selection) else None
 
     def _is_watched(self, queue: str) -> bool:
-        return bool(self._peers.listeners(queue_topic(broker_queue(queue))))
+        return bool(self._peers.members(queue_topic(broker_queue(queue))))
 
-    def _note_insert(self, inserted: Inserted) -> None:
-        if inserted.overflow:
-            if not self._claimer.planner.capacity.backlog or not self._claimer.planner.due:
-                self._poller.poll_now()
-        elif inserted.staged:
-            self._relay.announce(inserted.staged)
-        elif inserted.blocked:
-            self._unblocker.add(inserted.tenant_id)
-        else:
-            self._claimer.post(
-                DueEffect(inserted.tenant_id, inserted.queue, inserted.delay_s, inserted.effect_id, inserted.is_unique)
-            )
+    def _note_inserts(self, inserts: Sequence[Inserted]) -> None:
+        for inserted in inserts:
+            if inserted.staged:
+                self._relay.announce(inserted.staged)
+        self.distributor.distribute([inserted for inserted in inserts if not inserted.staged])
+
+    def _note_missed(self) -> None:
+        self._poller.poll_now()
+        for queue in self._listened_queues():
+            self._wakeups.ask_some_to_poll(queue_topic(queue))
+
+    def _note_wakeup(self, wakeup: Wakeup) -> None:
+        planner = self._claimer.planner
+        if wakeup.poll and not (planner.capacity.backlog and planner.due):
+            self._poller.poll_now()
+        if wakeup.effects:
+            self._poller.note_work()
+            self._take(wakeup.effects)
+
+    def _take(self, inserts: Sequence[Inserted]) -> None:
+        due: list[Notice] = []
+        for one in inserts:
+            effect = DueEffect(one.tenant_id, one.queue, effect_id=one.effect_id, is_unique=one.is_unique)
+            if one.blocked:
+                self._unblocker.add(one.tenant_id)
+            else:
+                due.append(
+                    effect if one.effect_id else Expected(effect)
+                )  # A timer also checks whether a batch is full.
+        self._claimer.post(*due)
 
     def note_stored(self, queue: str, tenant_id: str, delay_s: float) -> None:
         """Note an effect that this worker has inserted. A poll follows, in case its announcement is late."""
@@ -142,8 +173,8 @@ class QueueListener:
         for one in sorted(waiting, key=lambda one: one.delay_s):
             watched = self._is_watched(one.queue)
             if one.delay_s > 0:
-                if not watched or self._is_own(one):
-                    self._claimer.post(Expected(DueEffect(one.tenant_id, one.queue, one.delay_s), one.not_before))
+                if not watched or self._peers.listens(queue_topic(broker_queue(one.queue))):
+                    self.distributor.expect(one.queue, one.tenant_id, one.delay_s, one.not_before)
             elif thorough or not watched or _overdue_s(one) >= self._poller.patience_s:
                 due[one.queue].append(one.tenant_id)
         for queue, tenant_ids in due.items():
@@ -158,10 +189,14 @@ class QueueListener:
         needed = overdue or unserved or backlog or not free_queues
         self._claimer.post(OthersPolled(free_queues, needed))
 
-    def _is_own(self, waiting: Waiting) -> bool:
-        """Effects that come due are divided by their tenant and time, which the poll reads from the index."""
-        share = self._peers.share(queue_topic(broker_queue(waiting.queue)))
-        return share is not None and share.covers(crc32(f"{waiting.tenant_id}{waiting.not_before}".encode()))
+    def note_controls(self, polled: Polled) -> None:
+        """Tell the workers on standby about a changed limit, because it also applies to their broker messages."""
+        if polled.controls is None:
+            return
+        earlier, self._controls_version = self._controls_version, polled.controls
+        if earlier not in {None, polled.controls}:
+            for peer in {one for queue in self._listened_queues() for one in self._peers.others(queue_topic(queue))}:
+                self._wakeups.send(peer, Wakeup(poll=True))
 
     def _has_free_listener(self, queue: str) -> bool:
         return not all(peer.full for peer in self._peers.others(queue_topic(queue)))

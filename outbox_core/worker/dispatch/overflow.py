@@ -1,20 +1,15 @@
-"""Decide when to tell the other listeners about effects that were announced to this worker, which has no room."""
+"""Decide when to tell the other workers about effects that were given to this worker, which has no room."""
 
 from __future__ import annotations
 
 import math
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import broker_queue
 from outbox_core.worker import timings
-from outbox_core.worker.dispatch.peers import queue_topic
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from outbox_core.common.system import Clock
     from outbox_core.worker.dispatch.due import DueWork
-    from outbox_core.worker.dispatch.peers import Peers
 
 
 _MAX_IN_A_ROW = 6
@@ -22,12 +17,11 @@ _MAX_IN_A_ROW = 6
 
 
 class Overflow:
-    """Each of the `notices`, a stored queue with some of its tenants, makes every listener poll. So they are few."""
+    """Each stored queue in `notices` makes several workers poll, so the notices are few."""
 
-    def __init__(self, clock: Clock, peers: Peers, due: DueWork) -> None:
+    def __init__(self, clock: Clock, due: DueWork) -> None:
         self._clock = clock
-        self.notices: dict[str, Sequence[str]] = {}
-        self._peers = peers
+        self.notices: list[str] = []
         self._due = due
         self._unserved_since: dict[str, float] = {}
         self._announced_at = -math.inf
@@ -41,7 +35,7 @@ class Overflow:
         """Note that the worker has claimed everything that it knows of."""
         self._in_a_row = 0
         for queue in list(self._unserved_since):
-            if not self._due.newest(queue):
+            if queue not in self._due:
                 del self._unserved_since[queue]
 
     def wait_s(self, job_s: float) -> float:
@@ -58,7 +52,6 @@ class Overflow:
         self._in_a_row += 1
         for queue in waiting:
             del self._unserved_since[queue]
-            tenant_ids = self._due.newest(queue)
-            if tenant_ids and self._peers.others(queue_topic(broker_queue(queue))):
-                self.notices[queue] = tenant_ids
+            if queue in self._due:
+                self.notices.append(queue)
         return 0.0

@@ -1,35 +1,34 @@
-"""Divide new work among the live workers, so that its cost does not grow with their number.
+"""Know the live workers, and which of them listen for new work.
 
-A topic is one kind of new work, such as the effects of one queue. Up to MAX_LISTENERS of the workers that report a
-topic each listen for one part of it. While one of them is full, a free worker listens for its part too. The full one
-does not stop, so no part is left out while workers disagree about who is full.
+Each open change stream costs MongoDB a little for every write to any collection, so a topic has one listener. A topic
+is one kind of new work, such as the effects of one queue. Its listener is the first of the workers that report it.
 
 All of this is only a hint. A worker that has died or is not known yet causes a lost race, or a wait for a poll.
+Workers of release 0.4.0 have other names for their topics, so they listen among themselves.
 """
 
 from __future__ import annotations
 
 import threading
-from itertools import cycle
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.workers import Peer, Share
+from outbox_core.effects.workers import Peer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-MAX_LISTENERS = 8
-"""Each open change stream costs the server a little for every write, to any collection."""
+MAX_RECIPIENTS = 8
+"""How many workers a listener keeps supplied with a light load, and how many a full worker wakes at once."""
 
-MAX_EVENT_LISTENERS = 4
-
-EVENTS = "events"
+EVENTS = "log"
 RELAY = "relay"
+ISOLATED = "isolated"
+"""A worker reports this among its topics while it is full and cannot wake the others."""
 
 
 def queue_topic(queue: str) -> str:
     """Return the topic of a queue's effects."""
-    return f"queue:{queue}"
+    return f"effects:{queue}"
 
 
 class Peers:
@@ -53,6 +52,11 @@ class Peers:
     def is_alone(self) -> bool:
         """Whether no other worker is known."""
         return not self._others
+
+    @property
+    def other_ids(self) -> list[str]:
+        """The ids of the other workers."""
+        return [peer.worker_id for peer in self._others]
 
     def offer(self, topics: Callable[[], Iterable[str]]) -> None:
         """Add a function that returns topics for which this worker can listen at the moment."""
@@ -80,7 +84,7 @@ class Peers:
         for callback in self.on_update:
             callback()
 
-    def listeners(self, topic: str) -> Sequence[Peer]:
+    def members(self, topic: str) -> Sequence[Peer]:
         """Return the workers that can listen for a topic, in the order that all workers use."""
         by_topic = self._by_topic
         if topic not in by_topic:
@@ -90,26 +94,29 @@ class Peers:
 
     def others(self, topic: str) -> Sequence[Peer]:
         """Return the other workers that can listen for a topic."""
-        return [peer for peer in self.listeners(topic) if peer.worker_id != self._worker_id]
+        return [peer for peer in self.members(topic) if peer.worker_id != self._worker_id]
 
     def is_first(self, topic: str) -> bool:
         """Return whether no other worker precedes this one."""
         return all(peer.worker_id > self._worker_id for peer in self.others(topic))
 
-    def share(self, topic: str, *, needs_process: bool = True, copies: int = 1) -> Share | None:
-        """Return the part of a topic for which this worker listens, if any. Each part has `copies` listeners."""
-        able = self.listeners(topic)
-        first = able[: MAX_EVENT_LISTENERS if topic == EVENTS else MAX_LISTENERS]
-        count = len(first)
-        # Workers without a part of their own are the first to take those of full workers.
-        free = cycle([peer for peer in (*able[count:], *first) if not peer.full])
-        parts = []
-        for part in range(count):
-            owners = [first[(part + copy) % count] for copy in range(copies)]
-            if needs_process and all(owner.full for owner in owners):
-                owners.append(next(free, owners[0]))
-            if any(owner.worker_id == self._worker_id for owner in owners):
-                parts.append(part)
-        if not parts:
-            return None
-        return Share() if len(parts) == count else Share(count, tuple(parts))
+    def listens(self, topic: str) -> bool:
+        """Return whether this worker listens for a topic.
+
+        The first free worker also does while the listener can neither take the work nor pass it on. That one does
+        not stop, so the topic keeps a listener while workers disagree about who is full.
+        """
+        chosen = self.members(topic)[:1]
+        if all(peer.full and ISOLATED in peer.topics for peer in chosen):
+            chosen = [*chosen, *self._first_free(topic)]
+        return self._is_among(chosen)
+
+    def is_responsible(self, topic: str) -> bool:
+        """Return whether this worker is one of the first two of a topic, or the first that is free."""
+        return self._is_among([*self.members(topic)[:2], *self._first_free(topic)])
+
+    def _first_free(self, topic: str) -> list[Peer]:
+        return [peer for peer in self.members(topic) if not peer.full][:1]
+
+    def _is_among(self, peers: Iterable[Peer]) -> bool:
+        return any(peer.worker_id == self._worker_id for peer in peers)

@@ -21,9 +21,8 @@ from outbox_core.worker.dispatch.capacity import Capacity
 from outbox_core.worker.dispatch.due import DueWork, Timers, Turn
 from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled, PermitFreed, RunEnded
 from outbox_core.worker.dispatch.overflow import Overflow
-from outbox_core.worker.dispatch.peers import MAX_LISTENERS, queue_topic
-from outbox_core.worker.loop import POLL_S
-from outbox_core.worker.pacing import Rate, Spacing
+from outbox_core.worker.loop import POLL_S, REST_S
+from outbox_core.worker.pacing import Rate
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -76,11 +75,10 @@ class Planner:
         self._started_first = Rate(runtime.clock, POLL_S, _FIRST_PER_POLL)
         self.due = DueWork()
         self.capacity = Capacity(runtime.clock, runtime.limits, held, pool)
-        self.spacing = Spacing(runtime)
-        self.overflow = Overflow(runtime.clock, peers, self.due)
+        self.overflow = Overflow(runtime.clock, self.due)
         self.found_by_poll = False
-        self.backfill_queues: set[str] = set()
-        """Their new effects do not start first. Most belong to the backfill, and would leave no room for live ones."""
+        self.backfills: dict[str, int] = {}
+        """The stored queues with a backfill, each with the number of claims that are still to look for live work."""
 
     def receive(self, message: Notice) -> None:
         """Apply a message."""
@@ -134,11 +132,6 @@ class Planner:
         while len(self._claimed) > _REMEMBERED_CLAIMS:
             self._claimed.popitem(last=False)
 
-    def note_emptied(self, queue: str, claimed: int) -> None:
-        """Note that a claim has taken all that its turn had."""
-        listeners = self._peers.listeners(queue_topic(broker_queue(queue)))
-        self.spacing.note(claimed, min(len(listeners), MAX_LISTENERS))
-
     def next_claim(self) -> NextClaim | NoClaim:
         """Return the claim to make now, or when to ask again."""
         for queue, tenant_id in self._timers.take():
@@ -150,10 +143,15 @@ class Planner:
         first = self.due.first_queue(self._pool.duties()) if self.due else None
         if first is None:
             self.overflow.note_caught_up()
-            self.capacity.note_caught_up(is_shared=not self._peers.is_alone and not self.spacing.is_frequent())
-            return NoClaim(min(timings.IDLE_CHECK_S, self._timers.wait_s()))
+            self.capacity.note_caught_up(is_shared=not self._peers.is_alone)
+            check_s = REST_S if self._pool.is_idle() else timings.RUNNING_CHECK_S
+            return NoClaim(min(check_s, self._timers.wait_s()))
+        awaits_poll = self._poller.is_on_standby
+        self._poller.note_work()
+        if awaits_poll:  # The poll's result wakes the claimer.
+            return NoClaim(POLL_S)
         admission = Admission.of(self._store, self._runtime, first)
-        count = self.capacity.wanted()
+        count = self.capacity.wanted(is_backfill=first in self.backfills)
         group_size = MAX_SHARED_TENANTS
         if admission is not None:
             count = self.capacity.permits_wanted(first)
@@ -176,7 +174,7 @@ class Planner:
         return None
 
     def _may_start_first(self, queue: str) -> bool:
-        if queue in self.backfill_queues:
+        if queue in self.backfills:  # Most new effects belong to the backfill, and would leave no room for live ones.
             return False
         if self._started_first.recent() >= _FIRST_PER_POLL or not self.capacity.has_quick_backlog():
             return False

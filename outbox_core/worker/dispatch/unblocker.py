@@ -36,7 +36,7 @@ class Unblocker:
     def note_polled(self, polled: Polled) -> None:
         """Take the result of a poll."""
         for tenant_id, neglected in polled.blocked.items():
-            if neglected or not any(self._peers.listeners(queue_topic(one)) for one in self._pool.duties().queues):
+            if neglected or not any(self._peers.members(queue_topic(one)) for one in self._pool.duties().queues):
                 self.add(tenant_id)
 
     def _step(self) -> float:

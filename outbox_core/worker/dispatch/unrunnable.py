@@ -139,7 +139,7 @@ class UnrunnableTasks:
         if _is_still_unrunnable(calls, in_force) and self._finder.set_aside(calls, _CALLS_PER_WRITE):
             self.skipped[calls] = None
         self._write_at = started_at + max(
-            timings.IDLE_CHECK_S, timings.SET_ASIDE_COST * (clock.monotonic() - started_at)
+            timings.RUNNING_CHECK_S, timings.SET_ASIDE_COST * (clock.monotonic() - started_at)
         )
 
 

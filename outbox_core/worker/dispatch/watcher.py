@@ -29,9 +29,9 @@ _MAX_READERS = 3
 
 
 class Watcher(Generic[_S]):
-    """Keeps a stream open for the share that `select` returns. After a flood of inserts, it waits while `is_busy`.
+    """Keeps a stream open for what `select` returns, if anything. After a flood of inserts, it waits while `is_busy`.
 
-    A stream's thread can wait for the server for several seconds. A new share therefore gets a new thread, and the
+    A stream's thread can wait for the server for several seconds. A new selection therefore gets a new thread, and the
     earlier one ends when its wait does.
     """
 
@@ -41,7 +41,7 @@ class Watcher(Generic[_S]):
         *,
         select: Callable[[], _S | None],
         watch: Callable[[_S], Generator[Sequence[Inserted]]],
-        on_insert: Callable[[Inserted], object],
+        on_inserts: Callable[[Sequence[Inserted]], object],
         on_missed: Callable[[], object],
         is_busy: Callable[[], bool],
         spacing: Spacing,
@@ -49,7 +49,7 @@ class Watcher(Generic[_S]):
         self._is_started = False
         self.watched = watched
         self.watch = watch
-        self.on_insert = on_insert
+        self.on_inserts = on_inserts
         self.on_missed = on_missed
         self.is_busy = is_busy
         self.spacing = spacing
@@ -63,7 +63,7 @@ class Watcher(Generic[_S]):
         self._is_started = True
 
     def follow(self) -> None:
-        """Open a new stream if the share has changed. Never blocks."""
+        """Open a new stream if the selection has changed. Never blocks."""
         selected = self._selected if self.refused else self._select()  # After a refusal, the same reader tries again.
         if selected == self._selected or not self._is_started:
             return
@@ -94,7 +94,7 @@ class Watcher(Generic[_S]):
 
 
 class _Reader(Loop, Generic[_S]):
-    """Reads the stream of one share, and opens it again after an error."""
+    """Reads the stream of one selection, and opens it again after an error."""
 
     def __init__(self, watcher: Watcher[_S], selected: _S) -> None:
         super().__init__(f"watching {watcher.watched}", self._read_or_wait, finish=self._close)
@@ -127,8 +127,7 @@ class _Reader(Loop, Generic[_S]):
             self._close()
             return POLL_S
         watcher.spacing.note(len(inserts))
-        for inserted in dict.fromkeys(inserts):
-            watcher.on_insert(inserted)
+        watcher.on_inserts(list(dict.fromkeys(inserts)))
         if len(inserts) >= _FLOOD:
             self._close()
             self._flooded = True

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.worker import timings
-from outbox_core.worker.loop import IDLE, Loop
+from outbox_core.worker.loop import IDLE, REST_S, Loop
 from outbox_core.worker.refunds import refund
 from outbox_core.worker.upkeep.cutoff import Cutoff
 from outbox_core.worker.upkeep.recovery import Recovery
@@ -35,7 +35,8 @@ class Leases:
         self.recovery = Recovery(store, runtime, held, on_reclaimed)
         self._releaser = Loop("releasing work", self._release, on_demand=True)
         self._finished_renewer = Loop("renewing the leases of finished work", self._renew_finished, on_demand=True)
-        self.loops = [Loop("renewing leases", self._renew), self._releaser, self._finished_renewer, self.recovery.loop]
+        self.renewer = Loop("renewing leases", self._renew)
+        self.loops = [self.renewer, self._releaser, self._finished_renewer, self.recovery.loop]
         if runtime.limits.end_unrenewed_runs and pool.has_limits:
             self.loops += Cutoff(store.maintenance.leases, runtime, held, pool).loops
         elif runtime.limits.end_unrenewed_runs:
@@ -51,7 +52,7 @@ class Leases:
             self._finished_renewer.wake()
         for job in self._held.renew():
             self._pool.cancel(job)
-        return timings.LEASE_CHECK_S
+        return REST_S if self._pool.is_idle() and self._held.is_empty else timings.LEASE_CHECK_S
 
     def _renew_finished(self) -> float:
         self._held.renew_finished()

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.workers import RECORD_INTERVAL
 from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.events.versions import declared_by
-from outbox_core.worker.loop import Loop
+from outbox_core.worker.loop import REST_S, Loop
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job
     from outbox_core.effects.workers import WorkerReport, WorkerStore
@@ -58,13 +60,18 @@ class Oversight:
         self._running = (0, 0)
         self._running_since = 0.0
         self._denied = False
+        self.on_topics_left: Callable[[Collection[str]], object] = lambda _: None
         self.loop = Loop("reporting to operators", self._step)
         peers.on_update.append(self.loop.wake)
 
     def _step(self) -> float:
         self._terminate_requested()
         self.report()
-        return _STEP_S
+        is_reported_idle = self._recorded is not None and not self._recorded.running
+        if not (is_reported_idle and self._pool.is_idle()):
+            return _STEP_S
+        report_at = self._recorded_at + RECORD_INTERVAL.total_seconds()
+        return min(REST_S, max(_STEP_S, report_at - self._runtime.clock.monotonic()))
 
     def _terminate_requested(self) -> None:
         now = self._runtime.clock.monotonic()
@@ -120,6 +127,8 @@ class Oversight:
             if not self._denied:
                 _log.warning("this worker is not listed for operators; run `outbox schema --roles`: %s", error)
             self._denied = True
+        if self._recorded is not None:
+            self.on_topics_left(set(self._recorded.topics).difference(report.topics))
 
     def report_stopped(self) -> None:
         """After the loop has stopped, record that the worker has. An outage delays the shutdown only briefly."""
@@ -131,7 +140,7 @@ class Oversight:
             last.stop()
             self.loop.join(_LAST_REPORT_S)
             try:
-                self._workers.record(report)
+                self._record(report)
             except OutboxError as error:
                 _log.debug("the shutdown was not recorded: %s", error)
             return 0.0

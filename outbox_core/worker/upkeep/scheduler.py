@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
@@ -123,6 +124,12 @@ def _up_since(workers: Sequence[Worker], since: datetime) -> datetime:
         if worker.seen_at + (timedelta(0) if worker.stopped else RECORD_INTERVAL * 1.1) >= since:
             since = min(since, worker.started_at)
     return since
+
+
+def entry_topics(entries: Entries) -> list[str]:
+    """Return the topic that workers with the same entries share, so that some of them always poll every second."""
+    versions = "|".join([entries.app, *sorted(entries.tokens)])
+    return [f"schedules:{crc32(versions.encode()):x}"] if entries.by_key else []
 
 
 def computed_in_pool(entries: Entries, pool: Pool) -> Entries:

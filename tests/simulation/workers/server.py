@@ -2,16 +2,13 @@
 
 import heapq
 import itertools
-import math
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from unittest.mock import patch
-from zlib import crc32
 
 from pymongo.errors import AutoReconnect, ExecutionTimeout, NetworkTimeout
 
-from outbox_core.stores.memory import expressions
 from outbox_core.stores.memory.collection import Collection, _sent
 from outbox_core.stores.memory.driver import Session
 from outbox_core.stores.memory.pipelines import Pipeline
@@ -25,7 +22,6 @@ TRANSACTION_LIFETIME_S = 60
 _WATCHED = (EFFECTS, "board_events")
 _WRITES = ("insert_one", "_bulk", "_update", "find_one_and_update", "delete_many")
 _TIMEOUT_S = 10
-_SHARE_OPERATORS = {"$abs": abs, "$mod": math.fmod, "$toHashedIndexKey": lambda key: crc32(key.encode())}
 
 
 @dataclass(frozen=True)
@@ -67,7 +63,6 @@ class Server:
         patches.enter_context(self._wrapped(Collection, "aggregate", self._read))
         patches.enter_context(self._wrapped(Collection, "find", self._find))
         patches.enter_context(patch.object(Collection, "watch", lambda *a, **k: Stream(self, *a, **k), create=True))
-        patches.enter_context(patch.dict(expressions._EAGER, _SHARE_OPERATORS))
         patches.enter_context(self.locks.installed())
         patches.enter_context(callers_sessions_accepted())
         return patches

@@ -17,6 +17,7 @@ from outbox_core.worker.celery.pool_process import outboxes
 from tests.oracle import Evidence, Execution, Rule, judge, task_checks
 from tests.oracle.flow_checks import peak_leases
 from tests.simulation.workers.application import CONCURRENCY, TENANTS, Application
+from tests.simulation.workers.broker import Broker
 from tests.simulation.workers.server import EFFECTS, Chances, Server
 from tests.simulation.workers.threads import Process, Scheduler
 from tests.simulation.workers.worker import POOL, SimulatedOutbox, Worker
@@ -61,6 +62,7 @@ class Simulation:
         self.entropy = Entropy(self.random)
         self.storage = MemoryStore(limits, clock=self.scheduler, entropy=self.entropy).storage
         self.server = Server(self.scheduler, self.storage, self.random, chances)
+        self.broker = Broker(self.server)
         self.application = Application(self.scheduler, self.random)
         self.app = self.application.app
         self.bots = choose_bots({"notify": self.application.bot})

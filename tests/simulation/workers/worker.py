@@ -21,6 +21,7 @@ from outbox_core.worker.jobs import run_effect
 from outbox_core.worker.pool import Duties
 from outbox_core.worker.service import WorkerService
 from tests.harness.workers import report
+from tests.simulation.workers.broker import SimulatedMailbox
 from tests.simulation.workers.threads import Process
 
 POOL = "simulated pool"
@@ -73,7 +74,8 @@ class Worker:
         self._concurrency = concurrency
         self._queued = deque()
         create_outbox = partial(SimulatedOutbox, simulation, name, stopping=self.is_stopping)
-        self.service = WorkerService(create_outbox, self, drain_in_pool=drain_in_pool, entries=Entries())
+        mailbox = SimulatedMailbox(simulation.broker, self.process)
+        self.service = WorkerService(create_outbox, self, mailbox, drain_in_pool=drain_in_pool, entries=Entries())
         self.dispatcher = self.service.dispatcher
         self._scheduler.spawn(self.process, self.service.start)
 
@@ -127,6 +129,9 @@ class Worker:
 
     def is_stopping(self):
         return self.stopping
+
+    def is_idle(self):
+        return not (self.running or self.dispatcher.held.unfinished)
 
     def share(self):
         return 0 if self.stopping else self._concurrency

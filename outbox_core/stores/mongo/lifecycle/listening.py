@@ -8,7 +8,6 @@ from contextlib import closing
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.workers import Share
 from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxError
 from outbox_core.stores.listening import SharedListener
 from outbox_core.stores.mongo.announcing import Announcing, Watched
@@ -45,7 +44,7 @@ class CardListener(SharedListener):
                 time.sleep(_RETRY_S)
 
     def _receive(self) -> None:
-        with closing(self._announcing.watch_tenants(Watched.LIFECYCLE, Share())) as stream:
+        with closing(self._announcing.watch_tenants(Watched.LIFECYCLE)) as stream:
             next(stream)
             self._call(None)
             for inserts in stream:

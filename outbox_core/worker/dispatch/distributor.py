@@ -1,0 +1,119 @@
+"""Divide the effects that are announced to a listener among the workers of their queue."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import defaultdict
+from dataclasses import replace
+from itertools import count
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.stores.mongo.announcing import Inserted
+from outbox_core.worker import timings
+from outbox_core.worker.dispatch.due import Timers
+from outbox_core.worker.dispatch.peers import MAX_RECIPIENTS, Peers, queue_topic
+from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
+from outbox_core.worker.loop import Loop
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Sequence
+
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.workers import Peer
+    from outbox_core.runtime import Runtime
+
+_UNDIVIDED = 8
+"""Up to this many effects go to one worker, if it has that many processes, so that they share a claim."""
+
+
+class Distributor:
+    """An idle listener takes new effects itself. Otherwise the free workers get them in turn. Thread-safe.
+
+    The effects that arrive together stay together, so claims do not become smaller as workers are added.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        held: HeldJobs,
+        peers: Peers,
+        wakeups: Wakeups,
+        room: Callable[[], int],
+        take: Callable[[Sequence[Inserted]], object],
+    ) -> None:
+        """`room` returns how many effects this worker could claim at once, and `take` gives it some."""
+        self._runtime = runtime
+        self._held = held
+        self._peers = peers
+        self._wakeups = wakeups
+        self._room = room
+        self._take = take
+        self._lock = threading.Lock()
+        self._timers = Timers(runtime.clock)
+        self._turn_numbers = count(1)
+        self._last_turns: dict[str, int] = {}
+        self.loop = Loop("waiting for delayed work", self._distribute_due, on_demand=True)
+        peers.on_update.append(self._forget_gone)
+
+    def _forget_gone(self) -> None:
+        live_ids = [self._runtime.worker, *self._peers.other_ids]
+        self._last_turns = {worker_id: self._last_turns.get(worker_id, 0) for worker_id in live_ids}
+
+    def distribute(self, inserts: Sequence[Inserted]) -> None:
+        """Give each effect to one worker, once it is due."""
+        by_queue = defaultdict(list)
+        for inserted in inserts:
+            if inserted.delay_s > 0 and not inserted.blocked:
+                self.expect(inserted.queue, inserted.tenant_id, inserted.delay_s)
+            else:
+                by_queue[inserted.queue].append(inserted)
+        for queue, group in by_queue.items():
+            self._divide(queue, group)
+
+    def expect(self, queue: str, tenant_id: str, delay_s: float, cause: Hashable = None) -> None:
+        """Note an effect that comes due soon. A poll reports a later one in time."""
+        if delay_s <= timings.HORIZON_S:
+            with self._lock:
+                self._timers.add(queue, tenant_id, delay_s, cause)
+            self.loop.wake()
+
+    def _distribute_due(self) -> float:
+        with self._lock:
+            ended = self._timers.take()
+            wait_s = self._timers.wait_s()
+        self.distribute([Inserted(tenant_id, queue) for queue, tenant_id in ended])
+        return wait_s
+
+    def _divide(self, queue: str, inserts: list[Inserted]) -> None:
+        topic = queue_topic(broker_queue(queue))
+        room = self._room() if all(map(self._is_known, inserts)) else 0
+        own = replace(self._peers.own, concurrency=room)
+        recipients = self._recipients(topic, own)
+        equal_part = math.ceil(len(inserts) / len(recipients))
+        for peer in recipients:
+            size = max(equal_part, min(peer.concurrency, _UNDIVIDED))
+            part, inserts = inserts[:size], inserts[size:]
+            if peer is own:
+                self._take(part)
+            else:
+                self._wakeups.send(peer, Wakeup(effects=part))
+            self._last_turns[peer.worker_id] = next(self._turn_numbers)
+            if not inserts:
+                return
+
+    def _is_known(self, inserted: Inserted) -> bool:
+        """During a deploy, another worker may have a task that this one lacks."""
+        name = inserted.bot_id
+        return not name or bool(self._runtime.tasks.get(name) or self._runtime.bots.get(name))
+
+    def _recipients(self, topic: str, own: Peer) -> list[Peer]:
+        """Return the workers in the order of their turns. Under a light load, most of a large number stay idle."""
+        others = self._wakeups.reachable(topic)
+        free = [peer for peer in others if not peer.full][: MAX_RECIPIENTS + self._held.unfinished]
+        if own.concurrency:
+            free.append(own)
+        if own.concurrency and not self._held.unfinished:
+            self._last_turns[own.worker_id] = -1
+        return sorted(free or [own, *others], key=lambda peer: self._last_turns.get(peer.worker_id, 0))
