@@ -1,6 +1,6 @@
 """Run the benchmarks and compare the contestants within one run.
 
-    python -m benchmarks [--quick] [--all | --cases a,b] [--pairs N] [--out FILE]
+    python -m benchmarks [--quick] [--all | --cases a,b] [--pairs N] [--release REVISION] [--out FILE]
 
 By default, this runs the cases that docs/benchmarks.md shows. Results are written as JSON, and every case prints its
 tables when it is done. `python -m benchmarks.report FILE` renders them into that page. The method of each case is in
@@ -25,10 +25,10 @@ from typing import Any
 from benchmarks.bench import Bench
 from benchmarks.cases.all import CASES
 from benchmarks.machine import describe
+from benchmarks.release import LAST_RELEASE, ROOT
 from benchmarks.summary import SHOWN
 from benchmarks.targets import judged, table
 
-ROOT = Path(__file__).parents[1]
 CACHE = ROOT / ".bench"
 ROUNDS = 2
 
@@ -41,7 +41,7 @@ def main() -> None:
     if unknown := wanted - set(_choices()):
         sys.exit(f"no such case: {', '.join(sorted(unknown))}; choices: {', '.join(_choices())}")
     scratch = Path(tempfile.mkdtemp(prefix="run-", dir=CACHE))
-    bench = Bench(quick=given.quick, rounds=given.pairs, cache=CACHE, scratch=scratch)
+    bench = Bench(quick=given.quick, rounds=given.pairs, cache=CACHE, scratch=scratch, release=given.release)
     results: dict[str, Any] = {
         "machine": describe(CACHE),
         "quick": given.quick,
@@ -95,6 +95,7 @@ def _arguments() -> argparse.Namespace:
     selection.add_argument("--all", action="store_true", help="also run the cases that are not published")
     selection.add_argument("--cases", help=f"comma-separated cases or groups: {', '.join(_choices())}")
     parser.add_argument("--pairs", type=int, default=ROUNDS, help="number of rounds")
+    parser.add_argument("--release", default=LAST_RELEASE, help="git revision to compare costs with, or '' for none")
     parser.add_argument("--out", type=Path, help="path of the JSON results file")
     return parser.parse_args()
 

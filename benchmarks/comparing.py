@@ -1,12 +1,13 @@
 """Measure a workload of tasks or bots beside plain Celery.
 
-One process sends the jobs, one call each unless the workload is `bulk`, after a warm-up that reaches every tenant. A
-rate is timed from the first call until the last job returns. Both systems use default settings and log at INFO. Celery
-has `acks_late`, on Valkey with `appendfsync always`.
+One process sends the jobs, after a warm-up that reaches every tenant. `backlog_rate` measures the workers alone. `rate`
+is timed from the first call, so the sender can limit it. Both systems use default settings and log at INFO. Celery has
+`acks_late`, on Valkey with `appendfsync always`.
 """
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -45,6 +46,14 @@ def rate(system: Pool, workload: Workload) -> float:
     return workload.jobs / (system.wait() - began)
 
 
+def backlog_rate(system: Pool, workload: Workload) -> float:
+    """Store all jobs while the workers are suspended, and time them from when the workers continue."""
+    with system.suspended():
+        system.send(workload.jobs, workload.seconds, bulk=True)
+        began = time.time()
+    return workload.jobs / (system.wait() - began)
+
+
 def compare_all(bench: Bench, ours: str, workloads: Sequence[Workload], title: str) -> Outcome:
     figures: dict[str, Any] = {}
     rows, cpu_rows = [], []
@@ -55,7 +64,7 @@ def compare_all(bench: Bench, ours: str, workloads: Sequence[Workload], title: s
         spreads["ratio"] = ratios(found["outbox"], found["celery"])
         figures[workload.name] = {name: spread.document() for name, spread in spreads.items()}
         rows.append([workload.title, *(spread.text() for spread in spreads.values())])
-        if workload.measure is rate:
+        if workload.measure in (rate, backlog_rate):
             for name, used in cpu.items():
                 per_job = (number(1_000 * seconds / bench.rounds / workload.jobs, 2) for seconds in used.values())
                 cpu_rows.append([workload.title.partition(":")[0], name, *per_job])

@@ -1,6 +1,6 @@
 """The tasks of the `distance` cases, and the sender that measures them and prints each figure as JSON.
 
-python -m benchmarks.distance_app trips|busy [NAME ...]
+python -m benchmarks.distance_app trips|idle|busy [NAME ...]
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ TENANTS = 96
 
 _LOG = Path(os.environ[FOLDER], "runs")
 _BROKER = os.environ["OUTBOX_BROKER_URL"]
+_LONG_IDLE_S = 15
 _keys = count()
 
 app = Celery("distance", broker=_BROKER, backend=_BROKER if IS_PLAIN else "outbox", task_acks_late=IS_PLAIN)
@@ -96,6 +97,11 @@ def _to_start_s(send: Callable[[int], object]) -> float:
         sent_at = time.time()
         delays.append(_runs(send, 1, 1)[0][0] - sent_at)
     return statistics.median(delays)
+
+
+def _idle_to_start_s() -> float:
+    time.sleep(_LONG_IDLE_S)
+    return _to_start_s(lambda _: plain.delay())
 
 
 def _from_transaction_s(send: Callable[[], object], *, since_commit: bool) -> float:
@@ -171,6 +177,7 @@ MEASURES: dict[str, dict[str, Callable[[], float]]] = {
             for kind, send in _IN_TRANSACTIONS.items()
         },
     },
+    "idle": {"Call to start": _idle_to_start_s},
     "busy": {
         "Tasks": lambda: _share(lambda _: plain.delay(JOB_S)),
         "Chains of 96 tenants": lambda: _share(lambda n: chain(_jobs(4)).apply_async(**_tenant(n)), 4),

@@ -4,7 +4,7 @@
 them, and prints the time at which it began. In the mode `session`, that is the start of the commit. With an
 interval, calls arrive with that mean spacing, evenly or at the same random times for each system, and their times are
 recorded. In the mode `chord`, a job is the body of a chord with `copies` members. In the mode `event`, `durable`
-appends events as `outbox` does.
+appends events as `outbox` does. In the mode `timed`, the return of each call is recorded too.
 """
 
 from __future__ import annotations
@@ -140,6 +140,8 @@ def main(send: Callable[[str, str, list[Job]], None] = send_jobs) -> None:
                 time.sleep(max(0, due - time.time()))
                 called = time.time()
                 send(sys.argv[1], mode, jobs)
+                if mode == "timed":
+                    record("returned", jobs[0].number, time.time())
                 record("called", jobs[0].number, called)
             else:
                 send(sys.argv[1], mode, jobs)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -43,7 +44,16 @@ def _is_ready(log: Path) -> bool:
 class Pool:
     """One system under test. `stack` stops its processes."""
 
-    def __init__(self, system: str, environment: Mapping[str, str], folder: Path, stack: ExitStack, app: str) -> None:
+    def __init__(
+        self,
+        system: str,
+        environment: Mapping[str, str],
+        folder: Path,
+        stack: ExitStack,
+        app: str,
+        *,
+        cwd: Path | None = None,
+    ) -> None:
         self.workers: list[Process] = []
         self.servers: list[int] = []
         self.mongo: MongoObserver | None = None
@@ -52,28 +62,31 @@ class Pool:
         self._app = "tasks" if system == "outbox" else app
         self._environment = environment
         self._folder = folder
+        self._cwd = cwd
         self._supervisor = stack.enter_context(Supervisor())
         argv = [sys.executable, "-m", app, system]
         self._sender = stack.enter_context(
-            subprocess.Popen(argv, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            subprocess.Popen(argv, cwd=cwd, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         )
 
     def add_program(self, command: str, *options: str) -> None:
         """Start another Celery command of the app."""
         argv = [sys.executable, "-m", "celery", "-A", self._app, command, *options]
-        self._supervisor.spawn(command, argv, log=self._folder / f"{command}.log", env=self._environment)
+        self._supervisor.spawn(command, argv, log=self._folder / f"{command}.log", env=self._environment, cwd=self._cwd)
 
-    def add_workers(self, *sizes: int, kind: str = "prefork", queues: Sequence[str] = ()) -> None:
+    def add_workers(
+        self, *sizes: int, kind: str = "prefork", queues: Sequence[str] = (), flags: Sequence[str] = ()
+    ) -> None:
         """Start one worker for each process count, and wait until all are ready."""
         started = []
         for processes in sizes:
             name = f"worker-{len(self.workers)}"
             log = self._folder / f"{name}.log"
-            options = ["-lINFO", f"-c{processes}", f"--pool={kind}", "-n", name]
+            options = ["-lINFO", f"-c{processes}", f"--pool={kind}", "-n", name, *flags]
             if queues:
                 options += ["-Q", ",".join(queues)]
             argv = [sys.executable, "-m", "celery", "-A", self._app, "worker", *options]
-            self.workers.append(self._supervisor.spawn(name, argv, log=log, env=self._environment))
+            self.workers.append(self._supervisor.spawn(name, argv, log=log, env=self._environment, cwd=self._cwd))
             started.append((self.workers[-1], log))
         for worker, log in started:
             worker.await_ready(partial(_is_ready, log), _TIMEOUT)
@@ -103,6 +116,23 @@ class Pool:
         if self._sender.stdout is None or not (began := self._sender.stdout.readline()):
             raise RuntimeError("the sender exited")
         return float(began)
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Suspend the workers' main processes, so that calls form a backlog."""
+        for worker in self.workers:
+            worker.signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            for worker in self.workers:
+                worker.signal(signal.SIGCONT)
+
+    def delays_ms(self, name: str, count: int) -> list[float]:
+        """Return the time from the call to the named record, for each of the last `count` jobs."""
+        called = dict(self.records("called"))
+        recorded = dict(self.records(name))
+        return [1_000 * (recorded[job] - called[job]) for job in range(self.sent - count, self.sent)]
 
     def cpu(self) -> dict[str, float]:
         """Return the CPU seconds used so far by each of `CPU_KINDS`."""

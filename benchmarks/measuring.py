@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections import Counter
@@ -14,7 +15,7 @@ from pymongo import MongoClient, monitoring
 from pymongo.read_concern import ReadConcern
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
     from types import TracebackType
 
     from pymongo.database import Database
@@ -32,6 +33,9 @@ NOT_OURS = frozenset(
     }
 )
 """Commands of the driver's monitoring, of the server itself, and of the measurement."""
+
+_WRITES_PER_S = 100
+_CPUCLOCK_SCHED = 2
 
 
 def commands(database: Database[dict[str, Any]]) -> Counter[str]:
@@ -58,6 +62,36 @@ def cpu_seconds(pids: Iterable[int]) -> float:
                 with suppress(psutil.NoSuchProcess):
                     total += sum(process.cpu_times()[:4])
     return total
+
+
+def own_cpu_seconds(pid: int) -> float:
+    """Return a process's CPU seconds, without its children's."""
+    if sys.platform == "linux":
+        # psutil counts in steps of 10 ms, too coarse for an idle process. This id is that of clock_getcpuclockid(3).
+        seconds = time.clock_gettime(~pid << 3 | _CPUCLOCK_SCHED)
+    else:
+        seconds = sum(psutil.Process(pid).cpu_times()[:2])
+    return seconds
+
+
+def idle_cpu_ms(pids: Sequence[int], seconds: float) -> list[float]:
+    """Wait, and return the CPU milliseconds that each process used per second."""
+    before = {pid: own_cpu_seconds(pid) for pid in pids}
+    time.sleep(seconds)
+    return [1_000 * (own_cpu_seconds(pid) - before[pid]) / seconds for pid in pids]
+
+
+def write_cpu_ms(client: MongoClient[dict[str, Any]], server_pid: int, idle_ms: float, seconds: int) -> float:
+    """Return MongoDB's CPU milliseconds for an insert into an application's collection, less `idle_ms` a second."""
+    orders = client["shop"]["orders"]
+    writes = seconds * _WRITES_PER_S
+    before = own_cpu_seconds(server_pid)
+    began = time.monotonic()
+    for index in range(writes):
+        time.sleep(max(0, began + index / _WRITES_PER_S - time.monotonic()))
+        orders.insert_one({})
+    used_ms = 1_000 * (own_cpu_seconds(server_pid) - before)
+    return (used_ms - idle_ms * (time.monotonic() - began)) / writes
 
 
 class SentCommands(monitoring.CommandListener):

@@ -71,10 +71,44 @@ def _return_to_start(cases: dict[str, Any]) -> float:
     return _figure("awaiting", "return")(cases) / _figure("awaiting", "start")(cases)
 
 
+def _cost(case: str, name: str) -> Callable[[dict[str, Any]], float]:
+    return _figure(case, "outbox", name, "median")
+
+
+def _cost_against(other: str, case: str, name: str) -> Callable[[dict[str, Any]], float]:
+    def find(cases: dict[str, Any]) -> float:
+        figures = cases[case]["figures"]
+        return ratios(figures["outbox"][name]["values"], figures[other][name]["values"]).median
+
+    return find
+
+
+_COSTS = (
+    ("an application's write beside 8 idle workers vs none", 1.65, 1.25, _cost("cost-idle", "write_ratio")),
+    ("an application's write beside 24 idle workers vs none", 1.65, 1.25, _cost("cost-idle-24", "write_ratio")),
+    ("an application's write beside 8 workers and 20 followers", 1.65, 1.25, _cost("cost-followers", "write_ratio")),
+    ("an idle worker and its share of MongoDB, against Celery", 6, 3, _cost_against("celery", "cost-idle", "idle")),
+    ("100 tasks/s: commands per task", 2.4, 1.6, _cost("cost-busy", "commands")),
+    ("100 tasks/s: CPU per task, against Celery", 1.7, 1.3, _cost_against("celery", "cost-busy", "cpu")),
+    ("100 tasks/s: p99 of the start vs the earlier release", 0.6, 0.3, _cost_against("release", "cost-busy", "p99")),
+)
+"""Each cost's name, its required limit, the limit to aim for, and its figure."""
+
 TASK_COMMANDS, ADDED_COMMANDS, EVENT_COMMANDS, IDLE_COMMANDS = 7, 4, 12, 3
 """The most MongoDB commands for a task, added to a job by 16 workers, for a lone event, and for an idle second."""
 
 TARGETS = (
+    *(Target(f"must: {what}", None, must, find) for what, must, _, find in _COSTS),
+    *(Target(f"aim: {what}", None, aim, find) for what, _, aim, find in _COSTS),
+    Target("ms to start a burst on long-idle workers", None, 500, _figure("waking-healthy", "burst", "most")),
+    *(
+        Target(f"ms to start a {work} with a {state} broker", None, 2_000, _figure(f"waking-{state}", work, "most"))
+        for state in ("killed", "frozen")
+        for work in ("burst", "subscriber")
+    ),
+    # Two round trips, and less than half of one for processing.
+    Target("round trips to start, 4 idle workers", None, 2.5, _figure("distance-idle", "outbox", "Call to start")),
+    Target("tasks/s of 30 offered, 50 workers", 27, None, _cost("fifty-workers", "rate")),
     Target("commands per task, 1 worker", None, TASK_COMMANDS, _fleet("1", "task", "commands")),
     Target("commands per task, 4 workers", None, TASK_COMMANDS, _fleet("4", "task", "commands")),
     Target("commands per task, 16 workers", None, TASK_COMMANDS, _fleet("16", "task", "commands")),
@@ -93,11 +127,22 @@ TARGETS = (
     Target("total CPU per task, 16 workers, against Celery", None, 3, _fleet("16", "cpu_ratio")),
     Target("100 ms tasks, 32 processes, against Celery", 0.9, None, _row("tasks-32")),
     Target("100 ms tasks, 4 workers of 8, against Celery", 0.9, None, _row("tasks-4x8")),
-    Target("100 ms tasks in a batch, 4 workers of 8, against Celery", 0.9, None, _row("backlog-4x8")),
+    Target("backlog of 100 ms tasks, 32 processes, against Celery", 0.9, None, _row("backlog-32")),
+    Target("backlog of 100 ms tasks, 4 workers of 8, against Celery", 0.9, None, _row("backlog-4x8")),
+    Target("backlog of no-op tasks, against Celery", 1, None, _row("backlog-noop")),
+    Target("backlog of 100 ms bots, against Celery", 0.8, None, _row("backlog-bots")),
+    Target("backlog of no-op bots, against Celery", 0.6, None, _row("backlog-events")),
+    Target(
+        "worker CPU per task of a stored backlog, against Celery",
+        None,
+        0.7,
+        _figure("dispatcher-backlog-noop", "backlog-noop", "worker_cpu_ratio"),
+    ),
+    Target("duration of a call, against Celery", None, 2.2, _row("call")),
     Target("no-op tasks one by one, against Celery", 1, None, _row("tasks-single")),
     Target("no-op tasks over 500 tenants, against Celery", 1, None, _row("tasks-tenants")),
     Target(
-        "worker CPU per task of a backlog, against Celery",
+        "worker CPU per task sent in a batch, against Celery",
         None,
         0.5,
         _figure("dispatcher-tasks-batch", "tasks-batch", "worker_cpu_ratio"),

@@ -7,6 +7,7 @@ from benchmarks.cases import (
     batches,
     chords,
     commands,
+    cost,
     dispatcher,
     distance,
     durable,
@@ -26,11 +27,14 @@ from benchmarks.cases import (
     steps,
     ticks,
     upkeep,
+    waking,
 )
 
 CASES = (
     *dispatcher.CASES,
     *fleet.CASES,
+    *cost.CASES,
+    *waking.CASES,
     *distance.CASES,
     *durable.CASES,
     *batches.CASES,

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from benchmarks.bench import Case, Outcome
 from benchmarks.cases.durable import BATCH
-from benchmarks.comparing import Workload, compare_all, rate
+from benchmarks.comparing import Workload, backlog_rate, compare_all, rate
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,12 +33,17 @@ _TABLE = "Beside plain Celery"
 
 def call_to_start_ms(system: Pool, workload: Workload, mode: str = "") -> float:
     """Send jobs at random intervals, and return their median delay."""
-    first = system.sent
     system.send(workload.jobs, workload.seconds, interval=workload.interval, mode=mode)
     system.wait()
-    called = dict(system.records("called"))
-    started = dict(system.records("started"))
-    return 1_000 * statistics.median(started[job] - called[job] for job in range(first, system.sent))
+    return statistics.median(system.delays_ms("started", workload.jobs))
+
+
+def _call_ms(system: Pool, workload: Workload) -> float:
+    """Return the median duration of a call, while no worker competes with the sender for the CPU."""
+    with system.suspended():
+        system.send(workload.jobs, workload.seconds, interval=workload.interval, evenly=True, mode="timed")
+    system.wait()
+    return statistics.median(system.delays_ms("returned", workload.jobs))
 
 
 def _megabytes(system: Pool, workload: Workload) -> float:
@@ -50,9 +55,10 @@ def _megabytes(system: Pool, workload: Workload) -> float:
 TASKS = (
     Workload("tasks-32", "100 ms tasks, 32 processes: jobs/s", (32,), rate, 0.1, 2_000),
     Workload("tasks-4x8", "100 ms tasks, 4 workers of 8: jobs/s", (8, 8, 8, 8), rate, 0.1, 2_000),
-    Workload(
-        "backlog-4x8", "100 ms tasks in a batch, 4 workers of 8: jobs/s", (8, 8, 8, 8), rate, 0.1, 2_000, bulk=True
-    ),
+    Workload("backlog-32", "backlog of 100 ms tasks, 32 processes: jobs/s", (32,), backlog_rate, 0.1, 2_000),
+    Workload("backlog-4x8", "backlog of 100 ms tasks, 4 workers of 8: jobs/s", (8, 8, 8, 8), backlog_rate, 0.1, 2_000),
+    Workload("backlog-noop", "backlog of no-op tasks, 2 processes: jobs/s", (2,), backlog_rate, jobs=2_000),
+    Workload("call", "duration of a call: ms", (2,), _call_ms, jobs=200, interval=0.01),
     Workload("tasks-single", "no-op tasks one by one, 2 processes: jobs/s", (2,), rate, jobs=2_000),
     Workload("tasks-tenants", "no-op tasks, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=2_000, tenants=500),
     replace(BATCH, name="tasks-batch"),
@@ -77,6 +83,8 @@ TASKS = (
     Workload("memory", "worker memory (PSS), 16 processes: MB", (16,), _megabytes, 0.1, 640),
 )
 BOTS = (
+    Workload("backlog-bots", "backlog of 100 ms bots, 16 processes: jobs/s", (16,), backlog_rate, 0.1, 1_000),
+    Workload("backlog-events", "backlog of no-op bots, 2 processes: jobs/s", (2,), backlog_rate, jobs=2_000),
     Workload("bots-16", "100 ms bots, 16 processes: jobs/s", (16,), rate, 0.1, 1_000),
     Workload("events-single", "no-op events one by one, 2 processes: jobs/s", (2,), rate, jobs=2_000),
 )

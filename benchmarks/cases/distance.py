@@ -2,6 +2,7 @@
 
 - `distance-trips` delays responses by 100 ms, and divides each operation's median time by that. The result is the
   number of round trips that it waits for.
+- `distance-idle` does the same for calls to four workers that have been idle for 15 s.
 - `distance-busy` gives 32 processes a backlog of 500 ms jobs, and measures the share of their time that is used.
   Responses take 10 ms, and 40 ms more after a majority write. That models a cluster across zones with jobs of 100 ms,
   slowed five times so that two cores do not limit it. Only the worker is distant.
@@ -31,8 +32,13 @@ if TYPE_CHECKING:
     from benchmarks.bench import Bench
 
 _APP = "benchmarks.distance_app"
-_DELAYS_S = {"trips": (0.1, 0.0), "busy": (0.01, 0.04)}
-_TITLES = {"trips": "Round trips that it waits for", "busy": "Share of capacity used"}
+_DELAYS_S = {"trips": (0.1, 0.0), "idle": (0.1, 0.0), "busy": (0.01, 0.04)}
+_TITLES = {
+    "trips": "Round trips that it waits for",
+    "idle": "Round trips with four idle workers",
+    "busy": "Share of capacity used",
+}
+_PROCESSES = {"trips": (2,), "idle": (2, 2, 2, 2), "busy": (32,)}
 
 
 class _Connection(BaseRequestHandler):
@@ -100,12 +106,14 @@ def measure(bench: Bench, kind: str, prefixes: Sequence[str], *, plain: bool) ->
         far = {**near, "OUTBOX_MONGO_URL": f"mongodb://{address}/?directConnection=true"}
         if plain:
             far = {**near, "OUTBOX_BROKER_URL": f"redis://{address}/0"}
-        worker = [sys.executable, "-m", "celery", "-A", _APP, "worker", "-c2" if kind == "trips" else "-c32"]
-        supervisor.spawn("worker", worker, log=folder / "worker.log", env=far)
+        for index, processes in enumerate(_PROCESSES[kind]):
+            name = f"worker-{index}"
+            worker = [sys.executable, "-m", "celery", "-A", _APP, "worker", f"-c{processes}", "-n", name]
+            supervisor.spawn(name, worker, log=folder / f"{name}.log", env=far)
         sender = [sys.executable, "-m", _APP, kind, *prefixes]
-        output = subprocess.check_output(sender, env=far if kind == "trips" else near, text=True)
+        output = subprocess.check_output(sender, env=near if kind == "busy" else far, text=True)
         supervisor.kill_all()
-    unit = _DELAYS_S[kind][0] if kind == "trips" else 1
+    unit = 1 if kind == "busy" else _DELAYS_S[kind][0]
     return {name: value / unit for line in output.splitlines() for name, value in json.loads(line).items()}
 
 

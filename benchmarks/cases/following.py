@@ -8,16 +8,15 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
-import psutil
 import psycopg
 
 from benchmarks.bench import Bench, Case, Outcome, Table
 from benchmarks.figures import number
+from benchmarks.measuring import idle_cpu_ms, write_cpu_ms
 from benchmarks.outbox_stage import OutboxStage, outbox_stage, tenant_names
 from benchmarks.peers.postgres import Postgres
 from outbox_core.dev import Process, Supervisor
 
-_WRITES_PER_S = 100
 _WAYS = ("direct", "mongodb", "postgresql")
 
 
@@ -32,32 +31,25 @@ class Cost(NamedTuple):
 
 
 def _cost(stage: OutboxStage, seconds: int) -> Cost:
-    server = psutil.Process(stage.mongo.pid)
-
-    def used_ms() -> float:
-        times = server.cpu_times()
-        return 1_000 * (times.user + times.system)
-
-    orders = stage.database.client["shop"]["orders"]
-    orders.insert_one({})
+    client = stage.database.client
+    client["shop"]["orders"].insert_one({})
     time.sleep(2)
-    before = used_ms()
-    time.sleep(seconds)
-    idle_ms = (used_ms() - before) / seconds
-    writes = seconds * _WRITES_PER_S
-    before = used_ms()
-    began = time.monotonic()
-    for index in range(writes):
-        time.sleep(max(0, began + index / _WRITES_PER_S - time.monotonic()))
-        orders.insert_one({})
-    return Cost(idle_ms, (used_ms() - before - idle_ms * (time.monotonic() - began)) / writes)
+    (idle_ms,) = idle_cpu_ms([stage.mongo.pid], seconds)
+    return Cost(idle_ms, write_cpu_ms(client, stage.mongo.pid, idle_ms, seconds))
 
 
-def _start(stage: OutboxStage, supervisor: Supervisor, name: str) -> Process:
-    log = stage.folder / f"{name}.log"
-    process = supervisor.spawn(name, [sys.executable, "-m", "benchmarks.following_app"], log=log, env=stage.environment)
-    process.await_ready(lambda: "following" in log.read_text().splitlines(), timedelta(minutes=1))
-    return process
+def start_followers(stage: OutboxStage, supervisor: Supervisor, count: int) -> list[Process]:
+    """Start processes that follow all events, and wait until they are ready."""
+    argv = [sys.executable, "-m", "benchmarks.following_app"]
+    logs = [stage.folder / f"web{index}.log" for index in range(count)]
+    processes = [supervisor.spawn(log.stem, argv, log=log, env=stage.environment) for log in logs]
+    for process in processes:
+        _await_following(process)
+    return processes
+
+
+def _await_following(process: Process) -> None:
+    process.await_ready(lambda: "following" in process.log.read_text().splitlines(), timedelta(minutes=1))
 
 
 def _publish(stage: OutboxStage, postgres_url: str, tenants: Sequence[str]) -> None:
@@ -100,7 +92,7 @@ def run(bench: Bench) -> Outcome:
     ):
         stage.database["event_sequences"].insert_many({"_id": one, "tenant_id": one, **counter} for one in tenants)
         alone = _cost(stage, seconds)
-        processes = [_start(stage, supervisor, f"web{index}") for index in range(bench.size(20, 3))]
+        processes = start_followers(stage, supervisor, bench.size(20, 3))
         beside = _cost(stage, seconds)
         stage.start_worker(1)
         time.sleep(3)
