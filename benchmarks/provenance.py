@@ -12,15 +12,38 @@ _SOFTWARE = (
 )  # fmt: skip
 _QUICK = "**This was a quick run. Its sizes are smaller than stated, and its figures are not representative.**"
 
+RUN_FIELDS = ("machine", "began", "rounds", "quick")
+"""What describes a run. A case that was published from another run keeps these under `run`."""
+
+
+def runs(results: dict[str, Any]) -> list[dict[str, Any]]:
+    """Split the results into the runs that they come from, the one with the most cases first."""
+    found: dict[str, dict[str, Any]] = {}
+    for name, case in results["cases"].items():
+        origin = case.get("run", results)
+        run = found.setdefault(origin["began"], {**origin, "cases": {}})
+        run["cases"][name] = case
+    return sorted(found.values(), key=lambda run: -len(run["cases"]))
+
 
 def run_of(results: dict[str, Any]) -> str:
-    """Describe the run and its machine."""
-    minutes = round(sum(case.get("seconds", 0) for case in results["cases"].values()) / 60)
-    rounds = f"{results['rounds']} round{'s' * (results['rounds'] > 1)}"
-    machine = "; ".join(results["machine"][name] for name in ("processor", "memory", "system", "disk"))
-    day = results["began"].split()[0]
-    text = textwrap.fill(f"The figures come from one run of {rounds} and {minutes} minutes, on {day}: {machine}.", 120)
-    return f"{text}\n\n{_QUICK}" if results["quick"] else text
+    """Describe each run and its machine, and name the cases that are not from the main run."""
+    main, *others = runs(results) or [results]
+    subject = "Except as stated below, the figures" if others else "The figures"
+    paragraphs = [_describe(subject, main)]
+    for run in others:
+        names = ", ".join(f"`{name}`" for name in run["cases"])
+        paragraphs.append(_describe(f"The figures of {names}", run))
+    return "\n\n".join(paragraphs)
+
+
+def _describe(subject: str, run: dict[str, Any]) -> str:
+    minutes = round(sum(case.get("seconds", 0) for case in run["cases"].values()) / 60)
+    length = f"{run['rounds']} round{'s' * (run['rounds'] > 1)} and {minutes} minute{'s' * (minutes != 1)}"
+    machine = "; ".join(run["machine"][name] for name in ("processor", "memory", "system", "disk"))
+    day = run["began"].split()[0]
+    text = textwrap.fill(f"{subject} come from one run of {length}, on {day}: {machine}.", 120, break_on_hyphens=False)
+    return f"{text}\n\n{_QUICK}" if run["quick"] else text
 
 
 def versions(results: dict[str, Any]) -> str:

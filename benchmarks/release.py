@@ -29,7 +29,7 @@ def _extract(commit: str, folder: Path) -> None:
     with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
         archive = Path(scratch, "source.zip")
         source = Path(scratch, "source")
-        _git("archive", f"--output={archive}", commit, "outbox_core")
+        _git("archive", f"--output={archive}", commit, "outbox_core", "beat_schedule.py")
         with ZipFile(archive) as files:
             files.extractall(source)
         source.rename(folder)

@@ -2,6 +2,8 @@
 
     python -m benchmarks.report RESULTS.json [--print]
 
+A run of only some cases replaces those cases and keeps the others. The page says which run each comes from.
+
 `--print` changes no file. It prints every table of every case, the contestants' settings and the targets.
 """
 
@@ -14,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.bench import Table
-from benchmarks.provenance import run_of, versions
+from benchmarks.provenance import RUN_FIELDS, run_of, versions
 from benchmarks.summary import SHOWN, summary
 from benchmarks.targets import judged, table
 
@@ -51,12 +53,26 @@ def complete(results: dict[str, Any]) -> str:
     return "\n\n".join(parts)
 
 
+def _merged(stored: dict[str, Any], results: dict[str, Any]) -> dict[str, Any]:
+    """Return the stored results, updated with a partial run's published cases."""
+    run = {name: results[name] for name in RUN_FIELDS}
+    added = {name: {"run": run, **case} for name, case in results["cases"].items() if name in SHOWN}
+    cases = stored["cases"] | added
+    failures = {name: why for name, why in stored["failures"].items() if name not in results["contestants"]}
+    return stored | {
+        "cases": cases,
+        "contestants": stored["contestants"] | results["contestants"],
+        "failures": failures | results["failures"],
+        "targets": judged(cases),
+    }
+
+
 def _read(path: Path) -> dict[str, Any]:
     try:
         results = json.loads(path.read_text("utf-8"))
     except (OSError, ValueError) as error:
         sys.exit(f"cannot read {path}: {error}")
-    if not isinstance(results, dict) or not results.keys() >= {"machine", "began", "rounds", "quick", "cases"}:
+    if not isinstance(results, dict) or not results.keys() >= {*RUN_FIELDS, "cases"}:
         sys.exit(f"{path} has no benchmark results; pass a file that `python -m benchmarks` wrote")
     return results
 
@@ -70,8 +86,13 @@ def main() -> None:
     if given.print:
         print(complete(results))
         return
-    if missing := sorted(name for name in SHOWN if not results["cases"].get(name, {}).get("figures")):
-        sys.exit(f"{given.results} lacks {', '.join(missing)}; the page needs one whole run of `make bench`")
+    shown = SHOWN.intersection(results["cases"])
+    if not shown:
+        sys.exit(f"{given.results} has no case that the page shows; use --print to see its figures")
+    if failed := sorted(name for name in shown if not results["cases"][name].get("figures")):
+        sys.exit(f"{given.results} lacks {', '.join(failed)}; a run with a failed case cannot be published")
+    if shown != SHOWN:
+        results = _merged(_read(STORED), results)
     page = PAGE.read_text("utf-8")
     for name, text in blocks(results).items():
         page = with_block(page, name, text)

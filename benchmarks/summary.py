@@ -90,6 +90,14 @@ def _alone(label: str, name: str, path: str) -> Row:
     return Row(label, f"fleet-{name}", _figures(path, path))
 
 
+def _cost(label: str, case: str, figure: str) -> Row:
+    return Row(label, case, _figures(f"outbox/{figure}", f"celery/{figure}"), LOWER)
+
+
+def _sizing(label: str, case: str, figure: str) -> Row:
+    return Row(label, case, _figures(f"outbox/{figure}", f"outbox/{figure}"))
+
+
 def _beside_batch(label: str, other: str, ours: str = "batch") -> Row:
     return Row(label, "batches", _figures(ours, other), HIGHER)
 
@@ -102,9 +110,10 @@ _DJANGO = "django-celery-outbox"
 _TUNED = f"{_DJANGO}-tuned"
 
 _TASKS = (
-    _beside_celery("100 ms tasks, 32 processes, tasks/s", "tasks-32", HIGHER),
-    _beside_celery("100 ms tasks, 4 workers of 8 processes, tasks/s", "tasks-4x8", HIGHER),
-    _beside_celery("No-op tasks, tasks/s", "tasks-single", HIGHER),
+    _beside_celery("Backlog of 100 ms tasks, 32 processes, tasks/s", "backlog-32", HIGHER),
+    _beside_celery("Backlog of 100 ms tasks, 4 workers of 8 processes, tasks/s", "backlog-4x8", HIGHER),
+    _beside_celery("Backlog of no-op tasks, tasks/s", "backlog-noop", HIGHER),
+    _beside_celery("Duration of `delay()`, ms", "call", LOWER),
     _beside_celery("Call to start, 8 idle processes, ms", "start-idle", LOWER),
     _beside_celery("The same at 60 tasks/s, ms", "start-loaded", LOWER),
     _beside_celery("Worker memory (PSS), 16 processes, MB", "memory", LOWER),
@@ -115,6 +124,28 @@ _TASKS = (
         _figures("first call/outbox", "first call/bare Celery"),
         LOWER,
     ),
+)
+_SERIAL = (
+    _beside_celery("100 ms tasks, 32 processes", "tasks-32", HIGHER),
+    _beside_celery("100 ms tasks, 4 workers of 8 processes", "tasks-4x8", HIGHER),
+    _beside_celery("No-op tasks", "tasks-single", HIGHER),
+    _beside_celery("Events for 100 ms bots, 16 processes", "bots-16", HIGHER),
+    _beside_celery("Events for no-op bots", "events-single", HIGHER),
+)
+_COST = (
+    _cost("An idle worker and its share of MongoDB, CPU ms/s", "cost-idle", "idle"),
+    _cost("100 tasks/s, CPU ms per task in all processes", "cost-busy", "cpu"),
+    _cost("100 tasks/s, call to start, median, ms", "cost-busy", "p50"),
+    _cost("100 tasks/s, call to start, 99th percentile, ms", "cost-busy", "p99"),
+)
+_SIZING = (
+    _sizing("CPU ms per task", "cost-busy", "store"),
+    _sizing("Commands per task", "cost-busy", "commands"),
+    _sizing("CPU ms/s per idle worker, with 8 workers", "cost-idle", "idle_mongodb"),
+    _sizing("The same with 24 workers", "cost-idle-24", "idle_mongodb"),
+    _sizing("CPU for an application's insert with 8 idle workers, relative to none", "cost-idle", "write_ratio"),
+    _sizing("The same with 24 workers", "cost-idle-24", "write_ratio"),
+    _sizing("The same with 8 workers and 20 processes that follow events", "cost-followers", "write_ratio"),
 )
 _FLEET = (
     _fleet("1 worker, tasks/s", "1", "rate", NEITHER),
@@ -172,8 +203,8 @@ _AWAITING = (
     Row("From the end to the return of `aget`", "awaiting", _counts("return", "return")),
 )
 _EVENTS = (
-    _beside_celery("100 ms bots, 16 processes, events/s", "bots-16", HIGHER),
-    _beside_celery("No-op bots, events/s", "events-single", HIGHER),
+    _beside_celery("Backlog of 100 ms bots, 16 processes, events/s", "backlog-bots", HIGHER),
+    _beside_celery("Backlog of no-op bots, events/s", "backlog-events", HIGHER),
     _beside_celery("Event to bot start, 8 idle processes, ms", "start-event", LOWER),
     Row("Deleting an observed row, ms", "postgres", _cells(0, 1, 2, "delete"), LOWER),
     Row("Observer catching up in batches, events/s", "postgres", _cells(1, 1, 2, "batched"), HIGHER),
@@ -181,6 +212,9 @@ _EVENTS = (
 
 TABLES = {
     "tasks": (("Workload", _OURS, "Celery", "Ratio"), _TASKS),
+    "serial": (("Sent and finished per second", _OURS, "Celery", "Ratio"), _SERIAL),
+    "sizing": (("Load on MongoDB", "Measured"), _SIZING),
+    "cost": (("Workload", _OURS, "Celery", "Ratio"), _COST),
     "fleet": (("30 tasks/s offered", _OURS, "Celery", "Ratio"), _FLEET),
     "commands": (("Work", "MongoDB commands"), _COMMANDS),
     "losses": (("Tasks", _OURS, "Celery"), _LOSSES),

@@ -5,7 +5,7 @@ Only one system runs at a time, on new servers in each round. There is no beat a
 - `cost-idle` leaves eight workers of one process idle for 12 s. The app has a subscriber. It measures the CPU time of
   their main processes and of MongoDB for 10 s, and MongoDB's again while the application inserts 100 documents a second
   into its own collection. The baseline is the mean of that server's cost before the workers start and after they exit.
-  Periodic checkpoints are postponed, because one would fall into only some of these intervals.
+  A checkpoint is forced before each of these three phases, so that a periodic one has little to write.
 - `cost-idle-24` has 24 workers, and `cost-followers` has eight workers and 20 processes that follow events. Both
   measure only this checkout.
 - `cost-busy` offers 1,000 tasks of 100 ms, at 100 a second, to four workers of eight processes.
@@ -38,9 +38,8 @@ if TYPE_CHECKING:
 GROUP = "cost"
 
 _WINDOW_S = 10
-_BASELINE_IDLE_S = 2
+_BASELINE_IDLE_S = 3
 _BASELINE_WRITE_S = 5
-_CHECKPOINT_INTERVAL_S = 3_600
 _REST_S = 2
 _JOB_S = 0.1
 _OUTCOME_S = 0.3
@@ -75,12 +74,16 @@ class _Load(NamedTuple):
 
 
 def _baseline(bench: Bench, stage: OutboxStage) -> tuple[float, float]:
-    """Return MongoDB's CPU milliseconds for an idle second and for a write."""
+    """Return MongoDB's CPU milliseconds for an idle second and for a write, as medians over single seconds."""
     client = stage.database.client
     write_cpu_ms(client, stage.mongo.pid, idle_ms=0, seconds=1)  # Warm up.
     client.admin.command("fsync")
-    (idle_ms,) = idle_cpu_ms([stage.mongo.pid], bench.size(_BASELINE_IDLE_S, 1))
-    return idle_ms, write_cpu_ms(client, stage.mongo.pid, idle_ms, bench.size(_BASELINE_WRITE_S, 1))
+    idle = [idle_cpu_ms([stage.mongo.pid], seconds=1)[0] for _ in range(bench.size(_BASELINE_IDLE_S, 1))]
+    idle_ms = statistics.median(idle)
+    writes = [
+        write_cpu_ms(client, stage.mongo.pid, idle_ms, seconds=1) for _ in range(bench.size(_BASELINE_WRITE_S, 1))
+    ]
+    return idle_ms, statistics.median(writes)
 
 
 def _idle(bench: Bench, source: Path, workers: int, followers: int = 0) -> dict[str, float]:
@@ -88,7 +91,6 @@ def _idle(bench: Bench, source: Path, workers: int, followers: int = 0) -> dict[
     seconds = bench.size(_WINDOW_S, 1)
     with durable_pool(bench, source, subscriber=True) as (system, stage):
         client = stage.database.client
-        client.admin.command("setParameter", 1, syncdelay=_CHECKPOINT_INTERVAL_S)
         idle_before, write_before = _baseline(bench, stage)
         with warm_workers(system, workers, 1), Supervisor() as supervisor:
             start_followers(stage, supervisor, bench.size(followers, min(followers, 1)))

@@ -58,8 +58,30 @@ def test_a_run_with_a_failed_case_is_not_published(tmp_path: Path, monkeypatch: 
     path.write_text(json.dumps(results))
     monkeypatch.setattr(report, "PAGE", tmp_path / "page.md")
     monkeypatch.setattr("sys.argv", ["report", str(path)])
-    with pytest.raises(SystemExit, match="lacks chords; the page needs one whole run"):
+    with pytest.raises(SystemExit, match="lacks chords; a run with a failed case cannot be published"):
         report.main()
+
+
+def test_a_partial_run_replaces_only_its_cases_and_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, original in (("PAGE", PAGE), ("STORED", STORED)):
+        monkeypatch.setattr(report, name, tmp_path / name)
+        (tmp_path / name).write_bytes(original.read_bytes())
+    cases = {"chords": chords([1.0], [4.0]) | {"seconds": 120}, "ticks": case({"ratio": 1})}
+    path = tmp_path / "partial.json"
+    path.write_text(json.dumps(stored() | {"began": "2030-01-02 10:00", "rounds": 1, "cases": cases}))
+    monkeypatch.setattr("sys.argv", ["report", str(path)])
+    report.main()
+
+    page = report.PAGE.read_text("utf-8")
+    assert "| Chord of 1,000 tasks, seconds | **1.00** | 4.00 | 0.25 |" in page
+    assert "The figures of `chords` come from one run of 1 round and 2 minutes, on 2030-01-02" in page
+    published = json.loads(report.STORED.read_text("utf-8"))
+    assert published["began"] == stored()["began"]
+    assert published["cases"] | {"chords": None} == stored()["cases"] | {"chords": None}
+
+    monkeypatch.setattr("sys.argv", ["report", str(report.STORED)])
+    report.main()
+    assert report.PAGE.read_text("utf-8") == page
 
 
 @pytest.mark.parametrize(
