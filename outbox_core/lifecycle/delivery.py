@@ -456,7 +456,8 @@ class ConsumerPoll:
 
     def ended(self, poll: Poll, wait: timedelta | None = None) -> None:
         """Record the poll's result and the delay before the next poll."""
-        self.report = replace(self.report, poll=poll, wait=wait)
+        more = self.report.more and wait is None  # The deadline may have set it before the failure.
+        self.report = replace(self.report, poll=poll, wait=wait, more=more)
 
 
 def _readable(entries: Sequence[StreamEntry]) -> list[LifecycleEvent]:

@@ -82,6 +82,13 @@ def test_a_failing_event_is_retried_dead_lettered_and_replayed_exactly_once(pg, 
     assert (pg.seen(), list(pg.outbox.dead_letters())) == ([1, 3, 2], [])
 
 
+def test_a_poll_that_fails_after_its_deadline_waits_for_the_retry(pg):
+    pg.delete(*"ab")
+    outbox = pg.open(limits=Limits(slice_time=timedelta(microseconds=1)))
+    report = consumer(outbox, lambda observation: ignore_an_error(outbox, observation.transaction)).poll_once()
+    assert (report.poll, report.wait, report.more) == ("retrying", timedelta(seconds=1), False)
+
+
 @pytest.mark.parametrize("fault", ["REVOKE SELECT ON tasks FROM app", "ALTER TABLE tasks RENAME TO t"])
 def test_a_problem_with_the_table_uses_no_attempts(pg, fault):
     one = consumer(pg.outbox)
