@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import click
@@ -10,9 +10,8 @@ import click
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, required_audit_options, stacked
 from outbox_core.cli.output import echo, instant_text, print_fields, print_json, print_result, print_table
-from outbox_core.effects.endpoints import ENDPOINT
-from outbox_core.errors import InvalidInputError, LimitNotFoundError
-from outbox_core.operations.limits.api import parse_values
+from outbox_core.errors import InvalidInputError
+from outbox_core.operations.limits.api import parse_values, release_and_describe
 
 if TYPE_CHECKING:
     from outbox_core.operations.limits.reading import LimitSetting, LimitStatus
@@ -51,7 +50,7 @@ def list_limits(*, tenant: str | None, as_json: bool) -> None:
         print_json({"limits": list(map(asdict, found))})
     elif found:
         started = f"started in {found[0].started_within_s} s"
-        rows = ((one.name, one.setting.text, _state_text(one), one.running, one.started, one.waiting) for one in found)
+        rows = ((one.name, one.setting.text, one.state, one.running, one.started, one.waiting) for one in found)
         print_table(("limit", "allows", "state", "running", started, "waiting"), rows, folds=("allows", "state"))
     else:
         state = "is per tenant" if tenant else "is known"
@@ -132,12 +131,7 @@ def hold(*, name: str, tenant: str | None, duration: str, by: str, why: str, as_
 def release(*, name: str, tenant: str | None, by: str, why: str, as_json: bool) -> None:
     """End the holds that `hold` or a task's hold_limit() put on a limit. The JSON is the same as for `set`."""
     with opened() as outbox:
-        limit = outbox.limit(name, tenant)
-        changed = outbox.release_limit(name, tenant, by=by, why=why)
-        try:
-            limit = outbox.limit(name, tenant)
-        except LimitNotFoundError:  # A webhook's endpoint is listed only while it is held.
-            limit = replace(limit, setting=replace(limit.setting, held_until=None, held_by=""))
+        changed, limit = release_and_describe(outbox, name, tenant, by=by, why=why)
         _print_change(limit, changed=changed, as_json=as_json)
 
 
@@ -165,12 +159,6 @@ def _print_change(limit: LimitStatus, *, changed: bool, as_json: bool) -> None:
     if own := [one.tenant_id for one in limit.tenants if one.override not in (None, setting.override)]:
         parts.append(f"these tenants keep their own overrides: {', '.join(own)}")
     print_result({"changed": changed, "limit": asdict(limit)}, "; ".join(parts), as_json=as_json)
-
-
-def _state_text(limit: LimitStatus) -> str:
-    """An endpoint's name is a digest, so its state names the host."""
-    is_held_endpoint = limit.name.startswith(ENDPOINT) and limit.setting.held_until
-    return f"held by {limit.setting.held_by}" if is_held_endpoint else limit.state
 
 
 def _override_text(setting: LimitSetting) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,7 @@ from outbox_core.effects.controls import OVERRIDABLE, Hold, Override
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.quotas import require_rate_for_burst
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.limits.reading import KnownLimits, tenants_of
 from outbox_core.wiring import Wiring
@@ -141,6 +142,19 @@ class LimitMethods(Wiring):
             return True
 
         return retry_transaction(owner, self.runtime, attempt)
+
+
+def release_and_describe(
+    outbox: LimitMethods, name: str, tenant: Id | None, *, by: str, why: str
+) -> tuple[bool, LimitStatus]:
+    """Release a limit. Return whether it was held, and its status afterwards."""
+    before = outbox.limit(name, tenant)
+    changed = outbox.release_limit(name, tenant, by=by, why=why)
+    try:
+        after = outbox.limit(name, tenant)
+    except LimitNotFoundError:  # A webhook's endpoint is listed only while it is held.
+        after = replace(before, setting=replace(before.setting, held_until=None, held_by=""))
+    return changed, after
 
 
 def parse_values(given: Mapping[str, str | None]) -> dict[str, object]:

@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in, split_key, task_bot_id
+from outbox_core.effects.endpoints import ENDPOINT
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.quotas import SHARED, Quota
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
@@ -74,6 +75,8 @@ class LimitStatus:
     @property
     def state(self) -> str:
         """Whether it is held or overridden, in a few words."""
+        if self.name.startswith(ENDPOINT) and self.setting.held_until:
+            return f"held by {self.setting.held_by}"  # An endpoint's name is a digest, so its state names the host.
         held = "held" if self.setting.held_until else ""
         tenants = f"{self.held_tenants:,} tenant{'s' * (self.held_tenants > 1)} held" if self.held_tenants else ""
         is_overridden = any(one.override for one in (self.setting, *self.tenants))
