@@ -30,8 +30,14 @@ _tenant_option = click.option("--tenant", metavar="TENANT", help="Only this tena
 _filter_options = stacked(
     click.option("--type", metavar="TYPE", help="The event's type."),
     click.option("--subject", metavar="SUBJECT", help="The event's whole subject."),
-    click.option("--since", metavar="TIME", help="Stored since: ISO 8601 (by default UTC), or an age such as 2h."),
-    click.option("--until", metavar="TIME", help="Stored until then."),
+    click.option(
+        "--since",
+        metavar="TIME",
+        help="Only events stored at or after TIME: ISO 8601 (UTC by default), or an age such as 2h.",
+    ),
+    click.option(
+        "--until", metavar="TIME", help="Only events stored at or before TIME, in the same format as --since."
+    ),
     click.option("--search", metavar="TEXT", help="Words in the data or subject, such as order_id=17."),
     _tenant_option,
 )
@@ -109,7 +115,8 @@ def erase(
     """Remove the subject and data of events.
 
     Their tasks and bots are erased too, with the tasks that those have called. Failed ones can no longer be retried.
-    Each event keeps its id, type, number and `reason`.
+    Each event keeps its id, type and sequence number. It also keeps its `reason` field, the optional text in which
+    your application says why the event happened. Personal data in these fields is not erased.
 
     Give event ids or a filter. The command counts the events and asks first. Ctrl-C stops it, and the same command
     continues. Exits with 1 if it was stopped, or if an event was kept because its work is unfinished.
@@ -134,7 +141,10 @@ def erase(
                 report = run(as_of=counts.until, progress=progress, stopping=stopping)
     if report.settled:
         say(OTHER_BACKEND_WARNING)
-        say("warning: each event keeps its id, type and `reason`")
+        say(
+            "warning: event ids and types are not erased, nor is any text that your application "
+            "put in an event's optional `reason` field"
+        )
     _print_erasure(report, dry_run=dry_run, as_json=as_json)
     click.get_current_context().exit(Exit.REFUSED if report.failed or not report.ended else Exit.OK)
 
