@@ -219,8 +219,12 @@ class Maintenance(LifecycleMaintenance, Protocol):
     def tenants_to_unblock(self) -> Sequence[str]:
         """Return the tenants with an ordering key that has changed since it was last checked."""
 
-    def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
-        """Return the tenants with an effect that has been due for `for_s` seconds, for each named queue with any."""
+    def due_queues(self, for_s: float = 0, *, with_default: bool = False) -> Mapping[str, Sequence[str]]:
+        """Return the tenants with an effect that has been due for `for_s` seconds, for each named queue with any.
+
+        `with_default` adds the default queue, as "". It also lists the tenants with a malformed due time in any queue,
+        because a claim that finds nothing dead-letters those effects.
+        """
 
     def unfinished_tenants(self) -> Sequence[str]:
         """Return tenants with a pending, claimed or paused effect."""

@@ -20,6 +20,7 @@ from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import LAST_DATE, NOW
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
+from outbox_core.stores.mongo.due_queues import DueQueues
 from outbox_core.stores.mongo.effects.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
@@ -81,7 +82,7 @@ class MongoMaintenance:
         return [tenant for tenant in tenants if is_id(tenant)]
 
     def due_tenants(self) -> Sequence[str]:
-        if not self._has_due_effects():
+        if self._now_if_any_due() is None:
             return []
         due: dict[str, float] = {}
         for order, asked in ((1, {"$lte": ["$due", NOW]}), (-1, {"$gt": ["$due", LAST_DATE]})):
@@ -102,28 +103,27 @@ class MongoMaintenance:
                         due[tenant] = min(place, due.get(tenant, place))
         return sorted(due, key=lambda tenant: (due[tenant], tenant))
 
-    def _has_due_effects(self) -> bool:
-        """Read a few keys for each queue, so that an idle deployment does not read some for each tenant."""
+    def _now_if_any_due(self) -> datetime | None:
+        """Return the server time, or None if no effect is due or malformed. Reads a few keys for each queue."""
         live = {"state": {"$in": [state.value for state in LIVE]}}
         times = ({"$lte": ["$not_before", NOW]}, {"$gt": ["$not_before", LAST_DATE]})
         query = {"$or": [{**live, "$expr": time} for time in times]}
         with translated():
-            return self._tolerant("trigger_effects").find_one(query, {"_id": 1}, hint="due") is not None
+            found = self._tolerant(EFFECTS).find_one(query, {"now": NOW}, hint="due")
+        return found["now"] if found else None
 
     def tenants_to_unblock(self) -> Sequence[str]:
         query = {"tenant_id": {"$gt": ""}, "key_changed": True}
         return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "key_changed")))
 
-    def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
-        live = {"state": {"$in": [state.value for state in LIVE]}}
-        queues = distinct_values(self._database, "queue", {"queue": {"$gt": ""}, **live}, "queued")
-        if not queues:
+    def due_queues(self, for_s: float = 0, *, with_default: bool = False) -> Mapping[str, Sequence[str]]:
+        now = self._now_if_any_due()
+        if now is None:
             return {}
-        query = {"tenant_id": {"$gt": ""}, **live, "not_before": {"$lte": self.now() - timedelta(seconds=for_s)}}
-        due = {
-            queue: distinct_values(self._database, "tenant_id", {"queue": queue, **query}, "queued") for queue in queues
-        }
-        return {queue: list(filter(is_id, tenants)) for queue, tenants in due.items() if tenants}
+        due = DueQueues(self._tolerant(EFFECTS), now - timedelta(seconds=for_s))
+        default = due.default() if with_default else []
+        queues = {"": default, **due.named()}
+        return {queue: tenants for queue, tenants in queues.items() if tenants}
 
     def unfinished_tenants(self) -> Sequence[str]:
         return sorted(filter(is_id, self._with_effects(UNFINISHED, "")))

@@ -17,7 +17,7 @@ from outbox_core.tasks.sending.staged import unblock_and_relay
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
@@ -78,15 +78,20 @@ def unblock_tenants(store: Store, runtime: Runtime) -> None:
 
 
 def _dispatch_due(store: Store, runtime: Runtime) -> int:
-    due_tenants = store.maintenance.due_tenants()
-    queues = store.maintenance.due_queues() if due_tenants else {}
-    closed = {tenant_id for queue, due in queues.items() for tenant_id in due if is_closed(runtime, queue, tenant_id)}
-    # A tenant with a closed limit always has due effects. Polls find those in its default queue.
-    queues = {"": [tenant_id for tenant_id in due_tenants if tenant_id not in closed], **queues}
-    dispatched = sum(hint_queue(runtime.hints, tenant_id, queue) for queue, due in queues.items() for tenant_id in due)
+    queues = store.maintenance.due_queues(with_default=True)
+    announced = queues if hasattr(runtime.hints, "tasks") else _as_default_queue(runtime, queues)
+    accepted = [hint_queue(runtime.hints, tenant_id, queue) for queue, due in announced.items() for tenant_id in due]
     if any(map(broker_queue, queues)):
         _check_consumers(store, runtime)
-    return dispatched
+    return sum(accepted)
+
+
+def _as_default_queue(runtime: Runtime, queues: Mapping[str, Sequence[str]]) -> Mapping[str, Sequence[str]]:
+    """Merge the queues for an `offers` object that has only `slice`. Its program chooses which queues to run."""
+    tenant_ids: list[str] = []
+    for queue, due in queues.items():
+        tenant_ids += [tenant_id for tenant_id in due if not (queue and is_closed(runtime, queue, tenant_id))]
+    return {"": list(dict.fromkeys(tenant_ids))}
 
 
 def _check_consumers(store: Store, runtime: Runtime) -> None:

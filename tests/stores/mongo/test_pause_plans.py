@@ -167,9 +167,9 @@ def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_last(countin
     assert sweep() == 6
 
 
-@pytest.mark.parametrize("events", [1, 300])
+@pytest.mark.parametrize(("events", "sweep_commands"), [(1, 8), (30, 9), (300, 9)])
 def test_the_backlog_of_a_paused_tenant_costs_a_fixed_number_of_commands(
-    counting_harness: MongoHarness, events: int
+    counting_harness: MongoHarness, events: int, sweep_commands: int
 ) -> None:
     harness = counting_harness
     add_subscription(harness.acme, subscription("s"))
@@ -185,8 +185,8 @@ def test_the_backlog_of_a_paused_tenant_costs_a_fixed_number_of_commands(
     harness.advance(runtime.limits.sweep_tick)
     # The tick's read and write, the undrained tenants and that there are no more.
     assert spent(harness, lambda: dispatch_drains(harness.store, runtime)) == 4
-    # The tick (2), due tenants (5), named queues (1) and lifted pauses (1).
-    assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == 9
+    # An idle sweep (6), the default queue (1, or 2 with a backlog) and named queues (1).
+    assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == sweep_commands
     assert harness.acme.effects.counts() == {"pending": events}
 
 
