@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from pymongo.collection import Collection
 
-_SAMPLE_SIZE = 20
+_SAMPLE_SIZE = 10
 _BATCH = 100_000
 _LIVE = {"state": {"$in": LIVE_STATES}}
 _NAMED = {"$gt": ""}
