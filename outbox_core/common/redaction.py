@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, repeat
 from typing import TYPE_CHECKING
 from urllib.parse import quote, quote_plus
@@ -51,6 +51,8 @@ _LONGEST_FRAME = 400
 _SHORTEST_ARGUMENT = 6
 _LONGEST_ARGUMENT = 4_096
 _MAX_HIDDEN = 50
+_LONGEST_CACHED_NAME = 64
+_SCALARS = frozenset({str, int, float, bool, type(None)})
 _URL_ENCODERS = (partial(quote), partial(quote, safe=""), partial(quote_plus))
 _URL_PATH = re.compile(r"\A(https?://[^/?#]*[/?#]).+", re.IGNORECASE | re.DOTALL)
 
@@ -142,9 +144,16 @@ def _without_value(found: re.Match[str]) -> str:
 
 def is_secret(name: object, value: object = None) -> bool:
     """Return whether the value of a parameter, key, step or signal is hidden. `max_tokens=4096` is not."""
-    if not _SENSITIVE_KEY.search(str(name)):
+    text = str(name)
+    is_sensitive = _is_sensitive_name(text) if len(text) <= _LONGEST_CACHED_NAME else _SENSITIVE_KEY.search(text)
+    if not is_sensitive:
         return False
-    return not (isinstance(value, int) and _COUNT_KEY.search(str(name)))
+    return not (isinstance(value, int) and _COUNT_KEY.search(text))
+
+
+@lru_cache(maxsize=1_024)
+def _is_sensitive_name(name: str) -> bool:
+    return _SENSITIVE_KEY.search(name) is not None
 
 
 def _named_items(values: Sequence[object]) -> Iterable[tuple[object, object]]:
@@ -163,6 +172,8 @@ def redact_arguments(args: Sequence[object], parameters: Sequence[str]) -> list[
 
 def hidden_values(args: Sequence[object], kwargs: object, parameters: Sequence[str]) -> list[str]:
     """Return the strings that redacting a call hides, longest first, to hide them wherever its run repeats them."""
+    if _has_no_secret_name(args, kwargs, parameters):
+        return []
     found: set[str] = set()
     seen: set[int] = set()
     named = dict(zip(parameters, args, strict=False))
@@ -182,6 +193,14 @@ def hidden_values(args: Sequence[object], kwargs: object, parameters: Sequence[s
     return sorted(found, key=len, reverse=True)
 
 
+def _has_no_secret_name(args: Sequence[object], kwargs: object, parameters: Sequence[str]) -> bool:
+    """Return whether every argument has a harmless name, and contains no other values."""
+    if not isinstance(kwargs, dict) or len(args) > len(parameters):
+        return False
+    is_flat = _SCALARS.issuperset(map(type, (*args, *kwargs.values())))
+    return is_flat and not any(map(is_secret, (*parameters, *kwargs)))
+
+
 def redact_value(value: object, key: object = "", within: tuple[int, ...] = ()) -> object:
     """Redact a payload for display. Also hides the values of keys such as `password`, and a webhook `url`'s path.
 
@@ -191,13 +210,13 @@ def redact_value(value: object, key: object = "", within: tuple[int, ...] = ()) 
         return REDACTED
     if id(value) in within or len(within) > MAX_ARGUMENT_DEPTH + 1:
         return "..."
+    if isinstance(value, str):
+        return redact_text(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
     within = (*within, id(value))
     if isinstance(value, Mapping):
         return {redact(str(name)): redact_value(item, name, within) for name, item in value.items()}
     if isinstance(value, list | tuple):
         return [redact_value(item, name, within) for name, item in _named_items(value)]
-    if isinstance(value, str):
-        return redact_text(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
     return value
 
 

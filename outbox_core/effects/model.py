@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex
 
 from outbox_core.common.ids import ALL_TENANTS, dead_event_key, launch_key, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
@@ -94,6 +94,10 @@ class Attributes:
     reason: str = ""
     run_id: str = ""
 
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """Pickle those of a task by name, because each run sends them to the pool."""
+        return "TASK_ATTRIBUTES" if self is TASK_ATTRIBUTES else super().__reduce_ex__(protocol)
+
     def document(self) -> dict[str, Any]:
         """Return the attributes as JSON. Fields are listed explicitly because a generic copy is ten times slower."""
         snapshot = self.snapshot
@@ -150,6 +154,10 @@ class Attributes:
     def tells_of_deletion(self) -> bool:
         """Whether the event reports the deletion of its own card."""
         return self.source == BOARD and self.action in DELETION_ACTIONS
+
+
+TASK_ATTRIBUTES = Attributes(source=TASK, type=TASK)
+"""The attributes of every task."""
 
 
 def _is_unicode(text: str) -> bool:

@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from outbox_core.common.redaction import redact_text
 from outbox_core.common.tracebacks import stored_traceback
@@ -46,14 +46,18 @@ _JITTER_LOW, _JITTER_WIDTH = 0.8, 0.4
 _unknown_log = logging.getLogger("outbox.unknown")
 
 
-@contextmanager
-def assigned(variable: ContextVar[_T], value: _T) -> Iterator[None]:
-    """Set a context variable for the duration of the block."""
-    token = variable.set(value)
-    try:
-        yield
-    finally:
-        variable.reset(token)
+class assigned(Generic[_T]):  # noqa: N801 - used as a function, like `contextlib.suppress`
+    """Set a context variable for the duration of the block. Each run uses many, and a generator would be slower."""
+
+    def __init__(self, variable: ContextVar[_T], value: _T) -> None:
+        self._variable = variable
+        self._value = value
+
+    def __enter__(self) -> None:
+        self._token = self._variable.set(self._value)
+
+    def __exit__(self, *_exc: object) -> None:
+        self._variable.reset(self._token)
 
 
 def acting_for(tenant_id: str) -> AbstractContextManager[None]:

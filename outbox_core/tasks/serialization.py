@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
 
 _CONTAINERS = (list, tuple, dict)
+_SCALARS = (str, int, float)
 _OPTIONS_BYTES = 64 * 1024
 """The room for a call's options beside arguments of the largest size."""
 
@@ -183,10 +184,12 @@ def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
     `serializer` is the task's. Earlier releases ran JSON calls whatever the app accepts, so those are refused only
     if that serializer may be one that signs or encrypts.
     """
-    accepted = serialization.prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
     request = read_fields(text, app)
+    if ENCODED not in request and serializer in _UNSIGNED:
+        return request
+    accepted = serialization.prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
     if ENCODED not in request:
-        if accepted is not None and _JSON not in accepted and serializer not in _UNSIGNED:
+        if accepted is not None and _JSON not in accepted:
             raise ContentDisallowed(f"Refusing to deserialize untrusted content of type json ({_JSON})")
         return request
     content_type, encoding, data = request.pop(ENCODED)
@@ -246,6 +249,8 @@ def without_object_ids(value: Any, within: tuple[int, ...] = ()) -> Any:
     """Return decoded arguments with each ObjectId as a string, which Celery's own serializer accepts."""
     if id(value) in within or len(within) > MAX_ARGUMENT_DEPTH + 1:  # A pickled cycle, or an earlier release's call.
         return "..."
+    if isinstance(value, _SCALARS):
+        return value
     within = (*within, id(value))
     if isinstance(value, dict):
         return {key: without_object_ids(item, within) for key, item in value.items()}

@@ -12,7 +12,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import stored_members
 from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.matches import call_id_of
-from outbox_core.effects.model import LAUNCH, TASK, Effect, Holder, Origin, StoredCall, key_of
+from outbox_core.effects.model import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
@@ -107,7 +107,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     fields["call"] = call
     fields["owner"] = owner
     fields["kind"] = kind
-    fields["attributes"] = fields["attributes"].to_domain()
+    has_task_attributes = document["attributes"] == _task_attributes()
+    fields["attributes"] = TASK_ATTRIBUTES if has_task_attributes else fields["attributes"].to_domain()
     fields["due_at"] = fields["due_at"] or fields["created_at"]
     fields["trace"] = fields["trace"] or {}
     fields["runs_alone"] = fields["runs_alone"] is True
@@ -188,7 +189,7 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         "event_id": task.task_id,
         "kind": TASK,
         "state": (State.BLOCKED if task.key else State.PENDING).value,
-        "attributes": {"source": TASK, "type": TASK, "snapshot": {"labels": []}},
+        "attributes": _task_attributes(),
         "sub_id": TASKS,
         "bot_id": task.bot_id,
         "attempts": 0,
@@ -216,6 +217,10 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document |= {"revoked": True, "state": State.PENDING.value, "not_before": now}
         document["queue"] = unlimited_queue(task.queue) or None
     return document
+
+
+def _task_attributes() -> dict[str, Any]:
+    return {"source": TASK, "type": TASK, "snapshot": {"labels": []}}
 
 
 def _cause_fields(task: NewTask) -> dict[str, Any]:

@@ -330,6 +330,8 @@ class Attempt:
 
     def _divide_follow_ons(self) -> None:
         run = self.run
+        if not run.follow_ons and not self._chunks:
+            return
         calls = in_batches(run.entropy, run.effect.queue, run.follow_ons)
         self.store_chunks(*(chunk for call in calls for chunk in call.chunks))
         run.follow_ons[:] = [replace(call, chunks=()) if call.chunks else call for call in calls]

@@ -222,7 +222,8 @@ class Handler:
         outline = in_main and is_large(run.call.message)
         try:
             request = self.request(run, outline=outline)
-            expired = has_expired(run.call, expiry(run.effect.created_at, request.get("expires")), run.now())
+            expires = expiry(run.effect.created_at, request.get("expires"))
+            expired = expires is not None and has_expired(run.call, expires, run.now())
             is_stamped = in_main and _has_revoked_stamp(request)
         except TransientError:
             raise
@@ -239,6 +240,10 @@ class Handler:
 
     def _with_reprs(self, request: Mapping[str, Any]) -> dict[str, Any]:
         return {**argument_reprs(self.task.app, tuple(request["args"]), request["kwargs"]), **request}
+
+    @cached_property
+    def _default_queue(self) -> str:
+        return str(self.task.app.conf.task_default_queue)
 
     @cached_property
     def _tracer(self) -> Any:
@@ -290,7 +295,7 @@ class Handler:
             "properties": {**(stored.get("properties") or {}), **properties},
             "delivery_info": {
                 "exchange": "",
-                "routing_key": broker_queue(run.effect.queue) or self.task.app.conf.task_default_queue,
+                "routing_key": broker_queue(run.effect.queue) or self._default_queue,
                 "priority": priority,
                 "redelivered": run.effect.waiting_since is not None or run.effect.attempts > 0,
             },

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from billiard.process import current_process
 from celery.app import trace
-from celery.utils.log import current_process_index
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.common.redaction import redact_text
@@ -25,6 +25,11 @@ MAX_LINES = 30
 MAX_LINE_CHARS = 300
 
 _SHOWN_BY_CELERY = ("return_value", "args", "kwargs", "exc", "traceback")
+
+
+def is_prefork_process() -> bool:
+    """Return whether this is a process of the prefork pool. Celery's `current_process_index` imports on each call."""
+    return getattr(current_process(), "index", None) is not None
 
 
 class _Line(NamedTuple):
@@ -51,7 +56,7 @@ class RunLog:
         factory = logging.getLogRecordFactory()
         if not isinstance(factory, _CapturingFactory):
             logging.setLogRecordFactory(_CapturingFactory(factory))
-        if current_process_index() is not None:
+        if is_prefork_process():
             _of_process[:] = [self]
         try:
             with assigned(_current, self):

@@ -7,30 +7,31 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from celery import signals
-from celery.utils.saferepr import saferepr
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.tasks.display import EMBEDDED
+from outbox_core.tasks.reprs import DEFAULT_LEVELS, arguments_repr
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 PUBLISH_SIGNALS = (signals.before_task_publish, signals.after_task_publish, signals.task_sent)
 _NOT_HEADERS = ("delivery_info", "properties", "reply_to")
+_UNSET_HEADERS = dict.fromkeys(("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers"))
 
 
 def protocol_headers() -> dict[str, Any]:
     """Return the headers that each of Celery's messages has, and that a stored call has only if they are set."""
-    unset = dict.fromkeys(("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers"))
-    return {"lang": "py", **unset, "timelimit": [None, None], "replaced_task_nesting": 0, "stamps": {}}
+    return {"lang": "py", **_UNSET_HEADERS, "timelimit": [None, None], "replaced_task_nesting": 0, "stamps": {}}
 
 
 def argument_reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:
     """Return the headers `argsrepr` and `kwargsrepr` as Celery computes them."""
-    levels = app.conf.get("task_repr_maxlevels", 3)
+    levels = app.conf.get("task_repr_maxlevels", DEFAULT_LEVELS)
+    amqp = app.amqp
     return {
-        "argsrepr": saferepr(args, app.amqp.argsrepr_maxsize, levels),
-        "kwargsrepr": saferepr(kwargs, app.amqp.kwargsrepr_maxsize, levels),
+        "argsrepr": arguments_repr(args, amqp.argsrepr_maxsize, levels),
+        "kwargsrepr": arguments_repr(kwargs, amqp.kwargsrepr_maxsize, levels),
     }
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 import billiard
 from billiard.common import EX_SOFTWARE, TERM_SIGNAL
-from celery.utils.log import current_process_index
 
 from outbox_core.common.django_threads import closing_connections
 from outbox_core.effects.cancellation import current_cancellation
@@ -22,6 +21,7 @@ from outbox_core.effects.running import assigned
 from outbox_core.errors import ConfigurationError, OutboxError, TransientError
 from outbox_core.events.drain import drain_group
 from outbox_core.tasks.running.handler import Exchange, current_exchange
+from outbox_core.tasks.running.logs import is_prefork_process
 from outbox_core.tasks.sending.received import Received, store_received
 from outbox_core.worker.jobs import run_effect
 
@@ -111,7 +111,7 @@ def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
     """Run one effect."""
     outbox = outboxes[hostname]
     exchange = Exchange(headers)
-    if current_process_index() is not None:
+    if is_prefork_process():
         job.cancellation.end_process = partial(os._exit, EX_SOFTWARE)
     with _deferring_sigterm, assigned(current_exchange, exchange), assigned(current_cancellation, job.cancellation):
         reply = Reply(run_effect(outbox.tenant, outbox.runtime, job))

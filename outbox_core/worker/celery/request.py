@@ -30,6 +30,7 @@ from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import RAISED, Crashed, Dropped, DropReason
 from outbox_core.effects.states import DONE, DROP, SUSPEND, State
 from outbox_core.tasks.display import EMBEDDED
+from outbox_core.tasks.reprs import arguments_repr
 from outbox_core.tasks.serialization import without_object_ids
 from outbox_core.worker.celery.internals import RequestHooks, accepting_process, set_time_limits
 from outbox_core.worker.celery.pool_process import Reply, confirm_sigterm, run_call, run_job
@@ -288,7 +289,9 @@ class EffectRequest(OutboxRequest):
 
     def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         """Return `run_job` and its arguments. The process decodes the call again, because it may not be picklable."""
-        headers = {name: value for name, value in self.request_dict.items() if name not in _NOT_HEADERS}
+        headers = dict(self.request_dict)
+        for name in _NOT_HEADERS:
+            headers.pop(name, None)
         return run_job, (self.work, headers)
 
     def conclude(self, value: Reply | None, error: BaseException | None) -> None:
@@ -420,12 +423,14 @@ class EffectRequest(OutboxRequest):
         if given := self.given_reprs[0]:
             return str(given)
         args = redact_arguments(without_object_ids(self.args), self._parameters)
-        return str(saferepr(tuple(args), _MAX_REPR_CHARS))
+        return arguments_repr(tuple(args), _MAX_REPR_CHARS)
 
     @cached_property
     def kwargsrepr(self) -> str:
         """The keyword arguments as a monitor shows them, without secrets."""
-        return str(self.given_reprs[1] or _shown(without_object_ids(self.kwargs)))
+        if given := self.given_reprs[1]:
+            return str(given)
+        return _shown(without_object_ids(self.kwargs)) if self.kwargs else "{}"
 
     def info(self, safe: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002 - Celery's signature
         """Describe the request for `inspect`, with `acknowledged` as Celery would report it for a message."""
@@ -463,4 +468,4 @@ def _exception_info(error: BaseException) -> Any:
 
 
 def _shown(value: object) -> str:
-    return str(saferepr(redact_value(value), _MAX_REPR_CHARS))
+    return arguments_repr(redact_value(value), _MAX_REPR_CHARS)
