@@ -1,8 +1,10 @@
 """How soon work starts on four workers of two processes that have been idle for 12 s.
 
-`waking-healthy` times a burst of eight slow tasks, from the first call to the last start. `waking-killed` and
-`waking-frozen` send SIGKILL or SIGSTOP to the broker just before the calls, and also time an event's subscriber. Each
+`waking-healthy` times a burst of eight slow tasks, from the first call to the last start. `waking-killed`
+kills the broker just before the calls, and also times an event's subscriber. Each
 measurement has new workers, so that they have not noticed the fault earlier.
+
+A broker that hangs is not measured. Celery's own heartbeat then blocks the worker's event loop, so no task starts.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ GROUP = "waking"
 _WORKERS = 4
 _PROCESSES = 2
 _JOB_S = 10
-_FAULTS = {"healthy": None, "killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
+_FAULTS = {"healthy": None, "killed": signal.SIGKILL}
 
 
 def _last_start_ms(bench: Bench, fault: signal.Signals | None, count: int, mode: str) -> float:
@@ -35,12 +37,8 @@ def _last_start_ms(bench: Bench, fault: signal.Signals | None, count: int, mode:
         time.sleep(bench.size(LONG_IDLE_S, 1))
         if fault:
             os.kill(stage.broker.pid, fault)
-        try:
-            began = system.send(count, _JOB_S, mode=mode)
-            return 1_000 * (system.wait("started") - began)
-        finally:
-            if fault == signal.SIGSTOP:
-                os.kill(stage.broker.pid, signal.SIGCONT)
+        began = system.send(count, _JOB_S, mode=mode)
+        return 1_000 * (system.wait("started") - began)
 
 
 def _run(state: str, bench: Bench) -> Outcome:

@@ -66,6 +66,7 @@ class PoolFeeder:
         self._check_unwanted = False
         self._requests: dict[OutboxRequest, None] = {}
         self._ordinary_at = float("-inf")
+        self._received_at = float("-inf")
         self._released_at = float("-inf")
         self._woken = False
         pool = consumer.pool
@@ -261,7 +262,7 @@ class PoolFeeder:
         """Ask for the pool's check. Feed a worker without an event loop, also while ordinary tasks may make room."""
         if self.is_stopping():
             self._installation.tasks.note_shutdown()
-        self._check_due = self._check.is_due() and not self.closing and not self.is_idle()
+        self._check_due = self._check.is_due() and not self.closing and self._has_work()
         if not (self._queued or self._resubmit or self._terminated or self._check_unwanted or self._check_due):
             return REST_S if self.is_idle() else _CHECK_S
         if self.consumer.hub is not None:
@@ -274,15 +275,19 @@ class PoolFeeder:
         return _RECHECK_S if self._queued else _CHECK_S
 
     def is_idle(self) -> bool:
-        """Return whether the worker holds no job and no ordinary task."""
+        """Return whether the worker has no work. A brief gap between tasks does not count."""
+        return not self._has_work() and time.monotonic() - self._received_at > POLL_S
+
+    def _has_work(self) -> bool:
         holds_jobs = hasattr(self, "dispatcher") and self.dispatcher.held.unfinished
-        return not (holds_jobs or self._queued or self._requests or state.reserved_requests)
+        return bool(holds_jobs or self._queued or self._requests or state.reserved_requests)
 
     # Called in the event loop
 
     def _note_message(self, request: object) -> None:
+        self._received_at = time.monotonic()
         if not isinstance(request, OutboxRequest):
-            self._ordinary_at = time.monotonic()
+            self._ordinary_at = self._received_at
             self.loop.wake_if_resting()
             if hasattr(self, "dispatcher"):
                 self.dispatcher.note_busy()

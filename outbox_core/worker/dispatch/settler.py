@@ -73,8 +73,15 @@ class Settler:
         elif others_wait or self._held.outcomes.new >= self._pool.share():
             self.write_soon()
         else:
-            self._write_after(_RELAXED_INTERVALS * self._interval_s)
+            self._write_after(self._relaxed_gap_s())
         return settlement
+
+    def _relaxed_gap_s(self) -> float:
+        """Jobs that were claimed together often end together, so the first outcome waits briefly for the others."""
+        gap_s = _RELAXED_INTERVALS * self._interval_s
+        if not self._held.unfinished or self._written_at == -math.inf:
+            return gap_s
+        return max(gap_s, self._runtime.clock.monotonic() + self._interval_s - self._written_at)
 
     def _holds_other_member(self, job: Job) -> bool:
         chords = _chords(job)
