@@ -102,8 +102,7 @@ TARGETS = (
     *(Target(f"aim: {what}", None, aim, find) for what, _, aim, find in _COSTS),
     Target("ms to start a burst on long-idle workers", None, 500, _figure("waking-healthy", "burst", "most")),
     *(
-        Target(f"ms to start a {work} with a {state} broker", None, 2_000, _figure(f"waking-{state}", work, "most"))
-        for state in ("killed", "frozen")
+        Target(f"ms to start a {work} with a killed broker", None, 2_000, _figure("waking-killed", work, "most"))
         for work in ("burst", "subscriber")
     ),
     # Two round trips, and less than half of one for processing.

@@ -91,6 +91,7 @@ class Dispatcher:
             store,
             finder.announcing,
             self.inserting_runtime,
+            self.held,
             pool,
             peers,
             wakeups,

@@ -104,6 +104,9 @@ LEASE_CHECK_S = 0.2
 ANSWER_WAIT_S = 0.3
 """A worker that has not answered a wake-up within this time gets no further work until it does."""
 
+ISOLATED_AFTER_S = 1.5
+"""A listener reports that it can wake no other worker only after this long, because those then open streams."""
+
 FULL_AFTER_S = 0.5
 """A worker reports that it is full only after this long, because that takes a write, and others see it late."""
 

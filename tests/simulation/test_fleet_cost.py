@@ -16,11 +16,11 @@ pytestmark = pytest.mark.promise("E51")
 
 
 @contextmanager
-def idle_workers(count=4, concurrency=2, seed=0):
+def idle_workers(count=4, concurrency=2, seed=0, **options):
     with simulated(seed) as simulation:
-        workers = simulation.start_workers(count, concurrency)
+        workers = simulation.start_workers(count, concurrency, **options)
         simulation.scheduler.run_for(4 + seed / 3)
-        assert [one.dispatcher.poller.is_on_standby for one in workers] == [False] * 2 + [True] * (count - 2)
+        assert sum(one.dispatcher.poller.is_on_standby for one in workers) == count - 2
         yield simulation
 
 
@@ -84,9 +84,35 @@ def test_a_full_listener_is_replaced_while_the_broker_is_down():
     with idle_workers() as simulation:
         simulation.broker.is_down = True
         send_slow(simulation, 2)
-        simulation.scheduler.run_for(3)
+        simulation.scheduler.run_for(4)
         send_steadily(simulation, define(simulation, "plain"), 5, per_second=3)
         assert [delay < 0.05 for delay in delays_s(simulation)] == [True] * 7
+
+
+def test_slow_tasks_are_spread_without_a_broker():
+    with idle_workers(concurrency=40) as simulation:
+        simulation.broker.is_down = True
+        simulation.scheduler.run_for(4)
+        send_slow(simulation, 32)
+        simulation.scheduler.run_for(0.5)
+        assert sum(running(simulation)) == 32
+        assert min(running(simulation)) >= 3
+
+
+def test_a_large_burst_reaches_every_worker():
+    with idle_workers(12, concurrency=1) as simulation:
+        send_slow(simulation, 12)
+        simulation.scheduler.run_for(0.5)
+        assert running(simulation) == [1] * 12
+
+
+def test_a_drain_that_needs_a_process_goes_to_a_worker_that_has_one():
+    with idle_workers(concurrency=1, drain_in_pool=True) as simulation:
+        send_slow(simulation, 2)
+        simulation.scheduler.run_for(0.1)
+        simulation.client(partial(simulation.application.send, "event", TENANTS[0]))
+        simulation.scheduler.run_for(0.5)
+        assert simulation.application.runs[-1].name == "notify"
 
 
 @pytest.mark.parametrize("kind", ["plain", "event"])

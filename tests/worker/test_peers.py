@@ -3,7 +3,7 @@
 import pytest
 
 from outbox_core.effects.workers import Peer
-from outbox_core.worker.dispatch.peers import ISOLATED, Peers, queue_topic
+from outbox_core.worker.dispatch.peers import Peers, isolated_topic, queue_topic
 
 TOPIC = queue_topic("mail")
 
@@ -27,8 +27,19 @@ def test_a_topic_has_one_listener(count, full):
     assert chosen(Peers.listens, count, full=full) == [0]
 
 
-def test_the_first_free_worker_also_listens_while_the_listener_is_full_and_cannot_wake_it():
-    assert chosen(Peers.listens, 5, full={0, 1}, topics=(TOPIC, ISOLATED)) == [0, 2]
+def test_the_free_workers_divide_the_items_while_the_listener_cannot_wake_them():
+    views = [view(number, 10, full={0, 3}, topics=(TOPIC, isolated_topic(TOPIC))) for number in range(10)]
+    assert [peers.listens(TOPIC) for peers in views] == [True] * 8 + [False] * 2
+    owners = {tuple(number for number in range(8) if views[number].owns(TOPIC, str(key))) for key in range(100)}
+    assert owners == {(1,), (2,), (4,), (5,), (6,), (7,)}
+
+
+@pytest.mark.parametrize(("worker_id", "is_responsible"), [("a:2", False), ("b:1", True)])
+def test_the_listeners_backup_is_on_another_host(worker_id, is_responsible):
+    peers = Peers(worker_id)
+    peers.offer(lambda: [TOPIC])
+    peers.update(Peer(other, frozenset({TOPIC}), full=False) for other in ("a:1", "a:2", "b:1"))
+    assert peers.is_responsible(TOPIC) is is_responsible
 
 
 def test_the_first_two_workers_and_the_first_free_one_are_responsible():

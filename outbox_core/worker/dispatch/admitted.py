@@ -52,7 +52,7 @@ class AdmittedClaims:
             tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
         if not tenant_ids:
             return None
-        others = len(self._peers.others(queue_topic(broker_queue(turn.queue))))
+        others = len(self._peers.others(queue_topic(turn.queue)))
         takes_only_announced = others > 0 and bool(turn.announced) and not turn.has_freed_permit
         if takes_only_announced:
             wanted = min(wanted, len(turn.announced))

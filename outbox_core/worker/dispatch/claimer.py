@@ -11,7 +11,7 @@ from collections import deque
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import BACKFILL_RANK, broker_queue
+from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.model import Claim, DueEffect, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
 from outbox_core.errors import OutboxError
@@ -151,7 +151,7 @@ class Claimer:
     def _announce_overflow(self) -> None:
         notices = self.planner.overflow.notices
         while notices:
-            self._wakeups.ask_some_to_poll(queue_topic(broker_queue(notices.pop())))
+            self._wakeups.ask_some_to_poll(queue_topic(notices.pop()))
 
     def _claim(self, decision: NextClaim) -> None:
         _planned, wanted, admission, starts_first = decision

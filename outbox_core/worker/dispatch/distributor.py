@@ -9,13 +9,14 @@ from dataclasses import replace
 from itertools import count
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import broker_queue
+from outbox_core.common.limits import MAX_CLAIM_BATCH
 from outbox_core.stores.mongo.announcing import Inserted
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.due import Timers
 from outbox_core.worker.dispatch.peers import MAX_RECIPIENTS, Peers, queue_topic
 from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
 from outbox_core.worker.loop import Loop
+from outbox_core.worker.pacing import Rate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
@@ -52,6 +53,7 @@ class Distributor:
         self._take = take
         self._lock = threading.Lock()
         self._timers = Timers(runtime.clock)
+        self._arrivals = Rate(runtime.clock, timings.GROUP_WINDOW_S, MAX_CLAIM_BATCH)
         self._turn_numbers = count(1)
         self._last_turns: dict[str, int] = {}
         self.loop = Loop("waiting for delayed work", self._distribute_due, on_demand=True)
@@ -87,9 +89,10 @@ class Distributor:
         return wait_s
 
     def _divide(self, queue: str, inserts: list[Inserted]) -> None:
-        topic = queue_topic(broker_queue(queue))
+        topic = queue_topic(queue)
         room = self._room() if all(map(self._is_known, inserts)) else 0
         own = replace(self._peers.own, concurrency=room)
+        self._arrivals.note(len(inserts))
         recipients = self._recipients(topic, own)
         equal_part = math.ceil(len(inserts) / len(recipients))
         for peer in recipients:
@@ -111,7 +114,8 @@ class Distributor:
     def _recipients(self, topic: str, own: Peer) -> list[Peer]:
         """Return the workers in the order of their turns. Under a light load, most of a large number stay idle."""
         others = self._wakeups.reachable(topic)
-        free = [peer for peer in others if not peer.full][: MAX_RECIPIENTS + self._held.unfinished]
+        needed = max(MAX_RECIPIENTS + self._held.unfinished, self._arrivals.recent())
+        free = [peer for peer in others if not peer.full][:needed]
         if own.concurrency:
             free.append(own)
         if own.concurrency and not self._held.unfinished:

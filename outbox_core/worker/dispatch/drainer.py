@@ -26,6 +26,7 @@ from outbox_core.worker.upkeep.ticks import hint_undrained
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.workers import Peer
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
@@ -54,6 +55,7 @@ class Drainer:
         store: Store,
         announcing: Announcing,
         runtime: Runtime,
+        held: HeldJobs,
         pool: Pool,
         peers: Peers,
         wakeups: Wakeups,
@@ -65,6 +67,7 @@ class Drainer:
     ) -> None:
         self._store = store
         self._runtime = runtime
+        self._held = held
         self._pool = pool
         self._peers = peers
         self._wakeups = wakeups
@@ -129,14 +132,23 @@ class Drainer:
                 self._wakeups.send(peer, wakeup)
 
     def _drainers(self) -> list[Peer]:
-        """The listener drains alone, unless events are frequent or it lacks a process that a drain needs."""
-        own = self._peers.own
-        able = [peer for peer in (own, *self._wakeups.reachable(EVENTS)) if not (self._in_pool and peer.full)]
-        return able[: _MAX_DRAINERS if self.watcher.spacing.is_frequent() else 1] or [own]
+        """The listener drains alone, unless events are frequent."""
+        others = self._wakeups.reachable(EVENTS) if self.watcher.spacing.is_frequent() else []
+        return [self._peers.own, *others][:_MAX_DRAINERS]
 
     def _note_wakeup(self, wakeup: Wakeup) -> None:
+        if wakeup.undrained and (substitute := self._substitute()):
+            self._wakeups.send(substitute, Wakeup(undrained=wakeup.undrained))
+            return
         for tenant_id in wakeup.undrained:
             self.announce(tenant_id)
+
+    def _substitute(self) -> Peer | None:
+        """Return the next free worker, if a drain needs a process and this one has none."""
+        if not self._in_pool or self._pool.spare() > self._held.unfinished:
+            return None
+        later = [peer for peer in self._wakeups.reachable(EVENTS) if peer.worker_id > self._runtime.worker]
+        return next((peer for peer in later if not peer.full), None)
 
     def note_polled(self, polled: Polled) -> None:
         """Take the undrained tenants that no other worker is draining."""

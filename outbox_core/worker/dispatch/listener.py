@@ -12,7 +12,7 @@ from outbox_core.worker import timings
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.dispatch.distributor import Distributor
 from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled
-from outbox_core.worker.dispatch.peers import EVENTS, ISOLATED, queue_topic
+from outbox_core.worker.dispatch.peers import EVENTS, isolated_topic, queue_topic
 from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import POLL_S
@@ -116,9 +116,7 @@ class QueueListener:
 
     def _topics(self) -> list[str]:
         topics = list(map(queue_topic, self._queues())) if self._watch and not self.watcher.refused else []
-        shared = [topic for topic in topics if self._peers.is_first(topic) and self._peers.others(topic)]
-        is_isolated = self._peers.own.full and not all(map(self._wakeups.reachable, shared))
-        return [*topics, ISOLATED] if is_isolated else topics
+        return [*topics, *map(isolated_topic, filter(self._wakeups.is_isolated, topics))]
 
     def _listened_queues(self) -> list[str]:
         return [queue for queue in sorted(self._queues()) if self._peers.listens(queue_topic(queue))]
@@ -128,13 +126,24 @@ class QueueListener:
         return selection if any(selection) else None
 
     def _is_watched(self, queue: str) -> bool:
-        return bool(self._peers.members(queue_topic(broker_queue(queue))))
+        return bool(self._peers.members(queue_topic(queue)))
 
     def _note_inserts(self, inserts: Sequence[Inserted]) -> None:
-        for inserted in inserts:
+        effects = []
+        for inserted in filter(self._owns, inserts):
             if inserted.staged:
                 self._relay.announce(inserted.staged)
-        self.distributor.distribute([inserted for inserted in inserts if not inserted.staged])
+            else:
+                effects.append(inserted)
+        self.distributor.distribute(effects)
+
+    def _owns(self, inserted: Inserted) -> bool:
+        is_event = inserted.staged is not None and not inserted.staged.unique_key
+        return is_event or self._peers.owns(queue_topic(inserted.queue), inserted.effect_id)
+
+    def _sets_timer(self, waiting: Waiting) -> bool:
+        topic = queue_topic(waiting.queue)
+        return self._peers.listens(topic) and self._peers.owns(topic, f"{waiting.tenant_id}{waiting.not_before}")
 
     def _note_missed(self) -> None:
         self._poller.poll_now()
@@ -173,7 +182,7 @@ class QueueListener:
         for one in sorted(waiting, key=lambda one: one.delay_s):
             watched = self._is_watched(one.queue)
             if one.delay_s > 0:
-                if not watched or self._peers.listens(queue_topic(broker_queue(one.queue))):
+                if not watched or self._sets_timer(one):
                     self.distributor.expect(one.queue, one.tenant_id, one.delay_s, one.not_before)
             elif thorough or not watched or _overdue_s(one) >= self._poller.patience_s:
                 due[one.queue].append(one.tenant_id)

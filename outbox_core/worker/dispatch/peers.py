@@ -10,8 +10,10 @@ Workers of release 0.4.0 have other names for their topics, so they listen among
 from __future__ import annotations
 
 import threading
+from hashlib import sha256
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.workers import Peer
 
 if TYPE_CHECKING:
@@ -22,13 +24,16 @@ MAX_RECIPIENTS = 8
 
 EVENTS = "log"
 RELAY = "relay"
-ISOLATED = "isolated"
-"""A worker reports this among its topics while it is full and cannot wake the others."""
 
 
 def queue_topic(queue: str) -> str:
-    """Return the topic of a queue's effects."""
-    return f"effects:{queue}"
+    """Return the topic of a queue's effects, which its stored queues share."""
+    return f"effects:{broker_queue(queue)}"
+
+
+def isolated_topic(topic: str) -> str:
+    """Return what a topic's listener reports while it cannot wake the other workers."""
+    return f"isolated:{topic}"
 
 
 class Peers:
@@ -100,23 +105,37 @@ class Peers:
         """Return whether no other worker precedes this one."""
         return all(peer.worker_id > self._worker_id for peer in self.others(topic))
 
-    def listens(self, topic: str) -> bool:
-        """Return whether this worker listens for a topic.
+    def listeners(self, topic: str) -> Sequence[Peer]:
+        """Return the workers that listen for a topic: the first or, while that one cannot wake the others, several."""
+        members = self.members(topic)
+        if members and isolated_topic(topic) in members[0].topics:
+            return list(dict.fromkeys([*members[:MAX_RECIPIENTS], *self._first_free(topic)]))
+        return members[:1]
 
-        The first free worker also does while the listener can neither take the work nor pass it on. That one does
-        not stop, so the topic keeps a listener while workers disagree about who is full.
-        """
-        chosen = self.members(topic)[:1]
-        if all(peer.full and ISOLATED in peer.topics for peer in chosen):
-            chosen = [*chosen, *self._first_free(topic)]
-        return self._is_among(chosen)
+    def listens(self, topic: str) -> bool:
+        """Return whether this worker listens for a topic."""
+        return self._is_among(self.listeners(topic))
+
+    def owns(self, topic: str, key: str) -> bool:
+        """Return whether this listener handles an item. Of several listeners, a hash selects one that is free."""
+        listeners = self.listeners(topic)
+        if len(listeners) <= 1:
+            return True
+        owner = min(listeners, key=lambda peer: (peer.full, sha256(f"{peer.worker_id}|{key}".encode()).digest()))
+        return owner.worker_id == self._worker_id
 
     def is_responsible(self, topic: str) -> bool:
-        """Return whether this worker is one of the first two of a topic, or the first that is free."""
-        return self._is_among([*self.members(topic)[:2], *self._first_free(topic)])
+        """Return whether this worker is a topic's listener, the listener's backup, or its first free worker."""
+        members = self.members(topic)
+        backups = sorted(members[1:], key=lambda peer: _host(peer) == _host(members[0]))
+        return self._is_among([*self.listeners(topic), *backups[:1], *self._first_free(topic)])
 
     def _first_free(self, topic: str) -> list[Peer]:
         return [peer for peer in self.members(topic) if not peer.full][:1]
 
     def _is_among(self, peers: Iterable[Peer]) -> bool:
         return any(peer.worker_id == self._worker_id for peer in peers)
+
+
+def _host(peer: Peer) -> str:
+    return peer.worker_id.partition(":")[0]

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class Standby:
     """On standby, a worker polls rarely. Meanwhile it only checks for overdue effects, in case a wake-up was lost.
 
-    The first two workers of each topic never go on standby, so the second notices at once what the first has left.
+    A topic's listener never goes on standby. Nor does its backup, which is on another host if there is one.
     """
 
     def __init__(self, clock: Clock, pool: Pool, peers: Peers, wakeups: Wakeups) -> None:

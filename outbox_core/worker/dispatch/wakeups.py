@@ -62,6 +62,7 @@ class Wakeups:
         self._clock = clock
         self._peers = peers
         self._contacts: dict[str, _Contact] = {}
+        self._reached_at: dict[str, float] = {}
         self._rotation = count(step=MAX_RECIPIENTS)
         self.on_received: list[Callable[[Wakeup], object]] = []
         peers.on_update.append(self._follow_peers)
@@ -90,6 +91,14 @@ class Wakeups:
             elif now - contact.asked_at >= POLL_S:
                 self.send(peer, Wakeup())
         return found
+
+    def is_isolated(self, topic: str) -> bool:
+        """Return whether this worker is a topic's listener, and has been unable to wake any other for a while."""
+        now = self._clock.monotonic()
+        has_recipients = self._peers.is_first(topic) and self._peers.others(topic)
+        if not has_recipients or self.reachable(topic):
+            self._reached_at[topic] = now
+        return now - self._reached_at.setdefault(topic, now) > timings.ISOLATED_AFTER_S
 
     def send(self, peer: Peer, wakeup: Wakeup) -> None:
         """Send a wake-up to a worker."""
