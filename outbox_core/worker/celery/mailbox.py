@@ -27,7 +27,8 @@ _EXCHANGE_TYPES = {"amqp": "direct", "redis": "fanout"}
 
 _MAX_QUEUED = 200
 _MESSAGE_TTL_S = 5
-_RECONNECT_S = 2.0
+_RECONNECT_S = 1.0
+_LONGEST_RECONNECT_S = 30.0
 _CLOSE_S = 0.5
 _QUIET_S = 30.0
 """After this long without a message, a worker checks its connections by sending one to itself."""
@@ -43,7 +44,7 @@ class BrokerMailbox:
         self._worker_id = ""
         self._on_message: Callable[[bytes], object] = lambda _: None
         self._is_closing = False
-        self._has_warned = False
+        self._failures = 0
         self._producer: Any = None
         self._queued: deque[tuple[str, bytes]] = deque(maxlen=_MAX_QUEUED)
         self._receiver = Loop("receiving from other workers", self._receive)
@@ -87,10 +88,10 @@ class BrokerMailbox:
             with self._subscription() as connection:
                 self._read(connection)
         except Exception as error:  # noqa: BLE001 - each transport has its own errors
-            if not (self._has_warned or self._is_closing):
+            if not (self._failures or self._is_closing):
                 _log.warning("other workers cannot wake this one through the broker, so it polls instead: %r", error)
-            self._has_warned = True
-        return _RECONNECT_S
+            self._failures += 1
+        return min(self._failures * _RECONNECT_S, _LONGEST_RECONNECT_S)
 
     @contextmanager
     def _subscription(self) -> Iterator[Any]:
@@ -121,19 +122,23 @@ class BrokerMailbox:
                 is_checking = False
 
     def _deliver(self, message: Any) -> None:
-        self._has_warned = False
+        self._failures = 0
         if message.body:
             self._on_message(message.body)
 
     def _send_queued(self) -> float:
         while self._queued:
             worker_id, message = self._queued.popleft()
+            was_connected = self._producer is not None
             try:
                 self._publish(worker_id, message)
             except Exception as error:  # noqa: BLE001 - as above
-                _log.debug("messages to other workers were dropped: %r", error)
-                self._queued.clear()
                 self._drop_producer()
+                if was_connected:  # The broker may have restarted since the last message.
+                    self._queued.appendleft((worker_id, message))
+                else:
+                    _log.debug("messages to other workers were dropped: %r", error)
+                    self._queued.clear()
         return IDLE
 
     def _publish(self, worker_id: str, message: bytes) -> None:
