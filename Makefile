@@ -111,7 +111,7 @@ chaos: $(READY)
 chaos-bystanders: override APP = bystanders
 chaos-bystanders: chaos
 
-# The published figures, in one run of about 30 minutes on an idle machine. Peers and results go to .bench.
+# The published figures, in one run of about an hour on an idle machine. Peers and results go to .bench.
 # CASES=fleet,sql selects cases, and ALL=1 adds those that are not published. See docs/benchmarks.md.
 BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES)) $(if $(ALL),--all)
 

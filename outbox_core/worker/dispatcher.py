@@ -34,6 +34,7 @@ from outbox_core.worker.upkeep.oversight import Oversight
 
 if TYPE_CHECKING:
     from outbox_core.effects.job import Job, Result
+    from outbox_core.effects.model import DueEffect
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
@@ -84,6 +85,7 @@ class Dispatcher:
             self.relay,
             watch=watch,
         )
+        self._distributor = listener.distributor
         self.inserting_runtime = replace(runtime, hints=InsertHints(runtime.hints, listener.note_stored))
         self.direct = DirectClaims(self.claimer, poller, finder.now, self.held, runtime, pool)
         self.held.writer.commit_calls = self.direct.commit_calls
@@ -128,6 +130,13 @@ class Dispatcher:
         """Resume the checks that an idle worker leaves out. Never blocks."""
         for loop in (self.leases.renewer, self.oversight.loop, self.claimer.loop):
             loop.wake_if_resting()
+
+    def note_due(self, effect: DueEffect) -> None:
+        """Take this worker's own hint. Any worker may get a delayed effect, as it may get a retry in Celery."""
+        if effect.delay_s > 0:
+            self._distributor.expect(effect.queue, effect.tenant_id, effect.delay_s)
+        else:
+            self.claimer.post(effect)
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Take the result of a running job, and return how it will be settled. Never blocks."""

@@ -187,9 +187,9 @@ class WorkerService:
         return self.due(DueEffect(tenant_id, queue, seconds))
 
     def due(self, effect: DueEffect) -> bool:
-        """Tell the claimer about an effect."""
+        """Tell the dispatcher about an effect."""
         if self.dispatcher is not None:
-            self.dispatcher.claimer.post(effect)
+            self.dispatcher.note_due(effect)
         return self.dispatcher is not None
 
     def permit_freed(self, tenant_id: str, queue: str) -> None:

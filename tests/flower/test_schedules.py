@@ -26,7 +26,7 @@ def test_an_operator_finds_a_failing_schedule_and_pauses_runs_and_resumes_it(dep
     shop = prepared(deploy())
     outbox = shop.app.outbox
     (port,) = free_ports(1)
-    shop.worker()
+    worker = shop.worker()
     shop.celery(
         "flower", "--address=127.0.0.1", f"--port={port}", "--basic-auth=ann:pw", ready=lambda: port_is_open(port)
     )
@@ -53,3 +53,4 @@ def test_an_operator_finds_a_failing_schedule_and_pauses_runs_and_resumes_it(dep
             confirm(page, said)
     wait_until(lambda: any(one.is_manual for one in outbox.task_schedule("sum-7").occurrences))
     assert [one.by for one in outbox.tenant("acme").audit.rows(subject="sum-7")] == ["ann"] * 3
+    worker.stop()  # If it were killed while firing, its transaction would delay dropping the database for a minute.

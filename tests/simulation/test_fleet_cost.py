@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.simulation.test_claim_path import OPERATOR, define
+from tests.simulation.test_claim_path import OPERATOR, define, run_until
 from tests.simulation.test_workers import delays_s, send
 from tests.simulation.workers.application import TENANTS
 from tests.simulation.workers.simulation import simulated
@@ -63,6 +63,20 @@ def test_delayed_calls_use_the_workers_on_standby():
         send_slow(simulation, 8, countdown=3)
         simulation.scheduler.run_for(3.5)
         assert running(simulation) == [2, 2, 2, 2]
+
+
+@pytest.mark.parametrize("countdown", [0.5, 3])
+def test_a_retry_does_not_always_return_to_the_idle_listener(countdown):
+    with idle_workers(2) as simulation:
+
+        @simulation.app.task(name="refuse", bind=True, shared=False, max_retries=None)
+        def refuse(self):
+            if simulation.scheduler.process.root.name == "worker-1":
+                raise self.retry(countdown=countdown)
+
+        simulation.client(refuse.delay)
+        run_until(simulation, lambda: simulation.rows()[0]["state"] == "done")
+        assert simulation.rows()[0]["claims"] > 1
 
 
 def test_slow_tasks_are_spread_although_one_worker_has_room_for_all():

@@ -94,6 +94,8 @@ class Distributor:
         own = replace(self._peers.own, concurrency=room)
         self._arrivals.note(len(inserts))
         recipients = self._recipients(topic, own)
+        if not inserts[0].effect_id:  # A delayed call must not always return to a worker that has refused it.
+            recipients.sort(key=lambda _: self._runtime.entropy.jitter())
         equal_part = math.ceil(len(inserts) / len(recipients))
         for peer in recipients:
             size = max(equal_part, min(peer.concurrency, _UNDIVIDED))
