@@ -15,7 +15,7 @@ from django.core.signals import setting_changed
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, pre_migrate
 
-from outbox_core.django.conf import database_alias, is_testing
+from outbox_core.django.conf import database_alias, has_table_of_calls, is_testing
 from outbox_core.django.transactions import Django, detached
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import PREFIX, load_settings
@@ -62,14 +62,17 @@ class OutboxConfig(AppConfig):
             self._test_database = name
             _reload_settings()
 
+    def _needs_tables(self, alias: str) -> bool:
+        return alias == self._django.alias and has_table_of_calls(alias) and not _settings_error()
+
     def _before_migrate(self, using: str, plan: Any = (), **_: Any) -> None:
         """A project's data migration may call a task before this app's own migrations have run."""
         goes_forwards = any(not backwards for _migration, backwards in plan or ())
-        if goes_forwards and using == self._django.alias and not _settings_error():
+        if goes_forwards and self._needs_tables(using):
             import_module("outbox_core.django.schema").apply_if_missing(using)
 
     def _after_migrate(self, using: str, **_: Any) -> None:
-        if is_testing() and using == self._django.alias and not _settings_error():
+        if is_testing() and self._needs_tables(using):
             import_module("outbox_core.django.schema").apply_all(using)
 
 
@@ -109,6 +112,14 @@ def check_outbox(**_: Any) -> list[Any]:
     apps = _installed_apps()
     if not apps:
         return [checks.Error(_NOT_INSTALLED, id="effect_outbox.E002")]
+    alias = database_alias()
+    if not has_table_of_calls(alias):
+        message = (
+            f"DATABASES[{alias!r}] is not PostgreSQL, so calls, signals and events in atomic() are stored after "
+            "the commit, and a crash just after the commit can lose one"
+        )
+        hint = "Use PostgreSQL to store them in the transaction, or add this check to SILENCED_SYSTEM_CHECKS."
+        return [checks.Warning(message, hint, id="effect_outbox.W002")]
     if all(app.outbox.settings.postgres_url is None for app in apps):
         message = (
             "the outbox does not use Django's settings; "
@@ -120,7 +131,7 @@ def check_outbox(**_: Any) -> list[Any]:
 
 def check_driver(**_: Any) -> list[Any]:
     """Report that Django has left psycopg2 for psycopg 3, as it does once the `django` extra has installed that."""
-    uses_psycopg = sys.modules.get("psycopg") is not None
+    uses_psycopg = sys.modules.get("psycopg") is not None and "django.db.backends.postgresql.base" in sys.modules
     if not uses_psycopg or find_spec("psycopg2") is None:
         return []
     hint = (

@@ -14,8 +14,9 @@ from kombu.utils.uuid import uuid
 from outbox_core.common.ids import is_event_id, task_bot_id
 from outbox_core.django import running
 from outbox_core.django.apps import installed_app
-from outbox_core.django.conf import database_alias, is_testing
+from outbox_core.django.conf import database_alias, has_table_of_calls, is_testing
 from outbox_core.django.tasks_api import BaseTaskBackend, TaskResultDoesNotExist, base, signals
+from outbox_core.django.transactions import pending_rows
 from outbox_core.effects.chunks import is_large
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks import framework
@@ -87,13 +88,20 @@ def _result(app: Any, result_id: str, bot_id: str, message: str, *, relayed: boo
     return None
 
 
-def _unrelayed(app: Any, result_id: str) -> Any:
+def _waiting_payloads(app: Any, text: str) -> list[str]:
     """Read through Django's connection, which also sees the calls of its open transaction."""
+    connection = connections[database_alias()]
+    if not has_table_of_calls(connection.alias):
+        return [payload for rows in pending_rows(connection) for payload in rows.payloads if text in payload]
     schema = app.outbox.settings.postgres_schema
-    with connections[database_alias()].cursor() as cursor:
-        cursor.execute(f'SELECT "{schema}".django_calls(%s)', [texts_about(result_id, None)[0]])
-        contents = [decode_row(payload, timedelta(0)) for (payload,) in cursor.fetchall()]
-    for calls in contents:
+    with connection.cursor() as cursor:
+        cursor.execute(f'SELECT "{schema}".django_calls(%s)', [text])
+        return [payload for (payload,) in cursor.fetchall()]
+
+
+def _unrelayed(app: Any, result_id: str) -> Any:
+    for payload in _waiting_payloads(app, texts_about(result_id, None)[0]):
+        calls = decode_row(payload, timedelta(0))
         for call in calls if isinstance(calls, list) else ():
             if call.task_id == result_id:
                 return _result(app, result_id, call.bot_id, call.message, relayed=False)

@@ -19,6 +19,7 @@ from outbox_core.settings import PREFIX, Settings, parse_settings
 
 _APP_NAMES = frozenset({"outbox_core.django", "outbox_core.django.apps.OutboxConfig"})
 _ALIAS = "OUTBOX_DJANGO_DATABASE"
+_VENDORS = frozenset({"postgresql", "sqlite", "mysql"})
 _PARAMETERS = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host", "PORT": "port"}
 _NOT_FOR_LIBPQ = frozenset({
     "assume_role", "autocommit", "client_encoding", "context", "cursor_factory", "isolation_level", "pool",
@@ -40,7 +41,10 @@ def project_settings() -> Settings | None:
     given = {name: getattr(django_conf.settings, name) for name in dir(django_conf.settings) if name.startswith(PREFIX)}
     settings = parse_settings({name: _text(value) for name, value in given.items() if value is not None})
     alias = database_alias()
-    url = _url(_database(alias))
+    database = _database(alias)
+    if not has_table_of_calls(alias):
+        return settings.model_copy(update={"django_database": alias})
+    url = _url(database)
     if settings.postgres_url is not None and not is_testing():
         return settings.with_django(alias, settings.postgres_url.get_secret_value())
     return settings.with_django(alias, url, its_login=True)
@@ -60,6 +64,11 @@ def login(alias: str) -> dict[str, object]:
 def database_alias() -> str:
     """Return the key in DATABASES of the database whose transactions calls join."""
     return str(getattr(django_conf.settings, _ALIAS, None) or os.environ.get(_ALIAS) or DEFAULT_DB_ALIAS)
+
+
+def has_table_of_calls(alias: str) -> bool:
+    """Return whether calls are written in a database's transactions, and not after them."""
+    return alias in connections and connections[alias].vendor == "postgresql"
 
 
 def is_testing() -> bool:
@@ -85,9 +94,10 @@ def _database(alias: str) -> Mapping[str, Any]:
     if alias not in connections:
         raise ConfigurationError(f"{_ALIAS}: DATABASES has no {alias!r:.80}; use one of {', '.join(connections)}")
     database: Mapping[str, Any] = connections[alias].settings_dict
-    if connections[alias].vendor != "postgresql":
+    if connections[alias].vendor not in _VENDORS:
         raise ConfigurationError(
-            f"outbox_core.django needs PostgreSQL, but DATABASES[{alias!r}] uses {database['ENGINE']}; "
+            f"outbox_core.django needs PostgreSQL, MySQL or SQLite, "
+            f"but DATABASES[{alias!r}] uses {database['ENGINE']}; "
             f"change it, or name another database in {_ALIAS}. django-mongodb-backend does not need this app"
         )
     return database

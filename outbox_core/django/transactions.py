@@ -9,14 +9,18 @@ from typing import TYPE_CHECKING, Any
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from outbox_core.common.django_threads import transaction_state
-from outbox_core.django.conf import database_alias, is_testing
+from outbox_core.django.conf import database_alias, has_table_of_calls, is_testing
 from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.running import assigned
 from outbox_core.tasks import framework
-from outbox_core.tasks.framework import Framework
+from outbox_core.tasks.framework import AfterCommit, Framework
+from outbox_core.tasks.sending.after_commit import PendingRows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
 
 
 def detached(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -28,6 +32,16 @@ def detached(function: Callable[..., Any]) -> Callable[..., Any]:
             return function(*args, **kwargs)
 
     return call
+
+
+def _defer(connection: Any, store: Store, runtime: Runtime, payloads: Sequence[str]) -> None:
+    connection.on_commit(PendingRows(store, runtime, payloads))
+
+
+def pending_rows(connection: Any) -> list[PendingRows]:
+    """Return the work that waits in memory for a connection's commit."""
+    hooks = [hook for _savepoints, hook, _robust in connection.run_on_commit]
+    return [hook for hook in hooks if isinstance(hook, PendingRows) and hook.payloads]
 
 
 class Django(Framework):
@@ -50,10 +64,14 @@ class Django(Framework):
     def joins_default_database(self) -> bool:  # noqa: D102 - see Framework
         return bool(self.alias == DEFAULT_DB_ALIAS)
 
+    @property
+    def stores_after_commit(self) -> bool:  # noqa: D102 - see Framework
+        return not has_table_of_calls(self.alias)
+
     def transaction(self) -> object:  # noqa: D102 - see Framework
         connection = connections[self.alias]
         if self._in_own_block(connection) and not framework.detached.get():
-            return connection
+            return AfterCommit(partial(_defer, connection)) if self.stores_after_commit else connection
         if self._collect is not None:
             self._collect()
         return None
@@ -66,7 +84,8 @@ class Django(Framework):
 
     def transaction_check(self, session: object, is_missing: Callable[[], bool]) -> Callable[[], bool]:  # noqa: D102 - see Framework
         connection = connections[self.alias]
-        if not connection.in_atomic_block or id(session) != id(connection):
+        is_own = isinstance(session, AfterCommit) or id(session) == id(connection)
+        if not connection.in_atomic_block or not is_own:
             return is_missing
         return partial(self._is_open, connection.run_on_commit, is_missing)
 
@@ -106,9 +125,22 @@ class Django(Framework):
         finally:
             self._collect, self._enclosing = previous
 
+    def _only_test_is_open(self, connection: Any) -> bool:
+        return connection.in_atomic_block and not connection.needs_rollback and not self._in_own_block(connection)
+
+    def store_enclosed(self) -> bool:  # noqa: D102 - see Framework
+        connection = connections[self.alias]
+        if not self._only_test_is_open(connection):
+            return False
+        # They stay in Django's list, because `captureOnCommitCallbacks` remembers a position in it.
+        pending = pending_rows(connection)
+        for store in pending:
+            store()
+        return bool(pending)
+
     def remove_enclosed(self, schema: str, payloads: Sequence[str]) -> list[tuple[int, str]]:  # noqa: D102 - see Framework
         connection = connections[self.alias]
-        if not connection.in_atomic_block or connection.needs_rollback or self._in_own_block(connection):
+        if self.stores_after_commit or not self._only_test_is_open(connection):
             return []
         delete = f'DELETE FROM "{schema}".calls WHERE payload = ANY(%s) RETURNING id, payload'  # noqa: S608 - validated
         # The driver's cursor, so that `assertNumQueries` does not count this.

@@ -68,7 +68,7 @@ def test_migrate_after_outbox_schema_on_another_alias(shop):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ("DATABASES['default']['ENGINE'] = 'django.db.backends.sqlite3'", "needs PostgreSQL, but DATABASES['default']"),
+        ("DATABASES['default']['ENGINE'] = 'django.db.backends.dummy'", "or SQLite, but DATABASES['default']"),
         ("OUTBOX_MONGO_ULR = 'x'", "did you mean OUTBOX_MONGO_URL?"),
         ("OUTBOX_DJANGO_DATABASE = 'other'", "DATABASES has no 'other'"),
         ("import config; del config.celery_app.outbox", "call install(app)"),

@@ -1,0 +1,86 @@
+"""The cases for PostgreSQL, and some more, on a database without a table of calls."""
+
+import cases
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from cases import rolled_back
+from celery import group
+from config.celery import app
+from django.db import transaction
+from django.test import TestCase, TransactionTestCase
+from jobs import note
+from kombu.exceptions import EncodeError
+
+from outbox_core import InvalidInputError
+
+
+class WithKit(cases.WithKit):
+    databases = "__all__"
+    test_delay_on_commit_is_written_in_the_transaction = None
+
+    def test_calls_keep_their_order_and_their_arguments(self):
+        values = []
+        with transaction.atomic():
+            for call in (note.delay, note.delay_on_commit, note.delay):
+                call(values)
+                values.append(1)
+        assert self.ran() == [[], [1], [1, 1]]
+
+    def test_a_bad_call_raises_at_once(self):
+        with transaction.atomic():
+            with pytest.raises((EncodeError, InvalidInputError)):
+                note.delay(object())
+            with pytest.raises(InvalidInputError, match="cannot join a SQL transaction"):
+                app.outbox.unschedule_task("nightly")
+
+    def test_unique_calls_are_merged_within_a_tenant(self):
+        with transaction.atomic():
+            results = [note.apply_async([tenant], unique_key="key", tenant=tenant) for tenant in "aab"]
+        assert sorted(self.ran()) == ["a", "b"]
+        assert [result.get(5) for result in results] == ["a", "a", "b"]
+
+    def test_a_group_that_needs_several_writes(self):
+        with transaction.atomic():
+            group(note.s(number) for number in range(101)).delay()
+        assert sorted(self.ran()) == list(range(101))
+
+    def test_a_refused_signal_is_logged_and_later_calls_run(self):
+        with self.assertLogs("outbox.relay", "ERROR"):
+            with transaction.atomic():
+                app.outbox.signal("unknown", "go")
+                note.delay("later")
+            assert self.ran() == ["later"]
+
+    def test_a_block_on_another_database_is_not_joined(self):
+        with transaction.atomic("other"):
+            note.delay("kept")
+            transaction.set_rollback(True, "other")
+        assert self.ran() == ["kept"]
+
+    def test_an_async_view_joins_through_sync_to_async(self):
+        async def view(value):
+            await sync_to_async(note.delay)(value)
+
+        with rolled_back():
+            async_to_sync(view)("undone")
+        with transaction.atomic():
+            async_to_sync(view)("kept")
+        assert self.ran() == ["kept"]
+
+
+class InTestCase(WithKit, TestCase):
+    def test_captured_callbacks_do_not_repeat_a_call(self):
+        with self.captureOnCommitCallbacks(execute=True), transaction.atomic():
+            note.delay(1)
+        assert self.ran() == [1]
+
+
+class InTransactionTestCase(WithKit, TransactionTestCase):
+    pass
+
+
+class WithoutKit(TransactionTestCase):
+    def test_calls_are_accepted(self):
+        assert note.delay(1).id
+        with transaction.atomic():
+            assert note.delay(2).id

@@ -1,0 +1,58 @@
+"""The example project on SQLite, where calls are stored after the commit."""
+
+import pytest
+
+from tests.tasks.deployment import free_ports
+
+
+@pytest.fixture
+def sqlite(tmp_path):
+    """Return settings for a project that has no PostgreSQL driver."""
+    engine = "django.db.backends.sqlite3"
+    databases = {alias: {"ENGINE": engine, "NAME": str(tmp_path / alias)} for alias in ("default", "other")}
+    return f"DATABASES = {databases}; import sys; sys.modules.update(psycopg=None, psycopg2=None)"
+
+
+CALLS = """
+import jobs
+from django.db import transaction
+from orders.models import Order
+from outbox_core import TransientError
+try:
+    with transaction.atomic():
+        Order.objects.create(quantity=1)
+        jobs.note.delay("kept")
+        with transaction.atomic():
+            jobs.note.delay("undone")
+            transaction.set_rollback(True)
+    jobs.note.delay("outside")
+except TransientError:
+    print("raised; orders:", Order.objects.count())
+"""
+
+
+def test_the_project_starts_with_one_warning_and_stores_committed_calls(shop, sqlite):
+    checked = shop.manage("check", settings=f"{sqlite}; SILENCED_SYSTEM_CHECKS = []")
+    assert "a crash just after the commit can lose one" in checked
+    assert "identified 1 issue" in checked
+    shop.manage("migrate", settings=sqlite)
+    shop.shell(CALLS, settings=sqlite)
+    stored = list(shop.mongo["trigger_effects"].find())
+    assert len(stored) == 2
+    assert "undone" not in str(stored)
+
+
+def test_the_test_kit_needs_no_mongodb(shop, sqlite):
+    assert "OK" in shop.manage("test", "after_commit_cases", "--noinput", settings=sqlite)
+    assert shop.mongo.list_collection_names() == []
+
+
+@pytest.mark.long
+def test_an_outage_after_the_commit_is_logged_and_raised(shop, sqlite):
+    shop.manage("migrate", settings=sqlite)
+    limits = {"OUTBOX_OP_TIMEOUT": "1s", "OUTBOX_GAP_GRACE": "3s"}
+    (port,) = free_ports(1)
+    output = shop.shell(CALLS, settings=sqlite, OUTBOX_MONGO_URL=f"mongodb://127.0.0.1:{port}", **limits)
+    assert "raised; orders: 1" in output
+    assert "may be lost" in output
+    assert "orders.note" in output
