@@ -66,6 +66,8 @@ class KitCalls:
 
     def collect(self) -> bool:
         """Move committed rows to the in-memory store, and return whether there were any. Raises if one is refused."""
+        if framework.current().store_enclosed():
+            return True
         if self._postgres is None or not self._written or not self._collecting.acquire(blocking=False):
             return False
         try:

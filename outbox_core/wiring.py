@@ -21,7 +21,7 @@ from outbox_core.lifecycle.placement import ConsumerLocation
 from outbox_core.runtime import RunScope, Runtime, no_scope
 from outbox_core.settings import Settings, secrets_of
 from outbox_core.tasks import framework
-from outbox_core.tasks.sql.rows import is_sql_session
+from outbox_core.tasks.sql.rows import is_sql_session, is_sql_transaction
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 from outbox_core.tasks.sql.waiting_rows import WaitingRows
 from outbox_core.telemetry.context import Spans
@@ -219,10 +219,12 @@ class Wiring(OutboxBase):
 
     def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
         """Store the payloads as SQL rows, unless they belong in MongoDB. Returns whether they were handled here."""
-        if within is not None and not is_sql_session(within):
+        if within is not None and not is_sql_transaction(within):
             return False
         host = framework.current()
         direct = (self._substitute or self).stores_directly
+        if host.is_testing and not direct and host.stores_after_commit and not is_sql_session(within):
+            return True  # A test's calls must not reach real workers.
         if host.is_testing and not direct:
             # A test's calls stay in its database, which cannot be dropped while the outbox is connected to it.
             with closing(self.postgres.database), host.joined(within) as session:
@@ -230,14 +232,20 @@ class Wiring(OutboxBase):
                     self._sql_calls.insert(session, list(payloads()))
             return True
         if within is not None:
-            self._sql_calls.insert(within, list(payloads()))
+            self._add_rows(within, list(payloads()))
             return True
         has_only_django_database = self._settings.django_database and not self._settings.has_mongo_url
-        sends_through_django = has_only_django_database and not direct
+        sends_through_django = has_only_django_database and self._settings.postgres_url and not direct
         if self._has_store and not sends_through_django:
             return False
         self.postgres.calls.insert_and_commit(list(payloads()))
         return True
+
+    def _add_rows(self, within: object, payloads: Sequence[str]) -> None:
+        if isinstance(within, framework.AfterCommit):
+            within.defer(self.store, self.runtime, payloads)
+        else:
+            self._sql_calls.insert(within, payloads)
 
     def _rows_wait(self, texts: Sequence[str]) -> bool | None:
         if (test_calls := (self._substitute or self).test_calls) is not None:

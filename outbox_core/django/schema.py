@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from django.db import connections, transaction
 from django.db.migrations.operations.base import Operation
 
-from outbox_core.django.conf import database_alias
+from outbox_core.django.conf import database_alias, has_table_of_calls
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import load_settings
-from outbox_core.stores.postgres.database import Database
-from outbox_core.stores.postgres.schema import MIGRATIONS, OLDEST_SERVER, steps_sql
+
+with suppress(ImportError):  # Django loads the migrations even in a project that has no PostgreSQL driver.
+    from outbox_core.stores.postgres.database import Database
+    from outbox_core.stores.postgres.schema import MIGRATIONS, OLDEST_SERVER, steps_sql
 
 
 class ApplySql(Operation):
@@ -29,7 +32,7 @@ class ApplySql(Operation):
 
     def database_forwards(self, _app_label: str, schema_editor: Any, *_: Any) -> None:
         """Run or collect the statements, on the outbox's database only."""
-        if schema_editor.connection.alias != database_alias():
+        if schema_editor.connection.alias != database_alias() or not has_table_of_calls(database_alias()):
             return
         names = [name for name in MIGRATIONS if name <= self.through]
         if schema_editor.collect_sql:

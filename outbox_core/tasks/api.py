@@ -37,7 +37,7 @@ from outbox_core.tasks.sending.uncommitted import note_uncommitted
 from outbox_core.tasks.sending.unique import resolve_results
 from outbox_core.tasks.sql.event_rows import text_of_events
 from outbox_core.tasks.sql.merged import followed
-from outbox_core.tasks.sql.rows import encode_calls, encode_event, is_sql_session, texts_about, texts_of_keys
+from outbox_core.tasks.sql.rows import encode_calls, encode_event, is_sql_transaction, texts_about, texts_of_keys
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
@@ -374,7 +374,7 @@ class TaskBlock:
             holder = [self._session]
             self._stack.enter_context(assigned(current_transaction, holder))
             self._stack.callback(holder.clear)
-        if (self._buffered or self._awaited) and not is_sql_session(self._within):
+        if (self._buffered or self._awaited) and not is_sql_transaction(self._within):
             self._open = True
             self._stack.enter_context(assigned(current_batch, self))
 

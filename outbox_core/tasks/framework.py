@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.common.django_threads import mongo_sessions
@@ -11,9 +12,19 @@ from outbox_core.common.django_threads import mongo_sessions
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+
 
 detached: ContextVar[bool] = ContextVar("outbox_detached", default=False)
 """Whether calls ignore the framework's transaction."""
+
+
+@dataclass(frozen=True, slots=True)
+class AfterCommit:
+    """A transaction whose database has no table of calls. `defer` takes rows, and stores them after the commit."""
+
+    defer: Callable[[Store, Runtime, Sequence[str]], None]
 
 
 class Framework:
@@ -34,8 +45,13 @@ class Framework:
         """Whether `transaction` is the one that `delay_on_commit` would wait for."""
         return False
 
+    @property
+    def stores_after_commit(self) -> bool:
+        """Whether the framework's database has no table of calls."""
+        return False
+
     def transaction(self) -> object:
-        """Return this thread's connection if it is in a transaction that calls join, otherwise None."""
+        """Return this thread's connection or AfterCommit if it is in a transaction that calls join, or else None."""
         return None
 
     def commit_hooks(self) -> int:
@@ -57,6 +73,10 @@ class Framework:
     def under_kit(self, collect: Callable[[], object]) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
         """Disregard the transactions that enclose a test, and call `collect` before each call outside any other."""
         return nullcontext()
+
+    def store_enclosed(self) -> bool:
+        """Store what an AfterCommit holds only for the test's enclosing transaction. Returns whether there was any."""
+        return False
 
     def remove_enclosed(self, schema: str, payloads: Sequence[str]) -> list[tuple[int, str]]:  # noqa: ARG002 - as above
         """Delete these rows if only the test's enclosing transaction keeps them from being committed. Returns them."""

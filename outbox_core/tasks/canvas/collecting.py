@@ -23,7 +23,7 @@ from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
 from outbox_core.tasks.sending.routing import expected_route
 from outbox_core.tasks.serialization import dump_body
-from outbox_core.tasks.sql.rows import is_sql_session
+from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.task import is_durable, remote_task
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ def store_calls(app: Any, calls: Sequence[NewTask], session: object = None) -> f
 def collected(app: Any, queue: str, session: object = None, *, follows: bool = False) -> Iterator[Canvas]:
     """Collect the block's calls, and send them unless it raises. With `follows`, they wait for a task's outcome."""
     # A SQL transaction must not wait for the result backend, so its results are subscribed to when they are awaited.
-    canvas = Canvas(app, queue, subscribes=not follows and not is_sql_session(transaction_of(session, app.outbox)))
+    canvas = Canvas(app, queue, subscribes=not follows and not is_sql_transaction(transaction_of(session, app.outbox)))
     if outer := canvas_of(app):
         canvas.headers = outer.headers
     with assigned(current_canvas, canvas):

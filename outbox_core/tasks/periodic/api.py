@@ -14,7 +14,7 @@ from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.api import transaction_of
-from outbox_core.tasks.sql.rows import is_sql_session
+from outbox_core.tasks.sql.rows import is_sql_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -104,7 +104,7 @@ def _tenant_id(tenant: Id | None) -> str:
 
 def _mongo_transaction(session: object, outbox: OutboxBase) -> object:
     within = transaction_of(session, outbox)
-    if is_sql_session(within):
+    if is_sql_transaction(within):
         raise InvalidInputError(
             "a schedule is stored in MongoDB, so it cannot join a SQL transaction; "
             "call a durable task in the transaction, and change the schedule in that task"

@@ -21,6 +21,7 @@ from outbox_core.effects.steps import Signal, plain_message, require_name
 from outbox_core.effects.unique import read_unique, unique_fields
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
 from outbox_core.events.model import TenantEvent
+from outbox_core.tasks.framework import AfterCommit
 from outbox_core.tasks.sql.event_rows import decode_event, event_fields
 
 if TYPE_CHECKING:
@@ -102,6 +103,11 @@ class SqlSignal:
 def is_sql_session(session: object) -> bool:
     """Return whether a session belongs to a SQL library, without importing any."""
     return any(cls.__module__.partition(".")[0] in _SQL_LIBRARIES for cls in type(session).__mro__)
+
+
+def is_sql_transaction(within: object) -> bool:
+    """Return whether work follows a SQL transaction, either in its table of calls or after its commit."""
+    return isinstance(within, AfterCommit) or is_sql_session(within)
 
 
 def encode_calls(tasks: Sequence[NewTask]) -> Iterator[str]:
