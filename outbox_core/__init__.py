@@ -139,8 +139,10 @@ _MODULE_BY_NAME = {name: f"outbox_core.{module}" for module, names in _EXPORTS.i
 __all__ = list(_MODULE_BY_NAME)
 
 
-def __getattr__(name: str) -> Any:  # noqa: ANN401 - each name has its own type, above
-    """Import public names lazily, so that a program loads only what it uses."""
-    if name not in _MODULE_BY_NAME:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_MODULE_BY_NAME[name]), name)
+if not TYPE_CHECKING:  # A type checker would accept any name, even a misspelt one.
+
+    def __getattr__(name: str) -> Any:  # noqa: ANN401 - each name has its own type, above
+        """Import public names lazily, so that a program loads only what it uses."""
+        if name not in _MODULE_BY_NAME:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(_MODULE_BY_NAME[name]), name)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.limits import Duration, as_duration
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.events.append import Appended
+    from outbox_core.events.keywords import AppendKeywords, MatchKeywords, PublishKeywords
     from outbox_core.events.schedules import Schedule
     from outbox_core.events.subscribing import NamedTask
     from outbox_core.events.subscriptions import Subscription
@@ -56,7 +57,7 @@ class EventMethods(TaskMethods):
         *,
         tenant: Id | None = None,
         session: object = None,
-        **fields: Any,  # noqa: ANN401 - as new_event
+        **fields: Unpack[PublishKeywords],
     ) -> str:
         """Publish an event and return its id. It has the tenant, transaction and batch that a task's call would have.
 
@@ -77,13 +78,13 @@ class EventMethods(TaskMethods):
         *,
         tenant: Id | None = None,
         session: object = None,
-        **fields: Any,  # noqa: ANN401 - as new_event
+        **fields: Unpack[PublishKeywords],
     ) -> str:
         """Like `publish`, without blocking the event loop. `session` may be asynchronous."""
         async with self.batch(session).without_awaits():
             return self.publish(type, data, tenant=tenant, **fields)
 
-    def append(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as new_event
+    def append(self, tenant: Id, *, session: object = None, **event: Unpack[AppendKeywords]) -> Appended:
         """Append one event, given as the keywords of `events.append.new_event`.
 
         Repeating an `event_id` returns the original sequence number. Without one, each call appends a new event.
@@ -114,7 +115,7 @@ class EventMethods(TaskMethods):
             return append_events(self.tenant(tenant), self.runtime, new_events)
         return append_in_session(self.tenant(tenant), self.runtime, new_events, session)
 
-    async def aappend(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as append
+    async def aappend(self, tenant: Id, *, session: object = None, **event: Unpack[AppendKeywords]) -> Appended:
         """Like `append`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
         appended = await self.aappend_many(tenant, [new_event(self.runtime.entropy, **event)], session=session)
         return appended[0]
@@ -151,7 +152,7 @@ class EventMethods(TaskMethods):
         args_var: str = "",
         created_by: str = "",
         delay: Duration = 0,
-        **match: Sequence[str],
+        **match: Unpack[MatchKeywords],
     ) -> Subscription:
         """Create a subscription that runs a bot or durable task for matching events appended from now on.
 

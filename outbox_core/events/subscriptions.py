@@ -61,13 +61,13 @@ class Match:
     Actions, repos, authors and labels are case-insensitive. Sources, types and states are case-sensitive.
     """
 
-    sources: tuple[str, ...] = ()
-    types: tuple[str, ...] = ()
-    actions: tuple[str, ...] = ()
-    repos: tuple[str, ...] = ()
-    authors: tuple[str, ...] = ()
-    subject_states: tuple[str, ...] = ()
-    labels: tuple[str, ...] = ()
+    sources: list[str] | tuple[str, ...] = ()
+    types: list[str] | tuple[str, ...] = ()
+    actions: list[str] | tuple[str, ...] = ()
+    repos: list[str] | tuple[str, ...] = ()
+    authors: list[str] | tuple[str, ...] = ()
+    subject_states: list[str] | tuple[str, ...] = ()
+    labels: list[str] | tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         for name in self.__slots__:
