@@ -18,12 +18,11 @@ WRONG = {number for number, line in enumerate(CALLS.splitlines(), 1) if line.end
 
 
 @pytest.fixture(scope="module")
-def tools(tmp_path_factory):
+def celery_types(tmp_path_factory):
     """Stubs in the project's own environment would change how its source is checked."""
     folder = tmp_path_factory.mktemp("typing")
-    for name, arguments in {"pyright": ["pyright[nodejs]"], "stubs": ["--no-deps", "celery-types"]}.items():
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target", folder / name]
-        subprocess.run([*install, *arguments], check=True)
+    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--no-deps", "--target", folder]
+    subprocess.run([*install, "celery-types"], check=True)
     return folder
 
 
@@ -33,14 +32,16 @@ def run(folder, paths, *words):
     return subprocess.run(argv, cwd=folder, env=environment, capture_output=True, text=True, check=False).stdout
 
 
-@pytest.mark.parametrize("stubs", [(), pytest.param(("stubs",), marks=pytest.mark.soak)], ids=["alone", "celery-types"])
+@pytest.mark.parametrize(
+    "stubs", [(), pytest.param(("celery_types",), marks=pytest.mark.soak)], ids=["alone", "celery-types"]
+)
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
-def test_exactly_the_wrong_lines_are_reported(tools, tmp_path, checker, stubs):
+def test_exactly_the_wrong_lines_are_reported(request, tmp_path, checker, stubs):
     (tmp_path / "calls.py").write_text(CALLS)
-    paths = [ROOT, *(tools / name for name in stubs)]
+    paths = [ROOT, *map(request.getfixturevalue, stubs)]
     if checker == "mypy":
         output = run(tmp_path, paths, "mypy", "--strict", "calls.py")
     else:
         (tmp_path / "pyrightconfig.json").write_text(json.dumps({"typeCheckingMode": "strict"}))
-        output = run(tmp_path, [*paths, tools / "pyright"], "pyright", "--pythonpath", sys.executable, "calls.py")
+        output = run(tmp_path, paths, "pyright", "--pythonpath", sys.executable, "calls.py")
     assert set(map(int, re.findall(r"calls\.py:(\d+):(?:\d+ -)? error", output))) == WRONG, output
