@@ -210,3 +210,10 @@ def test_a_search_finds_a_whole_value_in_a_list(outbox):
         assert list(statuses(outbox, search=search)) == ["e"]
     for search in ("to=i@x.io", "to=bo@x.io", "ids=17", "token=hunter2"):
         assert statuses(outbox, search=search) == {}
+
+
+def test_a_number_does_not_match_a_part_of_a_time_or_decimal(outbox):
+    for customer in (41, 42):
+        data = {"customer": customer, "at": "2026-03-04T20:42:03Z", "total": 9.42}
+        outbox.publish("order.placed", data, event_id=f"c{customer}")
+    assert statuses(outbox, search="42").keys() == {"c42"}

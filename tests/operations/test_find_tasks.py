@@ -142,6 +142,25 @@ def test_a_search_matches_the_arguments_as_they_are_shown(outbox, put):
     assert task.arguments == 'password="***", note="a.*b"'
 
 
+def test_a_number_does_not_match_a_part_of_another_value(outbox, put):
+    put("time", "2026-03-04T20:12:03Z", "12:30", "08:00:12.12+12:00", "08:00:00 +1200")
+    put("date", "2026-12-04", "2026/03/12", "12/03/2026", "12.03.2026")
+    put("decimal", 12.5, 0.12, 1e-12)
+    put("uuid", "0b9c41de-1200-4abc-8def-0123456789ab")
+    whole = [12, "order-12", "user:12", "/orders/12/3", "12.pdf", "11,12", "at 20:12 for 12."]
+    for number, value in enumerate(whole):
+        put(number, value)
+    for search, expected in {
+        "12": [str(number) for number in range(len(whole))],
+        "1200": [],
+        "2026": [],
+        "12:30": ["time"],
+        "2026-12": ["date"],
+        "12.5": ["decimal"],
+    }.items():
+        assert ids(outbox.find_tasks(search=search)) == expected, search
+
+
 def test_the_outboxs_own_tasks_are_listed_only_by_name_or_if_they_failed(outbox, put):
     put("check", name="outbox.chord_check")
     put("failed", name="outbox.publish", state="failed")

@@ -30,12 +30,19 @@ _WORD = re.compile(r"[A-Za-z0-9]+")
 _STORED_START = r"(?:(?<![A-Za-z0-9])|(?<=\\u[0-9a-f]{4}))"
 """A stored call is ASCII, so the character before a number may be an escape that ends in a digit."""
 
+_DATE = r"\d{4}-\d\d-\d\d|\d{4}/\d\d/\d\d|\d\d?[-/]\d\d?[-/]\d{4}"
+_TIME = r"[0-2]?\d:[0-5]\d(?::\d\d(?:[.,]\d+)?)?(?: ?[+-]\d\d:?\d\d)?"
+_DECIMAL = r"\d+(?:\.\d+)?e[+-]\d+|\d+(?:\.\d+)+"
+_COMPOUND = re.compile(rf"(?<!\d)(?:{_UUID.pattern}|{_DATE}|{_TIME}|{_DECIMAL})(?!\d)", re.IGNORECASE)
+"""A value whose groups of digits are not numbers of their own."""
+
 
 class ArgumentSearch:
     """Matches the calls that contain every term, in any case.
 
-    A number matches only whole, so 17 does not find 170, and `name=value` only that name with that value. Double
-    quotes keep words together. `task_id` is the text if it could be a task's id, or else "".
+    A number matches only whole, so 17 does not find 170, or a part of a time, date, decimal or UUID. `name=value`
+    matches only that name with that value. Double quotes keep words together.
+    `task_id` is the text if it could be a task's id, or else "".
     """
 
     def __init__(self, text: object) -> None:
@@ -46,6 +53,7 @@ class ArgumentSearch:
         pairs = [pair for term in terms if (pair := _PAIR.fullmatch(term))]
         self._pairs = [re.compile(_pair_pattern(pair[1], pair[2]), re.IGNORECASE) for pair in pairs]
         self._terms = [re.compile(_term_pattern(term), re.IGNORECASE) for term in terms if not _PAIR.fullmatch(term)]
+        self._numbers = [re.compile(_term_pattern(term)) for term in terms if term.isdigit()]
         whole = {value for term in terms if (value := term.rpartition("=")[2]).isdigit()}
         words = (word for term in terms for word in _WORD.findall(term))
         self.patterns = tuple(
@@ -57,7 +65,7 @@ class ArgumentSearch:
         """Return whether a stored task has these arguments."""
         call = call_for_display(effect)
         values = call_text(call, named=False) if self._terms else ""
-        if not all(term.search(values) for term in self._terms):
+        if not self._has_terms(values):
             return False
         return self._has_pairs(call_text(call) if self._pairs else "")
 
@@ -68,12 +76,18 @@ class ArgumentSearch:
 
     def _is_in(self, content: object) -> bool:
         text = json_text(content)
-        if not all(term.search(text) for term in self._terms):
+        if not self._has_terms(text):
             return False
         has_named_list = '": [' in text
         if self._pairs and has_named_list:
             text = json_text([content, *_named_values(content, "")])
         return self._has_pairs(text)
+
+    def _has_terms(self, text: str) -> bool:
+        if not all(term.search(text) for term in self._terms):
+            return False
+        simple_values = _COMPOUND.sub(" ", text) if self._numbers else ""
+        return all(number.search(simple_values) for number in self._numbers)
 
     def _has_pairs(self, arguments: str) -> bool:
         return all(any(found["pair"] for found in pair.finditer(arguments)) for pair in self._pairs)
