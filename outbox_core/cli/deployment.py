@@ -18,7 +18,15 @@ from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.model import RESTORED
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import import_from_here
-from outbox_core.operations.doctor import START_BROKER, CheckResult, Doctor, uses_events
+from outbox_core.operations.doctor import (
+    LOAD_APP,
+    START_BROKER,
+    CheckResult,
+    Doctor,
+    latest_workers,
+    unconsumed_queues,
+    uses_events,
+)
 from outbox_core.operations.restore import declare_restore
 from outbox_core.stores.mongo.admin import (
     ROLES,
@@ -31,11 +39,13 @@ from outbox_core.stores.mongo.admin import (
 from outbox_core.stores.mongo.schema import complete_schema
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
+    from outbox_core.effects.workers import Worker
     from outbox_core.outbox import Outbox
 
-_OWN_APP = "if you use install(app), run `celery -A APP outbox doctor` instead"
+_OWN_APP = f"if you use install(app), {LOAD_APP} instead"
+_Checked = tuple[Doctor, dict[str, CheckResult]]
 
 
 @click.command(short_help="Create or update collections, tables and indexes.")
@@ -194,16 +204,56 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     queues           an unreachable broker, or queues in use without a worker
     broker client    a redis-py that kombu cannot use
     broker settings  Celery settings that workers need to outlast Redis faults
+    app              without -A: workers run an app that is not loaded, so
+                     tasks and queues are checked against their reports
 
     \b
     JSON: {"ok": BOOL, "checks": [{"check", "status", "text", "fix"}]}
     """  # noqa: D301 - click's no-wrap marker
-    from outbox_core.tasks.dependencies import dependencies  # noqa: PLC0415 - only doctor needs Celery
-    from outbox_core.worker.celery.broker import client_conflict  # noqa: PLC0415 - as above
-
     import_from_here()
     app = celery_app() or _default_app(ctx)
     app.loader.import_default_modules()
+    with closing(app.outbox):
+        if workers := _workers_of_unloaded_app(app):
+            checks, results = _check_reports(app.outbox, role, workers)
+        else:
+            checks, results = _check_app(app, role)
+    results = {name: result._replace(text=redact(result.text)) for name, result in results.items()}
+    healthy = all(result.status != "error" for result in results.values())
+    if as_json:
+        print_json({"ok": healthy, "checks": [{"check": name, **result._asdict()} for name, result in results.items()]})
+    else:
+        for name, result in results.items():
+            echo(f"{result.status:8} {checks.title(name)}: {result.text}")
+            if result.fix:
+                echo(f"{'':8} fix: {result.fix}")
+    ctx.exit(Exit.OK if healthy else Exit.REFUSED)
+
+
+def _workers_of_unloaded_app(app: Any) -> Sequence[Worker]:  # noqa: ANN401 - Celery has no type annotations
+    """Return the workers if the command fell back to the ready-made app, and one of them runs another app."""
+    ready_made_queues = app.outbox_installation.dedicated_queues
+    if celery_app() or not ready_made_queues:
+        return ()
+    workers = latest_workers(app.outbox)
+    has_other_app = any(worker.default_queue != ready_made_queues.effects for worker in workers)
+    return workers if has_other_app else ()
+
+
+def _check_reports(outbox: Outbox, role: str, workers: Sequence[Worker]) -> _Checked:
+    """Take the tasks and queues from the workers' reports. Their broker is unknown."""
+    tasks = {name for worker in workers for name in worker.tasks}
+    checks = Doctor(outbox, role, partial(unconsumed_queues, workers), reported_tasks=tasks)
+    results = dict(checks.results())
+    text = "not loaded, so its broker, schedules and declared subscriptions were not checked"
+    results["app"] = CheckResult("warning", text, LOAD_APP)
+    return checks, results
+
+
+def _check_app(app: Any, role: str) -> _Checked:  # noqa: ANN401 - Celery has no type annotations
+    from outbox_core.tasks.dependencies import dependencies  # noqa: PLC0415 - only doctor needs Celery
+    from outbox_core.worker.celery.broker import client_conflict  # noqa: PLC0415 - as above
+
     installation = app.outbox_installation
     periodic = installation.read_entries() if installation.is_periodic else None
     without_workers = partial(installation.without_workers, own=True)
@@ -215,8 +265,7 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
         periodic,
         None if installation.dedicated_queues else dependencies(app),
     )
-    with closing(app.outbox):
-        results = {name: result._replace(text=redact(result.text)) for name, result in checks.results()}
+    results = dict(checks.results())
     if not celery_app() and installation.dedicated_queues:
         broker_down = results["queues"].fix == START_BROKER
         results = {name: _for_either_app(name, result, broker_down=broker_down) for name, result in results.items()}
@@ -224,15 +273,7 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
         # The checks that ask the workers would blame the broker.
         results = {name: result for name, result in results.items() if name not in {"ticks", "queues"}}
         results["broker client"] = CheckResult("error", *conflict)
-    healthy = all(result.status != "error" for result in results.values())
-    if as_json:
-        print_json({"ok": healthy, "checks": [{"check": name, **result._asdict()} for name, result in results.items()]})
-    else:
-        for name, result in results.items():
-            echo(f"{result.status:8} {checks.title(name)}: {result.text}")
-            if result.fix:
-                echo(f"{'':8} fix: {result.fix}")
-    ctx.exit(Exit.OK if healthy else Exit.REFUSED)
+    return checks, results
 
 
 def _default_app(ctx: click.Context) -> Any:  # noqa: ANN401 - Celery has no type annotations

@@ -30,14 +30,16 @@ from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 from outbox_core.tasks.periodic.stored import beat_key
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+    from outbox_core.effects.workers import Worker
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.tasks.registry import Dependencies
     from outbox_core.telemetry.metrics import Overview
 
 START_BROKER = "start the broker, let it accept writes, or correct its URL"
+LOAD_APP = "run `celery -A APP outbox doctor`"
 
 _SAFE_MEMBERS = 3
 _LATE = timedelta(minutes=1)
@@ -84,12 +86,30 @@ def _has_consumers(outbox: OperatorMethods) -> bool:
     return False
 
 
+def latest_workers(outbox: OperatorMethods) -> Sequence[Worker]:
+    """Return the live workers or, if there are none, the last one that reported."""
+    try:
+        workers = outbox.store.workers.all() if outbox.settings.uses_mongo else ()
+    except OutboxError:
+        return ()  # The checks report a database that fails.
+    live = [worker for worker in workers if worker.alive]
+    return live or sorted(workers, key=lambda worker: worker.seen_at)[-1:]
+
+
+def unconsumed_queues(workers: Sequence[Worker], named: Sequence[str]) -> list[str]:
+    """Return the default and `named` queues that no live worker has reported."""
+    needed = {*named, *(worker.default_queue for worker in workers)}
+    consumed = {queue for worker in workers if worker.alive for queue in worker.queues}
+    return sorted(needed - consumed)
+
+
 class Doctor:
     """Checks an outbox for a database role.
 
     `without_workers` takes the named queues in use, and returns the queues that no worker consumes, or None if unknown.
     `missing_settings` returns the Celery settings that the workers need to outlast a fault of their broker. With
-    `periodic=True`, `periodic` has the app's entries, and why each of the others depends on beat.
+    `periodic=True`, `periodic` has the app's entries, and why each of the others depends on beat. If the app is not
+    loaded, `reported_tasks` are the tasks that its workers have.
     """
 
     def __init__(
@@ -100,7 +120,10 @@ class Doctor:
         missing_settings: Callable[[], list[str]] = list,
         periodic: tuple[Entries, Mapping[str, str]] | None = None,
         code: Dependencies | None = None,
+        *,
+        reported_tasks: Collection[str] | None = None,
     ) -> None:
+        self._reported_tasks = reported_tasks
         self._code = code
         self._periodic = periodic
         self._outbox = outbox
@@ -196,6 +219,12 @@ class Doctor:
         used = self._in_use.bots
         unknown = [name for name in used if not (runtime.bots.get(name) or runtime.tasks.get(name))]
         self._has_bots = bool(next(self._outbox.tenants(having="subscriptions"), ""))
+        if self._reported_tasks is not None:
+            unknown = [name for name in unknown if name not in self._reported_tasks]
+            # Workers do not report their bots.
+            may_be_bots = self._has_bots or shared_subscriptions(self._outbox.store)
+            if may_be_bots and (unchecked := _finding(unknown, "not known without the app:", LOAD_APP, "warning")):
+                return unchecked
         cancel = "to drop the calls of a removed task, use `outbox tasks cancel --name NAME`"
         if self._has_bots:
             fix = f"add their modules to OUTBOX_BOTS or to the app, on every worker; {cancel}"

@@ -167,6 +167,33 @@ def test_doctor_names_the_cause_of_overdue_ticks_and_the_app_that_its_advice_is_
     assert "celery -A APP outbox doctor" in plain["queues"]
 
 
+def test_doctor_without_the_app_reports_only_real_errors(site):
+    def findings(status, code=None):
+        checks = site.run("outbox", "doctor", "--json", code=code)["checks"]
+        return {one["check"]: one["text"] for one in checks if one["status"] == status}
+
+    def call(code):
+        site.run("python", "-c", f"from shop import *; {code}", cwd=site.folder)
+
+    (site.folder / "shop.py").write_text(
+        "import os, celery, outbox_core\n"
+        "app = celery.Celery(broker=os.environ['OUTBOX_BROKER_URL'])\n"
+        "outbox_core.install(app, durable=['shop.*'])\n"
+        "def nothing(): ...\n"
+        "receipt = app.task(name='shop.receipt')(nothing)\n"
+    )
+    site.env["OUTBOX_BOTS"] = ""
+    site.outbox.ensure_schema()
+    worker = site.worker(app="shop", PYTHONPATH=str(site.folder))
+    call("receipt.apply_async(countdown=3600)")
+    wait_until(lambda: not findings("error"), 60, "the worker's report")
+    assert "not loaded" in findings("warning", code=0)["app"]
+    call("receipt.apply_async(queue='slow'); app.task(name='shop.gone')(nothing).apply_async(countdown=3600)")
+    assert findings("error", code=1) == {"bots": "unknown tasks: shop.gone", "queues": "no worker consumes slow"}
+    os.kill(worker.pid, signal.SIGTERM)
+    wait_until(lambda: findings("error")["queues"] == "no worker consumes celery, slow", 60, "the worker to stop")
+
+
 def test_a_worker_of_the_users_app_gets_advice_that_fits_it(site):
     (site.folder / "shop.py").write_text(
         "import os, celery, outbox_core\n"
