@@ -14,6 +14,7 @@ from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.options import json_option, optional_audit_options
 from outbox_core.cli.output import counted, echo, fields_of, print_json, print_table
 from outbox_core.common.terminal import Exit, say
+from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError, InvariantError
 from outbox_core.operations.audit import ROWS
 from outbox_core.operations.audit.report import UNPROVEN, Fault
@@ -27,9 +28,9 @@ if TYPE_CHECKING:
 
 
 @click.command(short_help="Check for missing or modified events and effects.")
-@click.option("--tenant", metavar="TENANT", help="Tenant to audit.  [default: all]")
-@click.option("--from", "first_seq", type=int, metavar="SEQ", help="First sequence number; requires --tenant.")
-@click.option("--to", "last_seq", type=int, metavar="SEQ", help="Last sequence number; requires --tenant.")
+@click.option("--tenant", metavar="TENANT", help="Tenant to audit.  [default: all; with --from or --to, default]")
+@click.option("--from", "first_seq", type=int, metavar="SEQ", help="First sequence number.")
+@click.option("--to", "last_seq", type=int, metavar="SEQ", help="Last sequence number.")
 @click.option("--repair", is_flag=True, help="Recreate missing effects; requires --by and --why.")
 @click.option("--dry-run", is_flag=True, help="With --repair, only report what would be recreated.")
 @optional_audit_options
@@ -73,7 +74,9 @@ def audit(  # noqa: PLR0913 - command options
     "findings" and "repairs" hold the first 1,000 entries. "more" counts the
     remaining findings; "mended" counts all repaired effects.
     """  # noqa: D301 - click's no-wrap marker
-    seqs = _sequence_range(tenant, first_seq, last_seq)
+    if tenant is None and (first_seq is not None or last_seq is not None):
+        tenant = DEFAULT_TENANT  # Sequence numbers are per tenant.
+    first_seq = 1 if first_seq is None else first_seq
     _check_repair_options(repair=repair, dry_run=dry_run, by=by, why=why)
     repairing = repair and not dry_run
     results = _Results()
@@ -83,7 +86,7 @@ def audit(  # noqa: PLR0913 - command options
         for tenant_id in tenant_ids:
             try:
                 with _bar(tenant_id, hidden=as_json) as on_progress:
-                    report = run(tenant_id, tell=on_progress, **seqs)
+                    report = run(tenant_id, tell=on_progress, first_seq=first_seq, last_seq=last_seq)
             except InvariantError as error:
                 # Continue with the remaining tenants.
                 results.unreadable[tenant_id] = str(error)
@@ -118,13 +121,6 @@ class _Results:
     def document(self) -> dict[str, Any]:
         tenants = [_report_document(report) for report in self.reports]
         return {"proven": self.proven, "consistent": self.consistent, "unreadable": self.unreadable, "tenants": tenants}
-
-
-def _sequence_range(tenant: str | None, first_seq: int | None, last_seq: int | None) -> dict[str, Any]:
-    """Check --from and --to, and return them as the arguments of an audit."""
-    if tenant is None and (first_seq is not None or last_seq is not None):
-        raise InvalidInputError("--from and --to require --tenant: sequence numbers are per tenant")
-    return {"first_seq": 1 if first_seq is None else first_seq, "last_seq": last_seq}
 
 
 def _check_repair_options(*, repair: bool, dry_run: bool, by: str, why: str) -> None:

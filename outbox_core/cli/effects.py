@@ -8,7 +8,6 @@ import click
 
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.options import (
-    default_tenant_option,
     options_text,
     page_options,
     required_audit_options,
@@ -67,7 +66,7 @@ def effects() -> None:
     """List and show effects. An effect is a stored job: a durable task's call, or a bot's run for an event."""
 
 
-@tenant_command(effects, "list", default_tenant_option)
+@tenant_command(effects, "list")
 @click.option(
     "--state",
     type=click.Choice([state.value for state in State]),

@@ -13,7 +13,7 @@ from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, options_text
 from outbox_core.cli.output import counted, echo, fields_of, print_json
 from outbox_core.common.terminal import say
-from outbox_core.effects.model import TASK
+from outbox_core.effects.model import DEFAULT_TENANT, TASK
 from outbox_core.errors import EventNotFoundError
 from outbox_core.operations.explain import MAX_EVENTS
 from outbox_core.operations.explain.history import moment, span
@@ -39,7 +39,7 @@ _KINDS = ("event", "card", "subscription", "run", "task")
 
 
 @click.command(short_help="Explain why a bot did or did not run.")
-@click.option("--tenant", metavar="TENANT", help="Tenant id. Optional for a task.")
+@click.option("--tenant", metavar="TENANT", help="Tenant id.  [default: default; for a task, any]")
 @click.argument("kind", type=click.Choice(_KINDS))
 @click.argument("target_id", metavar="ID")
 @click.option(
@@ -94,7 +94,7 @@ def explain(
     "result_dropped", "error", "arguments": names} or null.
     """  # noqa: D301 - click's no-wrap marker
     if tenant is None and kind != "task":
-        raise click.UsageError("Missing option '--tenant'. Only a task can be explained without it.")
+        tenant = DEFAULT_TENANT
     if before is not None and kind != "card":
         raise click.UsageError("--before applies only to a card")
     if data and kind == "subscription":

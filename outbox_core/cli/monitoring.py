@@ -12,7 +12,7 @@ import click
 from prometheus_client import CollectorRegistry, generate_latest, start_http_server
 
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
-from outbox_core.cli.options import default_tenant_option, json_option
+from outbox_core.cli.options import json_option, tenant_option
 from outbox_core.cli.output import fields_of, instant_text, print_json, print_table, relay_fields, table_text
 from outbox_core.cli.pausing import pause_document
 from outbox_core.common.terminal import say
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 @click.command(short_help="Show a tenant's backlog and progress.")
-@default_tenant_option
+@tenant_option
 @click.option("--watch", is_flag=True, help="Refresh until Ctrl-C.")
 @click.option(
     "--interval", type=click.FloatRange(0.2, 3600), default=2.0, show_default=True, help="Seconds between refreshes."

@@ -32,13 +32,10 @@ def stacked(*options: Decorator) -> Decorator:
 
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document on stdout.")
-tenant_option = click.option("--tenant", required=True, metavar="TENANT", help="Tenant id.")
 declared_or_tenant_option = click.option(
     "--tenant", default=ALL_TENANTS, metavar="TENANT", help="Tenant id. Omit it for the subscriptions for all tenants."
 )
-default_tenant_option = click.option(
-    "--tenant", default=DEFAULT_TENANT, show_default=True, metavar="TENANT", help="Tenant id."
-)
+tenant_option = click.option("--tenant", default=DEFAULT_TENANT, show_default=True, metavar="TENANT", help="Tenant id.")
 by_option = click.option("--by", default="", metavar="WHO", help="Your name for the audit log.")
 by_or_login_option = click.option(
     "--by",

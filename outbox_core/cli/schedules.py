@@ -107,6 +107,8 @@ def _print_event_schedules(found: Sequence[Schedule]) -> None:
 def remove_schedule(*, tenant: str | None, schedule_id: str, as_json: bool) -> None:
     """Remove a schedule. What it has stored still runs. An entry of `beat_schedule` returns if a worker has it.
 
+    Without --tenant, ID is a task's schedule in any tenant or, failing that, the default tenant's schedule of events.
+
     \b
     JSON: {"schedule_id", "changed": true}
     """  # noqa: D301 - click's no-wrap marker
@@ -114,8 +116,10 @@ def remove_schedule(*, tenant: str | None, schedule_id: str, as_json: bool) -> N
         if tenant is None or not is_id(schedule_id) or not outbox.unschedule(tenant, schedule_id):
             try:
                 outbox.store.task_schedules.remove(outbox.task_schedule(schedule_id, tenant).schedule_id)
-            except ScheduleNotFoundError:
-                if tenant is None:
-                    raise
-                raise DefinitiveError(f"tenant {tenant} has no schedule {schedule_id!r}") from None
+            except ScheduleNotFoundError as error:
+                if tenant is not None:
+                    raise DefinitiveError(f"tenant {tenant} has no schedule {schedule_id!r}") from None
+                if not is_id(schedule_id) or not outbox.unschedule(DEFAULT_TENANT, schedule_id):
+                    message = f"tenant {DEFAULT_TENANT} has no such schedule of events, and {error}"
+                    raise ScheduleNotFoundError(message) from None
     print_result({"schedule_id": schedule_id, "changed": True}, f"{schedule_id} is removed", as_json=as_json)

@@ -183,8 +183,9 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
         workers = outbox.store.workers.all()
         default_queue = outbox.default_queue()
         if detail is None and workflow is None:
+            where = f" in tenant {tenant}" if tenant else ""
             raise EffectNotFoundError(
-                f"no task {task_id!r:.200} is stored: the id is incomplete, the task is not durable, "
+                f"no task {task_id!r:.200} is stored{where}: the id is incomplete, the task is not durable, "
                 "its transaction has not committed, or it ended more than seven days ago"
                 + unknown_task_hint(outbox.relay_backlog())
             )

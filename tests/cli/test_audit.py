@@ -149,8 +149,6 @@ def test_python_gives_the_same_answers(harness: MongoHarness) -> None:
     ("words", "said"),
     [
         (["--tenant", "a b"], "is not an id"),
-        (["--from", "1"], "--from and --to require --tenant"),
-        (["--to", "9"], "--from and --to require --tenant"),
         (["--tenant", "acme", "--from", "0"], "invalid sequence range 0 to None"),
         (["--tenant", "acme", "--from", "5", "--to", "4"], "invalid sequence range 5 to 4"),
         (["--tenant", "acme", "--from", "one"], "'one' is not a valid integer"),

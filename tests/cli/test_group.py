@@ -72,7 +72,7 @@ def test_the_help_of_the_group_lists_the_exit_codes() -> None:
     [
         (["dance"], "No such command 'dance'"),
         (["effects", "dance"], "No such command 'dance'"),
-        (["ingest", "-"], "Missing option '--tenant'"),
+        (["erase-tenant", "--why", "asked"], "Missing argument 'TENANT'"),
         (["effects", "list", "--tenant", "t", "--state", "lost"], "'lost' is not one of"),
         (["effects", "list", "--tenant", "t", "--limit", "0"], "0 is not in the range"),
         (["dev", "--workers", "0"], "0 is not in the range"),

@@ -212,7 +212,7 @@ def test_the_command_needs_a_tenant_for_anything_but_a_task(app, cli):
     result = app.task(name="job")(lambda: None).apply_async(tenant="acme", countdown=600)
     status, why, *_ = cli("explain", "task", result.id).splitlines()
     assert (status, why[:12]) == ("scheduled to run in 10 min", "- its ETA is")
-    assert "Missing option '--tenant'" in cli("explain", "event", "17", code=2)
+    assert "tenant default has no event" in cli("explain", "event", "17", code=1)
 
 
 @pytest.mark.promise("O12")

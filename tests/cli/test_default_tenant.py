@@ -1,0 +1,42 @@
+"""Commands for one tenant use the tenant `default` unless another is given."""
+
+import pytest
+
+from tests.cli.test_boards import document, run, text
+
+pytestmark = pytest.mark.usefixtures("named_database")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "boards show absent",
+        "cards show absent",
+        "consumers show absent",
+        "explain event absent",
+        "explain subscription absent",
+        "pause consumer --why test",
+        "schedules remove absent",
+        "subscriptions disable absent",
+        "subscriptions enable absent",
+        "tasks show absent --tenant default",
+    ],
+)
+def test_not_found_names_the_tenant(command):
+    code, _, error = run(*command.split())
+    assert code == 1
+    assert "tenant default" in error
+
+
+def test_a_schedule_of_events_is_set_and_removed_in_the_default_tenant():
+    assert document("schedules", "set", "nightly", "0 3 * * *")["schedule"]["tenant_id"] == "default"
+    text("schedules", "set", "nightly", "0 3 * * *", "--tenant", "acme")
+    text("schedules", "remove", "nightly")
+    assert "nightly" not in text("schedules", "list")
+    assert "nightly" in text("schedules", "list", "--tenant", "acme")
+
+
+@pytest.mark.parametrize("option", ["--from", "--to"])
+def test_an_audit_of_a_range_reads_the_default_tenant(option):
+    (report,) = document("audit", option, "1")["tenants"]
+    assert report["tenant_id"] == "default"
