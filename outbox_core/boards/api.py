@@ -224,7 +224,7 @@ class Boards:
             raise InvalidInputError("a watchdog move sets its own reason; omit reason")
 
         def decide(stored: Card | None, transaction: Transaction) -> Decision:
-            card = require_card(stored, card_id)
+            card = require_card(stored, self._store.tenant_id, card_id)
             if card.archived_at is not None:
                 raise InvalidInputError(f"card {card_id!r} is archived; restore it first")
             if not card.board:
@@ -256,7 +256,7 @@ class Boards:
             raise InvalidInputError(f"label {min(both)!r} is both added and removed; choose one")
 
         def decide(stored: Card | None, _transaction: Transaction) -> Decision:
-            card = require_card(stored, card_id)
+            card = require_card(stored, self._store.tenant_id, card_id)
             labels = require_labels(with_labels(card.labels, add, remove))
             added = [label for label in labels if label not in card.labels]
             removed = [label for label in card.labels if label not in labels]
@@ -274,7 +274,7 @@ class Boards:
         card_id = _card(card_id)
 
         def decide(stored: Card | None, _transaction: Transaction) -> Decision:
-            card = require_card(stored, card_id)
+            card = require_card(stored, self._store.tenant_id, card_id)
             if card.archived_at is not None:
                 return card, []
             return replace(card, archived_at=self._store.log.head().now), [CardEventDraft(action="archived")]
@@ -289,7 +289,7 @@ class Boards:
         card_id = _card(card_id)
 
         def decide(stored: Card | None, transaction: Transaction) -> Decision:
-            card = require_card(stored, card_id, deleted_too=True)
+            card = require_card(stored, self._store.tenant_id, card_id, deleted_too=True)
             if not card.gone and card.archived_at is None:
                 return card, []
             state = self._column_to_restore(card, transaction) if card.gone else card.state
@@ -318,7 +318,7 @@ class Boards:
         card_id = _card(card_id)
 
         def decide(stored: Card | None, _transaction: Transaction) -> Decision:
-            card = require_card(stored, card_id, deleted_too=True)
+            card = require_card(stored, self._store.tenant_id, card_id, deleted_too=True)
             if card.gone:
                 return card, []
             return as_deleted(card, self._store.log.head().now), [CardEventDraft(action="deleted")]

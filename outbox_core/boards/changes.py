@@ -150,10 +150,10 @@ def stored_card(store: TenantStore, card_id: str, transaction: Transaction | Non
         return None
 
 
-def require_card(card: Card | None, card_id: str, *, deleted_too: bool = False) -> Card:
+def require_card(card: Card | None, tenant_id: str, card_id: str, *, deleted_too: bool = False) -> Card:
     """Return the card. Raises CardNotFoundError if it is missing, or deleted without `deleted_too`."""
     if card is None:
-        raise CardNotFoundError(f"there is no card {card_id!r}")
+        raise CardNotFoundError(f"tenant {tenant_id} has no card {card_id!r}")
     if card.gone and not deleted_too:
         raise CardNotFoundError(f"card {card_id!r} is deleted; restore it first")
     return card

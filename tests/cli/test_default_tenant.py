@@ -12,6 +12,7 @@ pytestmark = pytest.mark.usefixtures("named_database")
     [
         "boards show absent",
         "cards show absent",
+        "cards archive absent",
         "consumers show absent",
         "explain event absent",
         "explain subscription absent",
