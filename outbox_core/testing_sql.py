@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import ConfigurationError, OutboxError
@@ -14,13 +15,46 @@ from outbox_core.tasks.sql.rows import SqlRow
 from outbox_core.wiring import open_postgres
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from outbox_core.local import LocalOutbox
     from outbox_core.outbox import Outbox
+    from outbox_core.stores.postgres.receipts import PostgresReceipts
     from outbox_core.stores.postgres.store import PostgresStore
+    from outbox_core.tasks.sql.receipts import Receipt
 
 _MAX_ROUNDS = 1_000
+
+
+class KitReceipts:
+    """Stands in for `Receipts`. Each test has its own, because tests reuse task ids."""
+
+    def __init__(self, postgres: Callable[[], PostgresStore]) -> None:
+        self._postgres = postgres
+        self._table: PostgresReceipts | None = None
+
+    def _opened(self) -> PostgresReceipts:
+        if self._table is None:
+            self._table = self._postgres().receipts(f"test {token_hex(8)}")
+        return self._table
+
+    def run(self, session: object, receipt: Receipt, write: Callable[[], str]) -> str:
+        """Return the stored result, or else store that of `write`."""
+        return self._opened().run(session, receipt, write)
+
+    async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> str:
+        """Like `run`, for an asynchronous session."""
+        return await self._opened().arun(session, receipt, write)
+
+    def erase(self, effect_ids: Sequence[str]) -> None:
+        """Remove the results of these tasks or bots."""
+        if self._table is not None:
+            self._table.erase(effect_ids)
+
+    def clear(self) -> None:
+        """Delete the test's receipts."""
+        if self._table is not None:
+            self._table.clear()
 
 
 class KitCalls:
@@ -32,6 +66,7 @@ class KitCalls:
         self._postgres: PostgresStore | None = None
         self._written: list[str] = []
         self._collecting = threading.Lock()
+        self.receipts = KitReceipts(self._opened)
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - the rest of `SqlCalls`
         return getattr(self._opened().calls, name)
@@ -61,6 +96,7 @@ class KitCalls:
             if self._postgres is not None:
                 with suppress(OutboxError):
                     self._postgres.calls.remove(self._written)
+                    self.receipts.clear()
                 self._postgres.database.close()
                 self._written.clear()
 

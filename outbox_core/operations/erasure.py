@@ -33,7 +33,9 @@ class TenantErasure:
         if outbox.settings.postgres_url:
             from outbox_core.stores.postgres.tenant_data import PostgresTenantData  # noqa: PLC0415 - an extra
 
-            self._postgres = PostgresTenantData(outbox.postgres.database, tenant_id, naming(tenant_id))
+            self._postgres = PostgresTenantData(
+                outbox.postgres.database, tenant_id, naming(tenant_id), outbox.settings.mongo_db
+            )
 
     def counts(self) -> dict[str, int]:
         """Return the number of the tenant's records in each collection and table that has any."""

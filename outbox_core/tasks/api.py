@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import json
 import logging
 from contextlib import (
     AbstractAsyncContextManager,
@@ -27,7 +29,7 @@ from outbox_core.effects.chords import ChordStarted
 from outbox_core.effects.hints import hint_tasks, hint_when
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
 from outbox_core.effects.running import assigned, current_transaction
-from outbox_core.errors import InvalidInputError, OutboxError, TransientError
+from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxError, TransientError
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction, store_events
 from outbox_core.tasks import framework
@@ -37,6 +39,7 @@ from outbox_core.tasks.sending.uncommitted import note_uncommitted
 from outbox_core.tasks.sending.unique import resolve_results
 from outbox_core.tasks.sql.event_rows import text_of_events
 from outbox_core.tasks.sql.merged import followed
+from outbox_core.tasks.sql.receipts import encode_result, receipt_for, require_session
 from outbox_core.tasks.sql.rows import encode_calls, encode_event, is_sql_session, texts_about, texts_of_keys
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
+    from outbox_core.tasks.sql.receipts import Receipts
 
     Work = NewTask | TenantEvent
     Write = Callable[[Sequence[Work], object], object]
@@ -78,6 +82,45 @@ class TaskMethods(OutboxBase):
         written at once instead, so that its savepoints apply.
         """
         return TaskBlock(self, self._store_work, self._in_thread, self._deferring, session, buffered=True)
+
+    def run_once(
+        self, name: str, function: Callable[..., object], /, *args: Any, session: object = None, **kwargs: Any
+    ) -> Any:
+        """Call a function in the current PostgreSQL transaction, unless this task has committed it under `name`.
+
+        Returns its result in JSON types, which is the same in every run. If it raises, its writes are undone. Raises
+        InvalidInputError outside a task or a PostgreSQL transaction, or if the result cannot be stored.
+        """
+        within = require_session(transaction_of(session, self), is_async=False)
+        receipt = receipt_for(name, within, [*args, *kwargs.values()])
+
+        def write() -> str:
+            with nullcontext() if session is None else self.using(within):
+                result = function(*args, **kwargs)
+            return encode_result(name, result, self.runtime.limits.max_event_bytes)
+
+        return json.loads(self._require_receipts().run(within, receipt, write))
+
+    async def arun_once(
+        self, name: str, function: Callable[..., object], /, *args: Any, session: object = None, **kwargs: Any
+    ) -> Any:
+        """Like `run_once`, for an asynchronous session. The function may be a coroutine function."""
+        within = require_session(transaction_of(session, self), is_async=True)
+        receipt = receipt_for(name, within, [*args, *kwargs.values()])
+
+        async def write() -> str:
+            async with self.using(within):
+                result = function(*args, **kwargs)
+                if inspect.isawaitable(result):
+                    result = await result
+            return encode_result(name, result, self.runtime.limits.max_event_bytes)
+
+        return json.loads(await self._require_receipts().arun(within, receipt, write))
+
+    def _require_receipts(self) -> Receipts:
+        if (receipts := self._receipts) is None:
+            raise ConfigurationError("run_once needs PostgreSQL: set OUTBOX_POSTGRES_URL")
+        return receipts
 
     def _deferring(self, session: object, *, awaits: bool) -> AbstractAsyncContextManager[None]:
         return self._sql_calls.deferring(session, awaits=awaits)

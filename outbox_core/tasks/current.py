@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import ChordMember
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.model import NewTask
+    from outbox_core.effects.steps import StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
 
 
@@ -119,6 +120,9 @@ class CurrentAttempt(Protocol):
 
 
 current_attempt: ContextVar[CurrentAttempt | None] = ContextVar("outbox_attempt", default=None)
+
+current_step: ContextVar[tuple[Any, StoredStep] | None] = ContextVar("outbox_step", default=None)
+"""The step whose function is running, after its `StepLog`."""
 
 running_attempts: set[CurrentAttempt] = set()
 """The runs in all threads of this process."""

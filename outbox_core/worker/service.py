@@ -19,6 +19,7 @@ from outbox_core.worker.dispatcher import Dispatcher
 from outbox_core.worker.loop import Loop
 from outbox_core.worker.pacing import Spacing
 from outbox_core.worker.upkeep.consumer_polls import ConsumerPolls
+from outbox_core.worker.upkeep.receipts import review_receipts
 from outbox_core.worker.upkeep.relaying import Relaying
 from outbox_core.worker.upkeep.scheduler import Scheduler, entry_topics
 from outbox_core.worker.upkeep.schema import after_step, schema_completion_loop
@@ -89,6 +90,7 @@ class WorkerService:
             self._loops.append(schema_completion_loop(outbox.store))
             if settings.postgres_url:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
+                self._loops.append(Loop("reviewing the receipts of run_once", partial(review_receipts, outbox)))
             if settings.hints and not (settings.postgres_url and settings.postgres_table):
                 self._loops.append(self._watch_cards(finder, self.dispatcher.peers))
         if settings.dead_letter_retention:

@@ -15,7 +15,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.long, pytest.mark.promise("O18")]
 
 INSERT = "INSERT INTO outbox.calls (payload) VALUES ('')"
-LATEST = ["0004_call_keys", "0005_django_results", "0006_waiting_events"]
+LATEST = ["0004_call_keys", "0005_django_results", "0006_waiting_events", "0007_receipts"]
 
 
 @pytest.fixture

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.store import TenantStore
+    from outbox_core.tasks.sql.receipts import Receipts
 
 _AUDIT_CODE = "events:erased"
 _TASKS_PER_WRITE = 100
@@ -55,13 +56,16 @@ _NEW_CHUNK = "a large argument may be a copy of it, but is too new to delete; ru
 class EventEraser:
     """Erases events for one request. Each tenant gets one audit record. Every method may raise TransientError."""
 
-    def __init__(self, outbox: OperatorMethods, request: OperatorRequest, *, dry_run: bool) -> None:
+    def __init__(
+        self, outbox: OperatorMethods, request: OperatorRequest, *, dry_run: bool, receipts: Receipts | None = None
+    ) -> None:
+        self._receipts = receipts
         self._outbox = outbox
         self._store = outbox.store
         self._runtime = outbox.runtime
         self._request = request
         self._dry_run = dry_run
-        self._tasks = DataChanger(outbox.store, outbox.runtime, request, None, _AUDIT_CODE)
+        self._tasks = DataChanger(outbox.store, outbox.runtime, request, None, _AUDIT_CODE, receipts=receipts)
 
     def await_relay(self) -> None:
         """Wait until the rows that are in PostgreSQL now have been relayed, because they may hold the data too."""
@@ -126,6 +130,8 @@ class EventEraser:
 
     def _erase_work(self, tenant: TenantStore, event_ids: Sequence[str], work: Sequence[StoredEffect]) -> str:
         self._await_failure_reports(work)
+        if self._receipts is not None:
+            self._receipts.erase([effect.effect_id for effect in work if effect.is_erased or not effect.is_task])
         for owner, own in by_tenant(work).items():
             self._store.tenant(owner).task_data.forget_failures([effect.effect_id for effect in own])
 

@@ -104,7 +104,7 @@ class EventQuery:
         request = operator_request(by, why, outbox.runtime.entropy.token())
         require_callbacks(progress=progress, stopping=stopping)
         forbid_in_observer("erase events")
-        eraser = EventEraser(outbox, request, dry_run=dry_run)
+        eraser = EventEraser(outbox, request, dry_run=dry_run, receipts=outbox._receipts)  # noqa: SLF001 - not for users
         eraser.await_relay()
         for event_id in terms.event_ids:
             find_event(outbox.store, event_id, terms.tenant_id)

@@ -85,7 +85,7 @@ class TaskOperatorMethods(OperatorMethods):
             subscription=as_id(subscription),
             among=None if event is None else tuple(self._work_of(as_id(event), tenant_id)),
         )
-        return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)))
+        return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)), receipts=self._receipts)
 
     def _stored_queues(self, queue: str | None) -> tuple[str, ...]:
         """Return the names under which a queue's tasks are stored. Those of the default queue usually have none."""

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
+    from outbox_core.tasks.sql.receipts import Receipts
 
 
 _REVIEWED_ROWS = 1_000
@@ -53,7 +54,10 @@ class DataChanger:
         request: OperatorRequest,
         to: str | None,
         erasure_code: str = "tasks:erased",
+        *,
+        receipts: Receipts | None = None,
     ) -> None:
+        self._receipts = receipts
         self._erasure_code = erasure_code
         self._store = store
         self._runtime = runtime
@@ -87,6 +91,8 @@ class DataChanger:
         rows = [row for row in rows if row.effect_id not in needed]
         if not rows:
             return report
+        if self._receipts is not None:
+            self._receipts.erase([row.effect_id for row in rows if not row.is_unfinished])
         self.erase_own_tasks(tenant)
         if with_errors := [row.effect_id for row in rows if row.last_error]:
             tenant.task_data.forget_failures(with_errors)

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.searching import ArgumentSearch
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
+    from outbox_core.tasks.sql.receipts import Receipts
 
 
 SEARCH_S = 0.25
@@ -70,7 +71,14 @@ class TaskQuery:
     """
 
     def __init__(
-        self, store: Store, runtime: Runtime, scan: TaskScan, search: ArgumentSearch | None, ids: Sequence[str]
+        self,
+        store: Store,
+        runtime: Runtime,
+        scan: TaskScan,
+        search: ArgumentSearch | None,
+        ids: Sequence[str],
+        *,
+        receipts: Receipts | None = None,
     ) -> None:
         """`ids` are effect ids. If there are any, the scan's other terms are not used."""
         self._store = store
@@ -78,6 +86,7 @@ class TaskQuery:
         self._scan = scan
         self._search = search
         self._ids = ids
+        self._receipts = receipts
 
     def __iter__(self) -> Iterator[StoredTask]:
         """Yield all matches. A task that changes meanwhile may be left out."""
@@ -214,7 +223,7 @@ class TaskQuery:
         if action is TaskAction.MOVE:
             return DataChanger(self._store, runtime, request, stored_queue(self._store, to))
         if action is TaskAction.ERASE:
-            return DataChanger(self._store, runtime, request, None)
+            return DataChanger(self._store, runtime, request, None, receipts=self._receipts)
         return TaskChanger(self._store, runtime, action, request)
 
     def _require_erasable(self, scan: TaskScan) -> None:

@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from outbox_core.stores.postgres.database import Database, Queries
 
 MIGRATIONS = {path.stem: path for path in sorted(Path(__file__).with_name("migrations").glob("*.sql"))}
-CALLS_MIGRATIONS = ("0003_calls", "0004_call_keys", "0005_django_results", "0006_waiting_events")
+CALLS_MIGRATIONS = ("0003_calls", "0004_call_keys", "0005_django_results", "0006_waiting_events", "0007_receipts")
 """Consumers do not need them."""
 
-BACKGROUND_MIGRATIONS = frozenset({"0004_call_keys", "0005_django_results", "0006_waiting_events"})
+BACKGROUND_MIGRATIONS = frozenset({"0004_call_keys", "0005_django_results", "0006_waiting_events", "0007_receipts"})
 """Workers relay calls without them. A worker waits for any migration that is not listed here."""
 
 OLDEST_SERVER = 150_000

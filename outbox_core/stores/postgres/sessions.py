@@ -1,11 +1,11 @@
-"""Insert calls in a caller's transaction, once its database is known to be the outbox's and to accept them."""
+"""Store rows in a caller's transaction, once its database is known to be the outbox's and to accept them."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.errors import (
     AccessDeniedError,
@@ -35,19 +35,32 @@ _IDENTITY = "pg_catalog.concat(current_database(), ' ', extract(epoch FROM pg_po
 # This reads only catalogues, so it cannot fail and abort the caller's transaction. The last column is null if there is
 # no table.
 _CHECK = f"""SELECT {_IDENTITY}, pg_backend_pid(), current_user::text, (
-    SELECT has_schema_privilege(n.oid, 'USAGE') AND has_column_privilege(c.oid, 'payload', 'INSERT')
+    SELECT has_schema_privilege(n.oid, 'USAGE') AND has_column_privilege(c.oid, %s::text, 'INSERT')
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-    WHERE c.relname = 'calls' AND n.nspname = %s
+    WHERE c.relname = %s AND n.nspname = %s
 )"""
 
 
-class CallersConnections:
-    """Adds rows to the table of calls."""
+class CallersTable(NamedTuple):
+    """A table that callers write to, a column that they insert, and the privileges to grant them."""
 
-    def __init__(self, query: Queries) -> None:
+    name: str
+    column: str
+    privileges: str
+
+
+_CALLS = CallersTable("calls", "payload", "INSERT")
+
+
+class CallersConnections:
+    """Writes to one of the outbox's tables on callers' connections."""
+
+    def __init__(self, query: Queries, table: CallersTable = _CALLS) -> None:
+        self._table = table
         self._query = query
         self._schema = query.database.schema
-        self._insert = f"INSERT INTO {quoted(self._schema, 'calls')} (payload) VALUES "
+        self._check_values = (table.column, table.name, self._schema)
+        self._insert = f"INSERT INTO {quoted(self._schema, table.name)} ({table.column}) VALUES "
         self._checked: dict[Address, bool] = {}
         """The addresses that passed the check, and whether each is known to have no pooler."""
 
@@ -60,12 +73,36 @@ class CallersConnections:
                 raise InvalidInputError(MUST_AWAIT)
             deferred.add(payloads)
             return
+        with self._checked_caller(session) as caller:
+            for statement, values in self._inserts(payloads):
+                caller.run(statement, values)
+
+    def fetch(self, session: object, statement: str, values: Sequence[str]) -> Any:  # noqa: ANN401 - a driver's row
+        """Run a statement in the session's transaction, and return its first row or None."""
+        with self._checked_caller(session) as caller:
+            return caller.run(self._query.database.qualified(statement), values, fetch=True)
+
+    async def afetch(self, session: object, statement: str, values: Sequence[str]) -> Any:  # noqa: ANN401 - as above
+        """Like `fetch`, for an asynchronous session."""
+        caller = await self._checked_async_caller(session)
+        with self._explained(caller):
+            return await caller.arun(self._query.database.qualified(statement), values, fetch=True)
+
+    @contextmanager
+    def _checked_caller(self, session: object) -> Iterator[Caller]:
         caller = caller_of(session)
         with self._explained(caller) as address:
             if address not in self._checked:
-                self._check(caller, caller.run(_CHECK, [self._schema], fetch=True))
-            for statement, values in self._inserts(payloads):
-                caller.run(statement, values)
+                self._check(caller, caller.run(_CHECK, self._check_values, fetch=True))
+            yield caller
+
+    async def _checked_async_caller(self, session: object) -> Caller:
+        caller = await async_caller_of(session)
+        with self._explained(caller) as address:
+            if address not in self._checked:
+                found = await caller.arun(_CHECK, self._check_values, fetch=True)
+                await asyncio.to_thread(self._check, caller, found)
+        return caller
 
     @asynccontextmanager
     async def deferring(self, session: object, *, awaits: bool) -> AsyncIterator[None]:
@@ -75,11 +112,7 @@ class CallersConnections:
             async with deferred.flushing():
                 yield
             return
-        caller = await async_caller_of(session)
-        with self._explained(caller) as address:
-            if address not in self._checked:
-                found = await caller.arun(_CHECK, [self._schema], fetch=True)
-                await asyncio.to_thread(self._check, caller, found)
+        caller = await self._checked_async_caller(session)
         deferred = Deferred(self, session, caller, partial(self._ainsert, caller))
         with deferred.opened(watch=awaits):
             async with deferred.flushing():
@@ -136,7 +169,9 @@ class CallersConnections:
             case "42501":
                 return self._no_privilege(address.user)
             case "25006":
-                return InvalidInputError("session: its transaction is read-only, so it cannot store a call")
+                return InvalidInputError(
+                    f"session: its transaction is read-only, so it cannot store {self._table.name}"
+                )
             case "25P02":
                 return InvalidInputError(f"session: {FAILED}")
             case code:
@@ -144,12 +179,12 @@ class CallersConnections:
 
     def _no_table(self) -> OutboxError:
         return ConfigurationError(
-            f"the database has no table {self._schema}.calls: run `outbox schema`, or Django's `migrate`"
+            f"the database has no table {self._schema}.{self._table.name}: run `outbox schema`, or Django's `migrate`"
         )
 
     def _no_privilege(self, role: str) -> OutboxError:
         schema, grantee = map(identifier, (self._schema, role))
         return AccessDeniedError(
-            f"role {role!r} may not store calls: GRANT USAGE ON SCHEMA {schema} TO {grantee}; "
-            f"GRANT INSERT ON {schema}.calls TO {grantee}"
+            f"role {role!r} may not store {self._table.name}: GRANT USAGE ON SCHEMA {schema} TO {grantee}; "
+            f"GRANT {self._table.privileges} ON {schema}.{self._table.name} TO {grantee}"
         )

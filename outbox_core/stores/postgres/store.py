@@ -16,6 +16,7 @@ from outbox_core.stores.postgres.calls import PostgresCalls
 from outbox_core.stores.postgres.consumers import POLLABLE, PROGRESS, REPLAYS, PostgresConsumers
 from outbox_core.stores.postgres.database import Database, Login, Queries
 from outbox_core.stores.postgres.notifications import Listener, Notifier
+from outbox_core.stores.postgres.receipts import PostgresReceipts
 from outbox_core.stores.postgres.schema import CALLS_MIGRATIONS, migrate, pending, schema_sql, table_access
 from outbox_core.stores.postgres.stream import PostgresStream
 from outbox_core.stores.postgres.table import OBSERVED, ObservedTable, PostgresWriter, TableNames, TableRows
@@ -100,6 +101,13 @@ class PostgresStore:
         self.writer = PostgresWriter(self.database, names, self._notifier if notify else None)
         self.calls = PostgresCalls(self._query)
         self.listener = Listener(self.database)
+        self._receipts: dict[str, PostgresReceipts] = {}
+
+    def receipts(self, mongo_db: str) -> PostgresReceipts:
+        """Return the receipts of the tasks in a MongoDB database."""
+        if mongo_db not in self._receipts:
+            self._receipts[mongo_db] = PostgresReceipts(self._query, mongo_db)
+        return self._receipts[mongo_db]
 
     def watch_tenants(self, wake: Callable[[str | None], object]) -> Callable[[], None]:
         """Call back with the tenant of each deletion, or None if some may have been missed. Return an undo function."""

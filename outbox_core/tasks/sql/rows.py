@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
     from outbox_core.effects.chords import ChordWrite
+    from outbox_core.tasks.sql.receipts import Receipts
 
 STORE_CHUNK = "outbox.store_chunk"
 FORMAT = 1
@@ -84,6 +85,10 @@ class SqlCalls(Protocol):
 
 class TestCalls(SqlCalls, Protocol):
     """The table of calls under the test kit, which has no relay."""
+
+    @property
+    def receipts(self) -> Receipts:
+        """The receipts of this test."""
 
     def collect(self) -> bool:
         """Move the committed rows to the store, and return whether there were any."""

@@ -1,0 +1,64 @@
+"""Savepoints in a caller's transaction. An ORM makes its own, so that its objects and commit hooks are undone too."""
+
+# ruff: noqa: ANN401 - Django and SQLAlchemy are optional
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager, contextmanager, suppress
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.errors import InvalidInputError
+from outbox_core.stores.postgres.callers import async_caller_of, caller_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
+
+_BEGIN = "SAVEPOINT outbox_once"
+_RELEASE = "RELEASE SAVEPOINT outbox_once"
+_ROLL_BACK = "ROLLBACK TO SAVEPOINT outbox_once"
+
+
+@contextmanager
+def savepoint(session: Any) -> Iterator[None]:
+    """Undo the block's writes if it raises. Raises InvalidInputError outside a PostgreSQL transaction."""
+    caller = caller_of(session)
+    if caller.owner is not None:
+        with session.begin_nested() if hasattr(session, "begin_nested") else _atomic(caller.owner):
+            yield
+        return
+    caller.run(_BEGIN, ())
+    try:
+        yield
+    except BaseException:
+        with suppress(*caller.errors):  # The transaction then cannot commit.
+            caller.run(_ROLL_BACK, ())
+            caller.run(_RELEASE, ())
+        raise
+    caller.run(_RELEASE, ())
+
+
+@asynccontextmanager
+async def async_savepoint(session: Any) -> AsyncIterator[None]:
+    """Like `savepoint`, for an asynchronous session."""
+    caller = await async_caller_of(session)
+    if caller.owner is not None:
+        async with session.begin_nested():
+            yield
+        return
+    await caller.arun(_BEGIN, ())
+    try:
+        yield
+    except BaseException:
+        with suppress(*caller.errors):
+            await caller.arun(_ROLL_BACK, ())
+            await caller.arun(_RELEASE, ())
+        raise
+    await caller.arun(_RELEASE, ())
+
+
+def _atomic(connection: Any) -> Any:
+    transaction = import_module("django.db.transaction")
+    if transaction.get_connection(connection.alias).connection is not connection.connection:
+        raise InvalidInputError("session: it is not this thread's connection in `django.db.connections`")
+    return transaction.atomic(connection.alias)
