@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
+    from outbox_core.tasks.sql.receipts import Receipts
     from outbox_core.tasks.sql.rows import SqlCalls
     from outbox_core.tasks.sql.waiting_rows import WaitingRows
 
@@ -47,6 +48,11 @@ class OutboxBase(ABC):
     @abstractmethod
     def _sql_calls(self) -> SqlCalls:
         """The table for calls in a SQL transaction. Raises ConfigurationError if there is none."""
+
+    @property
+    @abstractmethod
+    def _receipts(self) -> Receipts | None:
+        """The receipts of `run_once`, or None if PostgreSQL is not configured."""
 
     @abstractmethod
     def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:

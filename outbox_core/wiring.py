@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.registry import Tasks
+    from outbox_core.tasks.sql.receipts import Receipts
     from outbox_core.tasks.sql.rows import SqlCalls, TestCalls
     from outbox_core.telemetry.stored_meters import StoredMeters
 
@@ -216,6 +217,13 @@ class Wiring(OutboxBase):
     @property
     def _sql_calls(self) -> SqlCalls:
         return (self._substitute or self).test_calls or self.postgres.calls
+
+    @property
+    def _receipts(self) -> Receipts | None:
+        if (test_calls := (self._substitute or self).test_calls) is not None:
+            return test_calls.receipts
+        postgres = self._process.postgres
+        return None if postgres is None else postgres.receipts(self._settings.mongo_db)
 
     def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
         """Store the payloads as SQL rows, unless they belong in MongoDB. Returns whether they were handled here."""

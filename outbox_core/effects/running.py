@@ -36,6 +36,12 @@ current_tenant: ContextVar[str] = ContextVar("outbox_tenant", default=DEFAULT_TE
 current_transaction: ContextVar[object] = ContextVar("outbox_transaction", default=None)
 """An OutboxTransaction, a list that holds a caller's session, or None."""
 
+current_launch: ContextVar[Effect | None] = ContextVar("outbox_launch", default=None)
+"""The effect of the running bot."""
+
+current_batch_effects: ContextVar[Sequence[Effect]] = ContextVar("outbox_batch_effects", default=())
+"""The effects of the running batch of a task or bot."""
+
 
 _log = logging.getLogger("outbox.run")
 

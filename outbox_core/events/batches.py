@@ -13,7 +13,15 @@ from outbox_core.effects.causes import caused_by_batch, current_cause
 from outbox_core.effects.coroutines import run_coroutine
 from outbox_core.effects.flow import DEFAULT_RETRIES, Placement
 from outbox_core.effects.outcomes import Crashed, Delivered, Rerouted
-from outbox_core.effects.running import acting_for, assigned, attempt, contended, outcome_from_exception, running
+from outbox_core.effects.running import (
+    acting_for,
+    assigned,
+    attempt,
+    contended,
+    current_batch_effects,
+    outcome_from_exception,
+    running,
+)
 from outbox_core.errors import (
     BotOverstayedError,
     ClaimLostError,
@@ -106,12 +114,14 @@ class _BotBatch:
                 run=launch.run(transaction),
             )
         effect = self._first.effect
-        cause = caused_by_batch([job.effect for job in self._launches], self._first.claim.claim_id)
+        effects = [job.effect for job in self._launches]
+        cause = caused_by_batch(effects, self._first.claim.claim_id)
         with (
             attempt(self._runtime, effect, self._bot.bot_id, TransientError, EventConflictError),
             running(self._runtime, self._first, self._bot.bot_id, self._limit),
             acting_for(effect.tenant_id),
             assigned(current_cause, cause),
+            assigned(current_batch_effects, effects),
         ):
             returned = self._bot.function(list(self._calls.values()))
             if transaction is None and inspect.iscoroutine(returned):

@@ -49,6 +49,7 @@ from outbox_core.effects.running import (
     assigned,
     attempt,
     contended,
+    current_launch,
     failure_from_exception,
     outcome_from_exception,
     running,
@@ -439,7 +440,11 @@ class Launch:
     def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result
         """Call the bot with its own copy of the arguments, and return its result as JSON."""
         run = self.run(transaction)
-        with acting_for(run.tenant), assigned(current_cause, caused_by(self.effect)):
+        with (
+            acting_for(run.tenant),
+            assigned(current_cause, caused_by(self.effect)),
+            assigned(current_launch, self.effect),
+        ):
             result = self.bot.function(run, **launch_arguments(self.subscription, self.event))
             awaited = transaction is None and inspect.iscoroutine(result)
             return result_as_json(run_coroutine(result) if awaited else result)

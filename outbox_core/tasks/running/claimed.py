@@ -14,7 +14,7 @@ from outbox_core.effects.flow import Placement, broker_queue, is_left_queue, lim
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.pauses import PauseKind, holds
-from outbox_core.effects.running import acting_for, assigned, contended, running
+from outbox_core.effects.running import acting_for, assigned, contended, current_batch_effects, running
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import (
     EventConflictError,
@@ -89,8 +89,9 @@ def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence
     """Run the jobs of a batch, which have passed `check_task`."""
     effect = jobs[0].effect
     handler = cast("TaskHandler", runtime.tasks.get(effect.name))
-    cause = caused_by_batch([job.effect for job in jobs], jobs[0].claim.claim_id)
-    with acting_for(effect.tenant_id), assigned(current_cause, cause):
+    effects = [job.effect for job in jobs]
+    cause = caused_by_batch(effects, jobs[0].claim.claim_id)
+    with acting_for(effect.tenant_id), assigned(current_cause, cause), assigned(current_batch_effects, effects):
         return handler.run_batch([ClaimedTask(stores, runtime, job) for job in jobs])
 
 

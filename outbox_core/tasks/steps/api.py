@@ -23,9 +23,9 @@ from outbox_core.effects.coroutines import run_coroutine
 from outbox_core.effects.steps import StepKind, StoredStep
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.tasks.batched import running_batch
-from outbox_core.tasks.current import current_attempt, running_attempts
+from outbox_core.tasks.current import current_attempt, current_step, running_attempts
 from outbox_core.tasks.steps.calls import require_durable
-from outbox_core.tasks.steps.log import StepLog, Suspension, current_step
+from outbox_core.tasks.steps.log import StepLog, Suspension
 from outbox_core.tasks.task import calling_task, is_durable
 
 if TYPE_CHECKING:
@@ -249,7 +249,8 @@ def _log_of(task: Any) -> StepLog:
 def _log_without_task(task: Any) -> StepLog:
     """A thread does not know which run has started it. Where nothing runs, the task was called as a function."""
     if running := current_step.get():
-        return running[0]
+        log: StepLog = running[0]
+        return log
     if running_attempts:
         raise ConfigurationError(
             f"task {task.name}: `self.step` is not available in another thread; "

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -14,6 +13,7 @@ from outbox_core.effects.steps import MAX_STEPS, StepKind, StoredStep, require_n
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.api import current_batch
+from outbox_core.tasks.current import current_step
 from outbox_core.tasks.display import hidden_in_step
 from outbox_core.tasks.steps.errors import decode_error, encode_error
 from outbox_core.tasks.steps.numbers import OverlapError, StepNumbers
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from outbox_core.events.transaction import OutboxTransaction
 
-current_step: ContextVar[tuple[StepLog, StoredStep] | None] = ContextVar("outbox_step", default=None)
 
 _WITH_FUNCTION = {StepKind.RUN, StepKind.TRANSACTION}
 _WAITS = {StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.CALL}
