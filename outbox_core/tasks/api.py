@@ -39,7 +39,7 @@ from outbox_core.tasks.sending.uncommitted import note_uncommitted
 from outbox_core.tasks.sending.unique import resolve_results
 from outbox_core.tasks.sql.event_rows import text_of_events
 from outbox_core.tasks.sql.merged import followed
-from outbox_core.tasks.sql.receipts import encode_result, receipt_for, require_session
+from outbox_core.tasks.sql.once import encode_result, receipt_for, require_session
 from outbox_core.tasks.sql.rows import encode_calls, encode_event, is_sql_session, texts_about, texts_of_keys
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 

@@ -9,6 +9,7 @@ from celery import Celery
 from outbox_core import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.tasks.sql.relay import Relay
+from tests.sql.ledger import Ledger
 from tests.stores.postgres.deployment import postgres_server
 from tests.tasks.deployment import deployment, published
 from tests.tasks.flows import Flows
@@ -60,6 +61,11 @@ class RelayedFlows(Flows):
 @pytest.fixture
 def flows(app):
     return RelayedFlows(app)
+
+
+@pytest.fixture
+def ledger(app, admin, connection):
+    return Ledger(app.outbox, admin, connection)
 
 
 @pytest.fixture

@@ -1,0 +1,127 @@
+"""The retention, erasure and cost of the receipts of `run_once`."""
+
+from unittest import mock
+
+import pytest
+
+from outbox_core import Match
+from outbox_core.effects.dead_letters import operator_request
+from outbox_core.errors import DefinitiveError
+from outbox_core.operations.erasure import TenantErasure
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.postgres.database import Queries
+from outbox_core.testing import OutboxTest
+
+pytestmark = pytest.mark.promise("T25")
+
+
+@pytest.fixture
+def pay(flows, ledger):
+    def book(_task):
+        booked = ledger.book_once()
+        flows.do("bank")
+        return booked
+
+    task = flows.flow(book)
+
+    def run(tenant="default"):
+        result = task.apply_async(task_id="payment", tenant=tenant)
+        flows.work(tenant)
+        return result
+
+    return run
+
+
+@pytest.fixture
+def effects(mongo_harness):
+    return mongo_harness.database[EFFECTS]
+
+
+def test_a_failed_task_keeps_its_receipt(flows, ledger, pay):
+    flows.broken.add("bank")
+    pay()
+    for _ in range(2):
+        ledger.review_after(days=365)
+    assert ledger.results() == ["1"]
+
+
+def test_a_receipt_outlasts_its_task_without_its_result(ledger, pay, effects):
+    pay()
+    effects.delete_many({})
+    ledger.review_after(days=7)
+    ledger.review_after(days=29)
+    assert ledger.results() == [None]
+    ledger.review_after(days=1)
+    assert ledger.results() == []
+
+
+def test_a_task_that_is_stored_again_does_not_write_again(flows, ledger, pay, effects):
+    pay()
+    effects.delete_many({})
+    assert flows.result(pay()) == 1
+    effects.delete_many({})
+    ledger.review_after(days=1)
+    assert DefinitiveError.__name__ in str(flows.row(pay()))
+    assert ledger.count() == 1
+
+
+def test_an_id_that_is_free_again_is_a_new_task(ledger, pay, effects):
+    pay()
+    effects.delete_many({})
+    ledger.admin.execute("UPDATE outbox.receipts SET live_at = live_at - interval '7 days'")
+    pay()
+    assert ledger.results() == ["2"]
+
+
+def test_the_receipts_of_another_app_are_left_alone(ledger, pay, effects):
+    pay()
+    ledger.admin.execute("UPDATE outbox.receipts SET mongo_db = 'other'")
+    effects.delete_many({})
+    ledger.review_after(days=365)
+    pay()
+    assert ledger.results() == ["1", "2"]
+
+
+def test_erasing_a_task_and_a_tenant(ledger, pay):
+    pay("acme")
+    pay("acme2")
+    ledger.outbox.find_tasks(tenant="acme", state="succeeded").change("erase", by="ada", why="test")
+    assert ledger.results() == [None, "2"]
+    ledger.admin.execute("UPDATE outbox.receipts SET result = 'of a frozen worker' WHERE result IS NULL")
+    ledger.review_after(days=1)
+    assert ledger.results() == [None, "2"]
+    list(TenantErasure(ledger.outbox, "acme").erase(operator_request("ada", "test", "first")))
+    assert ledger.results() == ["2"]
+
+
+def test_erasing_an_event_erases_the_results_of_its_task_and_bot(app, flows, ledger):
+    flows.flow(ledger.book_once, on=Match(types=["order"]))
+    with OutboxTest(app=app, bots={"pay": lambda _run: ledger.book_once()}) as kit:
+        app.outbox.subscribe("acme", "payments", "pay", types=["order"])
+        app.outbox.publish("order", tenant="acme")
+        kit.run_to_the_end()
+        assert ledger.results() == ["1", "2"]
+        app.outbox.find_events(tenant="acme", type="order").erase(by="ada", why="test")
+        assert ledger.results() == [None, None]
+
+
+def test_it_adds_no_mongodb_command_and_other_tasks_send_no_sql(flows, ledger, mongo_harness):
+    database = mongo_harness.database
+
+    def commands(task):
+        before = database["system.profile"].count_documents({"ns": database[EFFECTS].full_name})
+        task.delay(1)
+        ledger.outbox.run_slice("default")
+        return database["system.profile"].count_documents({"ns": database[EFFECTS].full_name}) - before
+
+    commands(flows.value)
+    database.command("profile", 2)
+    try:
+        with mock.patch.object(Queries, "_run", autospec=True, side_effect=Queries._run) as statements:
+            plain = commands(flows.value)
+        assert statements.call_count == 0
+        assert commands(flows.flow(ledger.book_once)) == plain > 0
+    finally:
+        database.command("profile", 0)
+        database["system.profile"].drop()
+    assert ledger.count() == 1

@@ -1,0 +1,236 @@
+"""`run_once` commits a task's PostgreSQL writes once."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from contextvars import copy_context
+from decimal import Decimal
+
+import psycopg
+import psycopg2
+import pytest
+from celery import chord
+from django.db.backends.sqlite3.base import DatabaseWrapper
+from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy.orm import Session
+
+from outbox_core import Batch
+from outbox_core.errors import AccessDeniedError, ConfigurationError, ContentionError, InvalidInputError, RetryLater
+from outbox_core.testing import OutboxTest
+from tests.sql import test_async_sessions as async_sessions
+from tests.sql.ledger import BOOK
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.promise("T04")
+
+
+def outcome(flows, function, **options):
+    result = flows.flow(function, **options).delay()
+    flows.work()
+    return flows.result(result)
+
+
+def connect(kind, url):
+    if kind == "psycopg":
+        return psycopg.connect(url)
+    if kind == "psycopg2":
+        return psycopg2.connect(url)
+    engine = create_engine(url.replace(":", "+psycopg:", 1), poolclass=NullPool)
+    return Session(engine) if kind == "session" else engine.connect()
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "psycopg2", "session", "connection"])
+def test_only_one_successful_call_commits(flows, ledger, server, kind):
+    returned = []
+
+    def book(session, result):
+        if hasattr(session, "cursor"):
+            session.cursor().execute(BOOK)
+        else:
+            session.execute(text(BOOK))
+        flows.value.delay("thanks")
+        return result()
+
+    def pay(task):
+        with closing(connect(kind, server.url)) as session:
+            for name, result, error in (("raises", {}.popitem, KeyError), ("unstorable", object, InvalidInputError)):
+                with pytest.raises(error):
+                    ledger.outbox.run_once(name, book, session, result, session=session)
+            session.commit()
+            for end in (session.rollback, session.commit, session.commit):
+                returned.append(
+                    ledger.outbox.run_once("book", book, session, lambda: (Decimal(1), "%s"), session=session)
+                )
+                end()
+        if not task.request.retries:
+            raise task.retry(countdown=0)
+
+    outcome(flows, pay)
+    flows.work()
+    assert returned == [["1", "%s"]] * 6
+    assert ledger.count() == 1
+    assert flows.ran("value") == ["thanks"]
+
+
+@pytest.mark.parametrize("kind", async_sessions.KINDS)
+def test_asynchronous_sessions(flows, ledger, server, kind):
+    outbox = ledger.outbox
+
+    async def book(session, divisor):
+        await async_sessions.sql(session, BOOK)
+        flows.value.delay(divisor)
+        return 6 // divisor
+
+    @flows.app.task(shared=False)
+    async def pay():
+        async with async_sessions.opened(kind, server.url) as session:
+            async with outbox.using(session):
+                flows.value.delay("before")
+                with pytest.raises(ZeroDivisionError):
+                    await outbox.arun_once("book", book, session, 0)
+                first = await outbox.arun_once("book", book, session, 2)
+                flows.value.delay("after")
+            await session.commit()
+            return [first, await outbox.arun_once("book", book, session, 3, session=session)]
+
+    result = pay.delay()
+    flows.work()
+    flows.work()
+    assert flows.result(result) == [3, 3]
+    assert ledger.count() == 1
+    assert sorted(flows.ran("value"), key=str) == [2, "after", "before"]
+
+
+@pytest.mark.parametrize("level", ["READ_COMMITTED", "REPEATABLE_READ", "SERIALIZABLE"])
+@pytest.mark.parametrize("end", ["commit", "close"])
+def test_an_overlapping_run_waits_for_the_first(flows, ledger, server, level, end):
+    ledger.connection.isolation_level = psycopg.IsolationLevel[level]
+
+    def pay(_task):
+        with ThreadPoolExecutor() as threads, closing(psycopg.connect(server.url)) as first:
+            ledger.outbox.run_once("book", lambda: first.execute(BOOK).fetchone()[0], session=first)
+            second = threads.submit(copy_context().run, ledger.book_once)
+            wait_until(lambda: ledger.admin.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount, 10, "a wait")
+            getattr(first, end)()
+        if end == "commit" and level != "READ_COMMITTED":
+            assert isinstance(second.exception(), ContentionError)
+            return ledger.book_once()
+        return second.result()
+
+    assert outcome(flows, pay) == (1 if end == "commit" else 2)
+    assert ledger.count() == 1
+
+
+def test_steps_keep_their_receipts_from_the_start_but_a_copy_has_its_own(flows, ledger):
+    def pay(task):
+        booked = [task.step.run("step", ledger.book_once) for _ in range(2)]
+        flows.do("bank")
+        return booked
+
+    flows.broken.add("bank")
+    result = flows.flow(pay).delay()
+    flows.work()
+    flows.broken.clear()
+    ledger.outbox.find_tasks(state="failed").change("retry", by="ada", why="test", from_start=True)
+    flows.work()
+    assert flows.result(result) == [1, 2]
+    ledger.outbox.find_tasks(state="succeeded").change("again", by="ada", why="test")
+    flows.work()
+    assert ledger.count() == 4
+
+
+def test_replacements_and_members_of_a_chord_have_their_own_receipts(flows, ledger):
+    def pay(task, is_last):
+        ledger.book_once()
+        return is_last or task.replace(task.s(1))
+
+    task = flows.flow(pay)
+    chord([task.s(0), task.s(0)], task.s()).delay()
+    flows.work()
+    assert ledger.count() == 5
+
+
+def test_a_call_keeps_its_receipt_in_another_batch(flows, ledger):
+    def pay(_task, calls):
+        with pytest.raises(InvalidInputError, match="exactly one call"):
+            ledger.book_once()
+        for call in calls:
+            booked = ledger.book_once(call)
+            if call.retries < call.args[0]:
+                call.retry(countdown=0)
+            else:
+                call.succeed(booked)
+
+    task = flows.flow(pay, batch=Batch(wait=0))
+    with OutboxTest(app=flows.app) as kit:
+        results = [task.delay(retries) for retries in range(3)]
+        kit.run_to_the_end()
+        assert sorted(result.get(1) for result in results) == [1, 2, 3]
+
+
+def test_each_test_kit_has_its_own_receipts_for_bots(app, ledger):
+    returned = []
+
+    def pay(_run):
+        returned.append(ledger.book_once())
+        if len(returned) % 2:
+            raise RetryLater(1)
+
+    for _ in range(2):
+        with OutboxTest(app=app, bots={"pay": pay}) as kit:
+            app.outbox.subscribe("acme", "payments", "pay", types=["order"])
+            app.outbox.publish("order", event_id="one", tenant="acme")
+            kit.run_to_the_end()
+    assert returned == [1, 1, 2, 2]
+    assert ledger.results() == []
+
+
+def test_eager_and_direct_calls(flows, ledger):
+    def pay(task):
+        booked = ledger.book_once()
+        return booked if task.request.retries else task.retry(countdown=0)
+
+    task = flows.flow(pay)
+    assert [task.apply().get(), task.apply().get()] == [1, 2]
+    with pytest.raises(InvalidInputError, match="running durable task"):
+        task()
+    with pytest.raises(InvalidInputError, match="new id in each run"):
+        outcome(flows, lambda _: task.apply(throw=True))
+
+
+def test_misuse_is_refused(flows, ledger, admin, connection):
+    def pay(_task):
+        for name, function, session, message in (
+            ("book", ledger.book, None, "needs a PostgreSQL transaction"),
+            ("book", ledger.book, admin, "outside a transaction"),
+            ("", ledger.book, connection, "the name"),
+            ("book", lambda: asyncio.sleep(0), connection, "arun_once"),
+            ("book", lambda: "x" * 20_000_000, connection, "the limit"),
+            ("book", connection.rollback, connection, "must not commit"),
+        ):
+            with pytest.raises(InvalidInputError, match=message):
+                ledger.outbox.run_once(name, function, session=session)
+            connection.commit()
+
+    outcome(flows, pay)
+    assert ledger.results() == []
+
+
+def test_a_missing_privilege_or_table_is_explained(flows, ledger, connection):
+    def pay(_task):
+        connection.execute("CREATE ROLE booker; SET LOCAL ROLE booker")
+        with pytest.raises(AccessDeniedError, match="GRANT SELECT, INSERT, UPDATE, DELETE"):
+            ledger.book_once()
+        connection.rollback()
+        ledger.admin.execute("DROP TABLE outbox.receipts")
+        with pytest.raises(ConfigurationError, match="outbox schema"):
+            ledger.book_once()
+
+    outcome(flows, pay)
+    assert ledger.outbox.find_tasks(state="succeeded").change("erase", by="ada", why="test").settled == 1
+
+
+def test_a_django_database_that_is_not_postgresql_is_refused(flows):
+    sqlite = DatabaseWrapper({"NAME": ":memory:"})
+    with pytest.raises(InvalidInputError, match="only PostgreSQL"):
+        outcome(flows, lambda _: flows.app.outbox.run_once("book", int, session=sqlite))
