@@ -14,7 +14,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from jobs import broken, counting, echo, note, seen
 from orders.models import Order
 
-from outbox_core import InvalidInputError
+from outbox_core import DurableTask, InvalidInputError
 from outbox_core.testing import OutboxTest
 
 FRAMEWORK = jobs.task.__module__.removesuffix(".base")
@@ -35,6 +35,22 @@ def rows():
         return cursor.fetchone()[0]
 
 
+def book(divisor):
+    note.delay(divisor)
+    return 6 // divisor
+
+
+@app.task(bind=True, base=DurableTask)
+def pay(self):
+    with pytest.raises(InvalidInputError, match="needs a PostgreSQL transaction"):
+        app.outbox.run_once("book", book, 1)
+    with transaction.atomic():
+        with pytest.raises(ZeroDivisionError):
+            app.outbox.run_once("refund", book, 0)
+        booked = app.outbox.run_once("book", book, 2)
+    return booked if self.request.retries else self.retry(countdown=0)
+
+
 class WithKit:
     def setUp(self):
         seen.clear()
@@ -43,6 +59,11 @@ class WithKit:
     def ran(self):
         self.kit.run_to_the_end()
         return seen
+
+    def test_run_once_commits_once(self):
+        result = pay.delay()
+        assert self.ran() == [2]
+        assert result.get(1) == 3
 
     def test_an_event_shares_the_fate_of_its_transaction(self):
         with rolled_back():

@@ -4,7 +4,7 @@ import asyncio
 
 import ways
 from asgiref.sync import sync_to_async
-from django.db import connection
+from django.db import connection, transaction
 from django.test import TestCase
 from django.test.utils import setup_test_environment
 from django_tenants.utils import schema_context
@@ -16,7 +16,22 @@ from tests.django.table import WAYS
 setup_test_environment()
 
 
+@ways.app.task
+def book_in_each_schema():
+    for schema in ("acme", "beta", "acme"):
+        with schema_context(schema), transaction.atomic():
+            ways.app.outbox.run_once("book", lambda: ways.Booking.objects.create(text="once").pk)
+
+
 class Ways(TestCase):
+    def test_each_schema_has_its_own_receipt(self):
+        with OutboxTest(app=ways.app) as kit:
+            book_in_each_schema.delay()
+            kit.drain_and_run_all()
+        for schema in ("acme", "beta"):
+            with schema_context(schema):
+                assert ways.Booking.objects.filter(text="once").count() == 1
+
     def test_each_way(self):
         with OutboxTest(app=ways.app) as kit, schema_context("acme"):
             ways.Booking.objects.create(text="of the test")
