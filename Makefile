@@ -4,7 +4,7 @@ BIN := .venv/bin
 READY := .venv/.ready
 
 .PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-guarantees soak test-deploy
-.PHONY: test-containers chaos chaos-bystanders mutants bench bench-quick docs screenshots dist lint format lock
+.PHONY: test-containers chaos chaos-bystanders chaos-once mutants bench bench-quick docs screenshots dist lint format lock
 .DELETE_ON_ERROR:
 
 # Without bytecode each of the hundreds of processes that tests start would recompile every module.
@@ -110,6 +110,10 @@ chaos: $(READY)
 # One round of all faults needs SECONDS=600.
 chaos-bystanders: override APP = bystanders
 chaos-bystanders: chaos
+
+# Checks that `run_once` writes once to PostgreSQL while workers are killed and frozen. Takes the options of chaos.
+chaos-once: override APP = once
+chaos-once: chaos
 
 # The published figures, in one run of about an hour on an idle machine. Peers and results go to .bench.
 # CASES=fleet,sql selects cases, and ALL=1 adds those that are not published. See docs/benchmarks.md.

@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from tests.chaos.bystanders.run import run_bystanders
-from tests.chaos.plan import APPLICATION_BY_NAME, BY_NAME, BYSTANDER_WORKERS, WORKERS
-from tests.chaos.report import as_json, bystanders_as_json, print_bystanders, print_report
+from tests.chaos.once.run import run_payments
+from tests.chaos.plan import APPLICATION_BY_NAME, BY_NAME, BYSTANDER_WORKERS, ONCE_BY_NAME, ONCE_WORKERS, WORKERS
+from tests.chaos.report import as_json, bystanders_as_json, once_as_json, print_bystanders, print_once, print_report
 from tests.chaos.run import Run, run_chaos
 
 if TYPE_CHECKING:
@@ -40,12 +41,14 @@ class Mode:
 
 _INFRASTRUCTURE = Mode(BY_NAME, WORKERS, run_chaos, print_report, as_json)
 _BYSTANDERS = Mode(APPLICATION_BY_NAME, BYSTANDER_WORKERS, run_bystanders, print_bystanders, bystanders_as_json)
+_ONCE = Mode(ONCE_BY_NAME, ONCE_WORKERS, run_payments, print_once, once_as_json)
+_MODES = {"tasks": _INFRASTRUCTURE, "install": _INFRASTRUCTURE, "bystanders": _BYSTANDERS, "once": _ONCE}
 
 
 def main() -> int:
     given = _arguments()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    mode = _BYSTANDERS if given.app == "bystanders" else _INFRASTRUCTURE
+    mode = _MODES[given.app]
     kinds = frozenset(given.faults.split(",") if given.faults else mode.kinds)
     if unknown := kinds - mode.kinds.keys():
         sys.exit(f"chaos: there is no fault {', '.join(sorted(unknown))}; there are {', '.join(mode.kinds)}")
@@ -91,12 +94,12 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--faults", default="", help="kinds of faults, with commas; all unless given")
     parser.add_argument(
         "--app",
-        choices=("tasks", "install", "bystanders"),
+        choices=_MODES,
         default="tasks",
-        help="the ready-made app, install(app) with tasks, or healthy work beside only the faults of applications",
+        help="the ready-made app, install(app) with tasks, healthy work beside faults of applications, or run_once",
     )
     parser.add_argument(
-        "--workers", type=int, help="how many workers run, beside one that visits; 2, or 3 with bystanders"
+        "--workers", type=int, help="how many workers run, beside one that visits; 2, 3 with bystanders, 4 with once"
     )
     parser.add_argument("--writers", type=int, default=3, help="how many threads write, beside a process that does")
     parser.add_argument("--ledger", type=Path, help="a file for the figures, as JSON")

@@ -99,6 +99,16 @@ APPLICATION_KINDS = (
 
 APPLICATION_BY_NAME = {kind.name: kind for kind in APPLICATION_KINDS}
 
+ONCE_WORKERS = 4
+FREEZES = (
+    Kind("freeze-before", EACH_WORKER, 1.3, 1.6, leases=True),
+    Kind("freeze-inside", EACH_WORKER, 1.3, 1.6, leases=True),
+    Kind("freeze-after", EACH_WORKER, 1.3, 1.6, leases=True),
+)
+"""Each freezes a worker before, inside or after a task's PostgreSQL transaction."""
+
+ONCE_BY_NAME = {kind.name: kind for kind in (BY_NAME["kill-worker"], BY_NAME["kill-child"], *FREEZES)}
+
 
 @dataclass(frozen=True, slots=True)
 class Fault:
@@ -123,7 +133,7 @@ def make_plan(seed: int, duration: timedelta, lease: timedelta, kinds: frozenset
     """
     dice = random.Random(seed)  # noqa: S311 - a plan, no secret
     rounds: dict[str, list[Kind]] = {}
-    for kind in (*KINDS, *APPLICATION_KINDS):
+    for kind in (*KINDS, *APPLICATION_KINDS, *FREEZES):
         if kind.name in kinds:
             for lane in worker_lanes(workers) if kind.lanes == EACH_WORKER else kind.lanes:
                 rounds.setdefault(lane, []).append(kind)

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from tests.chaos.bystanders.run import BystanderLedger
+    from tests.chaos.once.run import OnceLedger
     from tests.chaos.run import Ledger
 
 _SHOWN_OF_A_KIND = 8
@@ -54,19 +55,22 @@ def figures_of(ledger: Ledger) -> dict[str, int | float | str]:
 
 def as_json(ledger: Ledger) -> dict[str, Any]:
     """Return the whole ledger."""
+    return _as_json(ledger, figures_of(ledger))
+
+
+def _as_json(ledger: Ledger | BystanderLedger | OnceLedger, found: dict[str, Any]) -> dict[str, Any]:
     return {
         "seed": ledger.run.seed,
         "seconds": ledger.run.duration.total_seconds(),
         "workers": ledger.run.workers,
         "elapsed": round(ledger.elapsed_s, 1),
         "thrown": dict(ledger.thrown),
-        "found": figures_of(ledger),
+        "found": found,
         "violations": ledger.violations,
     }
 
 
-def print_report(console: Console, ledger: Ledger) -> None:
-    """Print what was thrown and what was found."""
+def _print_tables(console: Console, ledger: Ledger | OnceLedger, figures: dict[str, Any]) -> None:
     thrown = Table(title=f"thrown, seed {ledger.run.seed}", min_width=48)
     thrown.add_column("fault")
     thrown.add_column("times", justify="right")
@@ -76,10 +80,15 @@ def print_report(console: Console, ledger: Ledger) -> None:
     found = Table(title=f"found, in {ledger.elapsed_s:.0f} s with start and end", min_width=48)
     found.add_column("figure")
     found.add_column("", justify="right")
-    for name, figure in figures_of(ledger).items():
+    for name, figure in figures.items():
         found.add_row(name, str(figure))
     console.print(thrown)
     console.print(found)
+
+
+def print_report(console: Console, ledger: Ledger) -> None:
+    """Print what was thrown and what was found."""
+    _print_tables(console, ledger, figures_of(ledger))
     console.print(
         f"{ledger.standstill_bound_s:g} s may pass without an end; the longest was {ledger.found.longest_effect}"
     )
@@ -89,15 +98,7 @@ def print_report(console: Console, ledger: Ledger) -> None:
 
 def bystanders_as_json(ledger: BystanderLedger) -> dict[str, Any]:
     """Return the whole ledger of a run with bystanders."""
-    return {
-        "seed": ledger.run.seed,
-        "seconds": ledger.run.duration.total_seconds(),
-        "workers": ledger.run.workers,
-        "elapsed": round(ledger.elapsed_s, 1),
-        "thrown": dict(ledger.thrown),
-        "found": {fault: vars(figures) for fault, figures in ledger.findings.figures.items()},
-        "violations": ledger.violations,
-    }
+    return _as_json(ledger, {fault: vars(figures) for fault, figures in ledger.findings.figures.items()})
 
 
 def print_bystanders(console: Console, ledger: BystanderLedger) -> None:
@@ -112,6 +113,21 @@ def print_bystanders(console: Console, ledger: BystanderLedger) -> None:
         table.add_row(fault, *map(str, (ledger.thrown[fault], *bystanders, found.own_repeats)))
     console.print(table)
     console.print("A bystander counts for each fault that lasted while it waited. Own repeats are of the fault's work.")
+    _print_violations(console, ledger)
+
+
+def once_as_json(ledger: OnceLedger) -> dict[str, Any]:
+    """Return the whole ledger of a run for `run_once`."""
+    return _as_json(ledger, ledger.figures)
+
+
+def print_once(console: Console, ledger: OnceLedger) -> None:
+    """Print the faults, the figures, and the first violations of each kind."""
+    _print_tables(console, ledger, ledger.figures)
+    _print_violations(console, ledger)
+
+
+def _print_violations(console: Console, ledger: BystanderLedger | OnceLedger) -> None:
     by_kind = defaultdict(list)
     for violation in ledger.violations:
         by_kind[violation.partition(":")[0]].append(violation)
