@@ -2,7 +2,7 @@
 
 WAYS = (
     "plain", "async", "async_step", "batch", "resumed", "periodic", "subscribed", "replaced", "chunks", "async_chunks",
-    "member", "body",
+    "member", "body", "periodic_replaced",
 )  # fmt: skip
 ENDINGS = {
     "succeeds": {},

@@ -73,6 +73,10 @@ class Project(Shop):
         events = self.events[self.row(name)["event_id"]]
         return [one["type"].removeprefix("task-") for one in sorted(events, key=lambda one: one["timestamp"])[-3:]]
 
+    def exceptions(self, name):
+        events = self.events[self.row(name)["event_id"]]
+        return {one["type"]: one["exception"] for one in events if "exception" in one}
+
 
 @contextmanager
 def monitor(broker, events):
@@ -116,7 +120,7 @@ def project(request, server, mongo_server, tmp_path_factory):
                 "--without-mingle",
             ]
             supervisor.spawn("worker", argv, log=project.log, cwd=folder, env=project.environment)
-            wait_until(lambda: len(outbox.task_schedules()) == 12, 90)
+            wait_until(lambda: len(outbox.task_schedules()) == 24, 90)
             project.python("-c", "import ways; ways.call_all()")
             running = {f"{way}.terminated" for way in WAYS}
 
@@ -155,6 +159,12 @@ COLUMNS = {
         lambda run, way: run.last_events(f"{way}.succeeds") + run.last_events(f"{way}.fails"),
         ["received", "started", "succeeded", "received", "started", "failed"],
     ),
+    "event of a failure": (lambda run, way: run.exceptions(f"{way}.fails"), {"task-failed": "ValueError('refused')"}),
+    "event of a retry": (lambda run, way: run.exceptions(f"{way}.retries"), {"task-retried": "OSError('down')"}),
+    "event of a hard limit": (
+        lambda run, way: run.exceptions(f"{way}.hard").get("task-failed", "").partition("(")[0],
+        "TimeLimitExceeded",
+    ),
     "Django": (lambda run, way: run.bookings(way), {"acme": ["acme"] * 2, "beta": ["beta"] * 2, "public": []}),
     "Flask": (lambda run, way: run.seen(way, "flask"), {True}),
     "Sentry": (
@@ -171,11 +181,14 @@ AS_CELERYS_CHUNKS = {
     "autoretry_for": (1, "OSError"),
     "soft limit": "delivered",
     "hard limit": "delivered",
+    "event of a retry": {"task-failed": "OSError('down')"},
+    "event of a hard limit": "",
 }
 """A chunk calls the task as a function, so the task's options do not apply."""
 
 DIFFERENCES = {
     ("periodic", "scheduled_for"): {True},
+    ("periodic_replaced", "scheduled_for"): {True},
     ("periodic", "apply_async"): 0,  # It is reported.
     ("subscribed", "serializer"): {"None"},  # An event is JSON.
     ("resumed", "task signals"): {

@@ -65,7 +65,7 @@ from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.collecting import collected
-from outbox_core.tasks.canvas.signatures import chord_mark, inherit_headers
+from outbox_core.tasks.canvas.signatures import chord_mark, inherit_headers, inherit_scheduled_for
 from outbox_core.tasks.current import current_attempt, running_attempts
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.headers import context_headers
@@ -209,8 +209,9 @@ class Attempt:
             canvas.headers = headers or canvas.headers or self._headers
             yield
 
-    def replace(self, call_replace: Callable[[], Any]) -> Any:
+    def replace(self, replacement: Any, call_replace: Callable[[], Any]) -> Any:
         """Call Celery's `replace`, which sends the replacement and raises Ignore."""
+        inherit_scheduled_for(self.task.app, replacement, self._request.get("scheduled_for"))
         self._replacing = True
         try:
             # Ignore rolls back the transaction of a `using` block, so the replacement must not join it.

@@ -5,8 +5,10 @@ from __future__ import annotations
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.redaction import redact_text
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import DONE, REROUTE, State
+from outbox_core.tasks.reprs import exception_repr
 from outbox_core.worker.celery.request import EffectRequest
 
 if TYPE_CHECKING:
@@ -24,17 +26,19 @@ class BatchRequest(EffectRequest):
             return
         runtime = value.result.ran[1] if value and value.result.ran else 0.0
         shown = [one.shown for one in (value.result, *value.result.others)] if value else []
-        for job, result in zip_longest(self.work.members, shown):
+        pool_error = redact_text(exception_repr(error)) if error and self.work.effect.call else None
+        for job, text in zip_longest(self.work.members, shown):
             settlement = job.settlement
             if settlement is None or settlement.edge is REROUTE or settlement.outcome == DropReason.IGNORED:
                 continue
             if settlement.edge is DONE:
-                self._send(job, "task-succeeded", result=result, runtime=runtime)
+                self._send(job, "task-succeeded", result=text, runtime=runtime)
             elif settlement.edge.target is State.DONE and not settlement.error:
                 self._send(job, "task-revoked", terminated=False, signum=None, expired=False)
             else:
                 kind = "task-failed" if settlement.edge.target in {State.FAILED, State.DONE} else "task-retried"
-                self._send(job, kind, exception=settlement.error, traceback=settlement.traceback)
+                exception = text or pool_error or settlement.error
+                self._send(job, kind, exception=exception, traceback=settlement.traceback)
 
     def terminate_for_operator(self) -> None:
         """End the run. All its calls are revoked, which their next claims report."""

@@ -17,10 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
-from celery.exceptions import Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.platforms import signals as platform_signals
 from celery.utils.imports import symbol_by_name
-from celery.utils.saferepr import saferepr
 from celery.worker import state
 from celery.worker.request import Request
 
@@ -30,7 +29,7 @@ from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import RAISED, Crashed, Dropped, DropReason
 from outbox_core.effects.states import DONE, DROP, SUSPEND, State
 from outbox_core.tasks.display import EMBEDDED
-from outbox_core.tasks.reprs import arguments_repr
+from outbox_core.tasks.reprs import arguments_repr, exception_repr
 from outbox_core.tasks.serialization import without_object_ids
 from outbox_core.worker.celery.internals import RequestHooks, accepting_process, set_time_limits
 from outbox_core.worker.celery.pool_process import Reply, confirm_sigterm, run_call, run_job
@@ -379,8 +378,7 @@ class EffectRequest(OutboxRequest):
             return
         exception = settlement.error
         if self.work.effect.call is not None:
-            error = _exception(exc_info)
-            exception = redact_text(saferepr(error.exc or error if isinstance(error, Retry) else error), self._hidden)
+            exception = redact_text(exception_repr(_exception(exc_info)), self._hidden)
         self.send_event(kind, exception=exception, traceback=settlement.traceback)
 
     def terminate(self, pool: Any, signal: Any = None) -> None:

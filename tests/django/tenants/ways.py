@@ -111,21 +111,19 @@ for way, (ending, options) in product(WAYS, ENDINGS.items()):
     own = {"batch": {"batch": Batch(wait=0)}, "subscribed": {"on": Match(types=[name])}}.get(way, {})
     function = {"batch": batch, "resumed": resumed, "subscribed": subscribed}.get(way, plain)
     app.task(name=name, base=Base, bind=True, **options, **own)(coroutine if "async" in way else function)
-    for schema in SCHEMAS if way == "periodic" else ():
+    for schema in SCHEMAS if "periodic" in way else ():
         given = {"serializer": "pickle", "headers": {"_schema_name": schema, "job": name, "site": "europe"}}
-        app.conf.beat_schedule[f"{name}.{schema}"] = {
-            "task": name,
-            "schedule": 86_400,
-            "args": (schema, VALUE),
-            "options": given,
-        }
+        entry = {"task": name, "args": (schema, VALUE), "options": given}
+        if way == "periodic_replaced":
+            entry = {"task": "replace", "args": (name, schema), "options": {"headers": {"_schema_name": schema}}}
+        app.conf.beat_schedule[f"{name}.{schema}"] = {**entry, "schedule": 86_400}
 
 
 def call(way, ending, schema):
     name = f"{way}.{ending}"
     task = app.tasks[name]
     signature = task.s(schema, VALUE)
-    if way == "periodic":
+    if "periodic" in way:
         outbox.run_schedule(f"{name}.{schema}", by="test", why="test")
     elif way == "subscribed":
         outbox.publish(name, {"schema": schema})
