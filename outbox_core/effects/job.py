@@ -56,7 +56,7 @@ class Result:
     batch_limit: int = 0
     """The size of the largest batch in which a retry may run, or 0 for any."""
     shown: str | None = None
-    """The value of a call in a batch, for monitors."""
+    """The value or the exception of a call in a batch, for monitors."""
     others: Sequence[Result] = ()
     """The results of the job's `others`. It is empty if they all have this one's outcome."""
 

@@ -1,9 +1,10 @@
-"""The text that Celery shows for a call's arguments."""
+"""The text that Celery shows for a call's arguments and exceptions."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from celery.exceptions import Retry
 from celery.utils.saferepr import saferepr
 
 DEFAULT_LEVELS = 3
@@ -22,3 +23,9 @@ def arguments_repr(arguments: Any, max_chars: int | None, levels: int = DEFAULT_
             if len(text) < max_chars and not has_escapes:
                 return text
     return str(saferepr(arguments, max_chars, levels))
+
+
+def exception_repr(error: BaseException) -> str:
+    """Return an exception as Celery's events show it. A retry is shown as its cause, if it has one."""
+    cause = error.exc if isinstance(error, Retry) else None
+    return str(saferepr(cause or error))

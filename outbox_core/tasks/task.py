@@ -251,7 +251,7 @@ class DurableTask(Task):
             raise ConfigurationError(f"task {self.name}: a batch task cannot be replaced")
         attempt = self._own_attempt()
         replace = partial(super().replace, sig)
-        return replace() if attempt is None else attempt.replace(replace)
+        return replace() if attempt is None else attempt.replace(sig, replace)
 
     def hold_limit(self, until: HoldTime) -> None:
         """Let nothing start under this task's limit for a duration, or until a datetime or a Retry-After value.

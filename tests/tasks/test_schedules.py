@@ -4,7 +4,7 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from celery import Task, chain
+from celery import Task, chain, group
 from pymongo import AsyncMongoClient, MongoClient, WriteConcern
 
 from outbox_core import InvalidInputError, ScheduleNotFoundError
@@ -64,6 +64,17 @@ def test_each_occurrence_calls_the_task_with_its_time_and_tenant(app, kit, repor
         ((42, "acme"), "2030-01-07T07:00:00+01:00"),
         ((42, "acme"), "2030-01-14T07:00:00+01:00"),
     ]
+
+
+@pytest.mark.parametrize("canvas", [chain, group])
+def test_each_task_of_a_replacement_keeps_the_time(app, kit, report, runs, canvas):
+    @app.task(name="reports", bind=True)
+    def reports(self):
+        return self.replace(canvas(report.si(customer) for customer in range(3)))
+
+    app.outbox.schedule_task("r", reports.s(), cron="0 7 * * mon", timezone="Europe/Berlin")
+    kit.run_for("7d")
+    assert [at.isoformat() for _customer, _tenant, at in runs] == ["2030-01-07T07:00:00+01:00"] * 3
 
 
 def test_a_retry_keeps_the_time_and_another_call_has_none(app, kit, report, runs):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.utils.functional import maybe_list
@@ -120,6 +121,20 @@ def inherit_headers(signatures: Any, headers: Mapping[str, Any]) -> None:
         if signature.get("subtask_type") not in _CONTAINERS:
             options["headers"] = {**headers, **(options.get("headers") or {})}
         inherit_headers(options.get("link_error"), headers)
+
+
+def inherit_scheduled_for(app: Any, signatures: Any, scheduled_for: object) -> None:
+    """Give the durable tasks in these signatures the time of an occurrence, in a form that any serializer accepts."""
+    if not isinstance(scheduled_for, datetime):
+        return
+    stored = {"__type__": "datetime", "__value__": scheduled_for.isoformat()}
+    for signature in _as_list(signatures):
+        options = signature["options"]
+        parts = [signature["kwargs"].get(name) for name in _CONTAINERS.get(signature.get("subtask_type"), ())]
+        for part in parts:  # `walk` would read only the first item of a generator.
+            inherit_scheduled_for(app, part, scheduled_for)
+        if not parts and options.get("durable", is_durable(task_of(app, signature))):
+            options["headers"] = {"scheduled_for": stored, **(options.get("headers") or {})}
 
 
 def with_tenant(app: Any, options: Mapping[str, Any], tenant_id: str) -> dict[str, Any]:

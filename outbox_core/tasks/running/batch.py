@@ -41,6 +41,7 @@ from outbox_core.tasks.headers import (
     tracing_headers,
 )
 from outbox_core.tasks.internals import as_current_task
+from outbox_core.tasks.reprs import exception_repr
 from outbox_core.tasks.running.attempt import time_limits
 from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.task import around_body, overrides
@@ -340,7 +341,10 @@ class BatchRun:
             assigned(current_cause, caused_by(member.job.effect)),
         ):
             outcome: Outcome = member.attempt.trace(self._tracers.of_call, member.request)
-        if (traced := member.attempt.traced) and traced.retstr:
+        traced = member.attempt.traced
+        if traced and traced.info:
+            member.job.result.shown = redact_text(exception_repr(traced.info.retval), member.attempt.hidden)
+        elif traced and traced.retstr:
             member.job.result.shown = redact_text(traced.retstr, member.attempt.hidden)
         member.job.result.ran, member.job.result.ran_from = self._ran
         return outcome
