@@ -17,10 +17,13 @@ from outbox_core.common.system import SystemEntropy
 from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.effects.hints import unblock
 from outbox_core.effects.pausing import end_timed_pauses
+from outbox_core.effects.staged import RELAY
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.bots import Bot
 from outbox_core.events.following.followers import EventFollowers
 from outbox_core.events.scheduling import fire_schedules
+from outbox_core.events.staged import relay_tenant
 from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import register_if_new
@@ -154,10 +157,20 @@ class LocalOutbox(Outbox):
             raise InvariantError("local mode requires the in-memory store")
         return store
 
+    def _relay_events(self) -> None:
+        """Move the events that an application's transaction has published to their logs, as a worker would."""
+        storage = self.twin.storage
+        with storage.lock:
+            effects = map(StoredEffect, storage.documents("trigger_effects").values())
+            tenants = {effect.tenant_id for effect in effects if effect.name == RELAY}
+        for tenant in sorted(tenants):
+            relay_tenant(self.tenant(tenant), self.runtime)
+
     def _open(self) -> ProcessResources:
         clock = self._clock or MemoryClock()
         limits = self.settings.limits
-        store = MemoryStore(limits, clock=clock, entropy=self._entropy)
+        after_commit = None if self._at_once else self._relay_events
+        store = MemoryStore(limits, clock=clock, entropy=self._entropy, after_commit=after_commit)
         meters = StoredMeters(store.metrics, clock, every_s=None)
         runtime = Runtime(
             clock=clock,

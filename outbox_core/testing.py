@@ -5,6 +5,7 @@ Needs no services or test framework. See docs/how-to/testing.md for examples.
 
 from __future__ import annotations
 
+import heapq
 import itertools
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -14,7 +15,9 @@ from weakref import WeakSet
 
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.effects.admission import Admission
+from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.order import EPOCH
+from outbox_core.effects.staged import RELAY
 from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import ConfigurationError
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.local import BotsGiven, ProjectorsGiven
     from outbox_core.operations.backfill.report import BackfillReport
+    from outbox_core.tasks.running.lifespan import Factory
 
 _START = datetime(2030, 1, 1, tzinfo=UTC)
 _PAGE = 1_000
@@ -103,7 +107,10 @@ class OutboxTest:
     default to everything registered. Pass `outbox`, a full `Outbox`, to the code under test. Retries have no jitter.
 
     For durable tasks, use `with OutboxTest(app=app)`: in the block, the app's outbox and results are in memory.
-    A call in a SQL transaction is written to PostgreSQL, and reaches the kit if that transaction commits.
+    A call in a SQL transaction is written to PostgreSQL, and reaches the kit if that transaction commits. So does
+    a call with a PyMongo session, which stays in memory. `lifespan` replaces that of `install` in the block.
+
+    `tenant` is the tenant of the kit's own `publish` and `subscribe`, by default `test`.
     """
 
     def __init__(
@@ -112,16 +119,21 @@ class OutboxTest:
         bots: BotsGiven | None = None,
         projectors: ProjectorsGiven | None = None,
         limits: Limits | None = None,
-        tenant: str = "test",
+        tenant: str | None = None,
         start: datetime = _START,
         app: Any = None,  # noqa: ANN401 - a Celery app
+        lifespan: Factory | None = None,
     ) -> None:
+        if app is None and lifespan is not None:
+            raise ConfigurationError("OutboxTest: lifespan= needs app=")
         if app is not None and not hasattr(app, "outbox"):
             raise ConfigurationError("OutboxTest: the app has no outbox; call install(app) first")
         self._app = app
         self._task_count = 0
         self._redirections = ExitStack()
-        self.tenant = tenant
+        self._lifespan = lifespan
+        self.tenant = "test" if tenant is None else tenant
+        self._also_listed = [DEFAULT_TENANT] if tenant is None else []
         self._clock = MemoryClock(start, frozen=True)
         self.outbox = LocalOutbox(
             bots=bots,
@@ -138,9 +150,12 @@ class OutboxTest:
 
     def __enter__(self) -> Self:
         if (app := self._app) is not None:
+            lifespan = app.outbox_installation.tasks.lifespan
+            if self._lifespan is not None:
+                self._redirections.enter_context(lifespan.replaced(self._lifespan, app))
             self._redirections.enter_context(app.outbox.redirected(self.outbox))
             self._redirections.enter_context(_results_in_memory(app))
-            self._redirections.callback(app.outbox_installation.tasks.lifespan.leave)
+            self._redirections.callback(lifespan.leave)
             self._add_entries(app)
             self._declare()
         self._redirections.enter_context(self._sql.watching())
@@ -202,11 +217,14 @@ class OutboxTest:
         """Drain all events, run all due effects, and return the effects that were attempted.
 
         To retry a failed effect, `advance` the clock and call again. Raises OutboxError on an endless loop, such as a
-        bot that triggers itself.
+        bot that triggers itself. If a task cannot start because the app's lifespan fails, raises that exception.
         """
         before = {one.effect_id: one.claims for one in self._stored_effects()}
         self._sql.settle_all()
-        return self._snapshots([one for one in self._stored_effects() if one.claims > before.get(one.effect_id, 0)])
+        ran = self._snapshots([one for one in self._stored_effects() if one.claims > before.get(one.effect_id, 0)])
+        if self._app is not None and any(one.waits for one in ran):
+            self._app.outbox_installation.tasks.lifespan.raise_if_failed()
+        return ran
 
     def run_to_the_end(self, within: Duration = timedelta(days=2)) -> list[Ran]:
         """Run effects and advance the clock until none is waiting. Returns the effects that were attempted.
@@ -296,15 +314,29 @@ class OutboxTest:
         return [effect for effect in self._all_effects() if effect.dead]
 
     def events(self, type: str | None = None, *, tenant: str | None = None) -> list[Event]:  # noqa: A002 - the event field's name
-        """Return the events of a tenant, by default the test's, in order, optionally filtered by type."""
+        """Return the committed events in order, optionally filtered by type.
+
+        Unless a tenant is given here or to the kit, these are the events that the test and the code under test have
+        published without one.
+        """
         self._sql.collect()
+        tenants = {tenant} if tenant else {self.tenant, *self._also_listed}
+        logs = [self._events_of(one) for one in sorted(tenants)]
+        storage = self.outbox.twin.storage
+        with storage.lock:
+            stored = storage.documents("board_events").values()
+            positions = {(one["tenant_id"], one["seq"]): position for position, one in enumerate(stored)}
+        found = heapq.merge(*logs, key=lambda event: positions[event.tenant_id, event.seq])
+        return [event for event in found if type in {None, event.attributes.type}]
+
+    def _events_of(self, tenant: str) -> list[Event]:
         found: list[Event] = []
-        log = self.outbox.tenant(tenant or self.tenant).log
+        log = self.outbox.tenant(tenant).log
         after = 0
         while entries := log.read_after(after, _PAGE):
             found += [entry for entry in entries if isinstance(entry, Event)]
             after = entries[-1].seq
-        return [event for event in found if type in {None, event.attributes.type}]
+        return found
 
     def assert_delivered(self, bot_id: str, times: int = 1) -> None:
         """Assert that the bot succeeded for exactly `times` effects. A failure lists all effects."""
@@ -319,6 +351,7 @@ class OutboxTest:
 
     def assert_quiet(self) -> None:
         """Assert that every event is drained and no effect is waiting. A failure lists all effects."""
+        self._sql.collect()
         undrained = self.outbox.store.maintenance.undrained_tenants("", _PAGE)
         waiting = [effect for effect in self._all_effects() if effect.waits]
         if waiting or undrained:
@@ -337,7 +370,9 @@ class OutboxTest:
         self._sql.collect()
         storage = self.outbox.twin.storage
         with storage.lock:
-            return list(map(StoredEffect, storage.documents("trigger_effects").values()))
+            effects = list(map(StoredEffect, storage.documents("trigger_effects").values()))
+        # The outbox's own call that has carried an event through a transaction is not the application's work.
+        return [one for one in effects if (one.name, one.state) != (RELAY, State.DONE)]
 
     def _snapshots(self, effects: Sequence[StoredEffect]) -> list[Ran]:
         storage = self.outbox.twin.storage

@@ -277,7 +277,10 @@ def test_tasks_wait_for_a_lifespan_that_raises_which_is_reported_once(app, caplo
     job = use_lifespan(app, pool)
     with OutboxTest(app=app, bots={}) as kit:
         job.delay()
-        (ran,) = kit.run_to_the_end()
+        while kit.effect().waits:
+            kit.outbox.settle_all()  # As a worker does. The kit's own methods would raise the error.
+            kit.advance(5)
+        ran = kit.effect()
     assert (ran.delivered, ran.attempts, pool.events) == (True, 0, [*["enter"] * 4, True, "leave"])
     (error,) = [one.message for one in caplog.records if one.levelno >= logging.ERROR]
     assert error.startswith("lifespan raised ConnectionError('the pool is down'); this process's async tasks wait")

@@ -35,6 +35,9 @@ class Session:
         return self
 
     def __exit__(self, *_error: object) -> None:
+        self.abort_transaction()
+
+    def abort_transaction(self) -> None:
         self.kill()
         self.in_transaction = False
 

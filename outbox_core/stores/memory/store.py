@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from datetime import timedelta
 from functools import cache
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import TYPE_CHECKING, Any, cast
 
-from outbox_core.errors import InvalidInputError
 from outbox_core.stores.memory.database import Index, MemoryDatabase
 from outbox_core.stores.memory.driver import Client, Database
+from outbox_core.stores.memory.sessions import LinkedSessions, NoSessions
 from outbox_core.stores.mongo.schema import STEPS, current_indexes
-from outbox_core.stores.mongo.sessions import CallersSessions
 from outbox_core.stores.mongo.store import MongoStore
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
@@ -30,6 +29,7 @@ class MemoryStore(MongoStore):
         entropy: the source of claim ids.
         local: the process's own clock.
         storage: another store's storage, shared to simulate a second process.
+        after_commit: called when an application's PyMongo session has committed. Without it, sessions are refused.
     """
 
     def __init__(
@@ -40,18 +40,12 @@ class MemoryStore(MongoStore):
         entropy: Entropy,
         local: Clock | None = None,
         storage: MemoryDatabase | None = None,
+        after_commit: Callable[[], None] | None = None,
     ) -> None:
         self.storage = storage or _with_schema(clock)
         database = cast("Any", Database(Client(self.storage)))
-        super().__init__(database, limits, local or clock, entropy, _NoSessions(database, clock))
-
-
-class _NoSessions(CallersSessions):
-    def validate(self, session: object) -> NoReturn:
-        raise InvalidInputError(
-            f"session: the in-memory store does not support sessions, got {type(session).__name__}; "
-            "append with run_in_transaction, or in a bot with run.transaction.append"
-        )
+        sessions = LinkedSessions(database, clock, after_commit) if after_commit else NoSessions(database, clock)
+        super().__init__(database, limits, local or clock, entropy, sessions)
 
 
 def _with_schema(clock: MemoryClock) -> MemoryDatabase:

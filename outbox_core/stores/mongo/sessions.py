@@ -151,7 +151,13 @@ def transaction_options(session: ClientSession) -> TransactionOptions:
     return cast("TransactionOptions", options)
 
 
-class Blocking:
+class Wrapper:
+    """Stands in for `target`, an object of the driver."""
+
+    target: Any
+
+
+class Blocking(Wrapper):
     """A synchronous view of an object of the asynchronous driver, for use outside its loop's thread."""
 
     def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:  # noqa: ANN401 - any driver object
@@ -180,7 +186,7 @@ class Blocking:
 
 def unwrapped(value: object) -> Any:  # noqa: ANN401 - any driver object
     """Return the driver's own object."""
-    return value.target if isinstance(value, Blocking) else value
+    return value.target if isinstance(value, Wrapper) else value
 
 
 async def in_thread(function: Callable[[object], _T], session: object) -> _T:

@@ -9,7 +9,7 @@ import logging
 import threading
 import time
 from concurrent.futures import Future, wait
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +18,7 @@ from outbox_core.effects.event_loop import task_loop
 from outbox_core.errors import ConfigurationError, RetryLater
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from contextlib import AbstractAsyncContextManager
 
     Factory = Callable[..., AbstractAsyncContextManager[object]]
@@ -38,6 +38,7 @@ class _Entry:
     def __init__(self, manager: Callable[[], AbstractAsyncContextManager[object]], reported: set[str]) -> None:
         self.entered: Future[object] = Future()
         self.failed_at: float | None = None
+        self.error: BaseException | None = None
         self._manager = manager
         self._reported = reported
         self._leaving: Future[None] = Future()
@@ -50,6 +51,7 @@ class _Entry:
                 self.entered.set_result(value)
                 await asyncio.wrap_future(self._leaving)
         except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
+            self.error = error
             self._report(error)
         finally:
             self.failed_at = time.monotonic()
@@ -102,6 +104,26 @@ class Lifespan:
                 self._arguments = arguments
                 return
         raise ConfigurationError("lifespan: must take no argument, or the Celery app")
+
+    @contextmanager
+    def replaced(self, factory: Factory, app: object) -> Iterator[None]:
+        """Use another factory during a test. Raises ConfigurationError."""
+        original = self._factory, self._arguments
+        self.leave()
+        self._factory = None
+        try:
+            self.define(factory, app)
+            yield
+        finally:
+            self.leave()
+            self._factory, self._arguments = original
+
+    def raise_if_failed(self) -> None:
+        """Raise what it has raised, if anything. The next task then enters it again without a delay."""
+        entry = self._state.get().entry
+        if entry is not None and entry.error is not None:
+            self.leave()
+            raise entry.error
 
     def enter(self) -> None:
         """Wait until it is entered, if there is one. Raises RetryLater if that fails or takes long."""
