@@ -1,4 +1,4 @@
-"""The examples of docs/how-to/testing.md pass under pytest and unittest, without servers."""
+"""The examples of docs/how-to/testing.md pass under pytest and unittest."""
 
 from __future__ import annotations
 
@@ -13,15 +13,25 @@ import pytest
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs" / "how-to" / "testing.md").read_text("utf-8")
 BOTS = (ROOT / "docs" / "events" / "bots.md").read_text("utf-8").partition("## Test a bot")[2]
+FASTAPI = (ROOT / "docs" / "how-to" / "fastapi.md").read_text("utf-8")
+EXAMPLE = ROOT / "examples" / "orders"
+ORDERS_FILES = {"orders.py", "test_orders.py", "test_shipping.py"}
 TUTORIAL = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def orders_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The FastAPI application has its own Celery app, so its tests run in another process."""
+    return tmp_path_factory.mktemp("orders")
+
+
+@pytest.fixture
+def folder(tmp_path: Path, orders_folder: Path) -> Path:
     for name, block in re.findall(
-        r"^```python\n# (\w+\.py).*?\n(.*?)^```$", TUTORIAL + GUIDE + BOTS, re.DOTALL | re.MULTILINE
+        r"^```python\n# (\w+\.py).*?\n(.*?)^```$", TUTORIAL + GUIDE + BOTS + FASTAPI, re.DOTALL | re.MULTILINE
     ):
-        with (tmp_path / name).open("a", encoding="utf-8") as file:
+        parent = orders_folder if name in ORDERS_FILES else tmp_path
+        with (parent / name).open("a", encoding="utf-8") as file:
             file.write(block)
     return tmp_path
 
@@ -44,6 +54,18 @@ def test_its_tests_pass_under_pytest(folder: Path) -> None:
     tests = sum(path.read_text("utf-8").count("def test_") for path in folder.glob("test_*.py"))
     said = python(folder, "-m", "pytest", "-q", "-p", "no:valkey", "-p", "no:cacheprovider", "-W", "error")
     assert f"{tests} passed" in said
+
+
+def test_the_guides_show_the_code_of_the_example() -> None:
+    for name, guide in (("orders.py", FASTAPI), ("test_orders.py", GUIDE)):
+        _docstring, code = (EXAMPLE / name).read_text("utf-8").split("\n\n", 1)
+        assert code in guide
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("folder")
+def test_the_tests_of_the_example_pass(orders_folder: Path) -> None:
+    assert "3 passed" in python(orders_folder, "-m", "pytest", "-q", "-p", "no:valkey", "-p", "no:cacheprovider")
 
 
 @pytest.mark.long
