@@ -110,7 +110,7 @@ class OutboxTest:
     A call in a SQL transaction is written to PostgreSQL, and reaches the kit if that transaction commits. So does
     a call with a PyMongo session, which stays in memory. `lifespan` replaces that of `install` in the block.
 
-    `tenant` is the tenant of the kit's own `publish` and `subscribe`, by default `test`.
+    `tenant` is the tenant of the kit's own `publish` and `subscribe`.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class OutboxTest:
         bots: BotsGiven | None = None,
         projectors: ProjectorsGiven | None = None,
         limits: Limits | None = None,
-        tenant: str | None = None,
+        tenant: str = "test",
         start: datetime = _START,
         app: Any = None,  # noqa: ANN401 - a Celery app
         lifespan: Factory | None = None,
@@ -132,8 +132,8 @@ class OutboxTest:
         self._task_count = 0
         self._redirections = ExitStack()
         self._lifespan = lifespan
-        self.tenant = "test" if tenant is None else tenant
-        self._also_listed = [DEFAULT_TENANT] if tenant is None else []
+        self.tenant = tenant
+        self._also_listed = [DEFAULT_TENANT] if tenant == "test" else []
         self._clock = MemoryClock(start, frozen=True)
         self.outbox = LocalOutbox(
             bots=bots,
@@ -316,8 +316,8 @@ class OutboxTest:
     def events(self, type: str | None = None, *, tenant: str | None = None) -> list[Event]:  # noqa: A002 - the event field's name
         """Return the committed events in order, optionally filtered by type.
 
-        Unless a tenant is given here or to the kit, these are the events that the test and the code under test have
-        published without one.
+        `tenant` defaults to the kit's. If that is `test`, the events that the code under test has published without a
+        tenant are included.
         """
         self._sql.collect()
         tenants = {tenant} if tenant else {self.tenant, *self._also_listed}
