@@ -70,5 +70,5 @@ class Transactions(OwnTransactions, Protocol):
         recognizes. Operations in the block are limited to OP_TIMEOUT.
 
         Raises InvalidInputError if no transaction is open, its write concern is not majority, or the session belongs to
-        another store (the in-memory store has no sessions). May raise TransientError.
+        another store (in memory, only the test kit accepts sessions). May raise TransientError.
         """
