@@ -35,7 +35,7 @@ app = Celery("orders", broker="redis://localhost:6379/0", backend="outbox")
 outbox = install(app, lifespan=connect)
 
 
-@durable_task(on=Match(types=("order.placed",)), pydantic=True)
+@durable_task(on=Match(types=["order.placed"]), pydantic=True)
 def confirm(event: OrderPlaced) -> str:
     return f"Confirmation for {event.data.email}"
 
@@ -50,7 +50,7 @@ async def ship(self: AsyncDurableTask, order_id: str) -> None:
 @asynccontextmanager
 async def lifespan(_api: FastAPI) -> AsyncIterator[dict[str, object]]:
     cache: dict[str, dict[str, str]] = {}
-    shipped = Match(types=("order.shipped",))
+    shipped = Match(types=["order.shipped"])
     following = outbox.follow_events(shipped, lambda event: cache.pop(event["subject"], None), on_gap=cache.clear)
     async with connect() as orders, following:
         yield {"orders": orders, "cache": cache}
