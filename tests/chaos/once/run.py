@@ -25,6 +25,9 @@ from tests.stores.postgres.deployment import postgres_server
 
 _APP = "tests.chaos.once.application"
 _TENANTS = ("acme", "beta", "gamma")
+_MAX_ATTEMPTS = 50
+"""The faults can interrupt one task five times in a row, after which it would fail by default."""
+
 _SENDS_EVERY_S = 0.2
 _ENDS_WITHIN = timedelta(minutes=2)
 
@@ -55,6 +58,7 @@ def run_payments(run):
             database="chaos",
             OUTBOX_POSTGRES_URL=postgres.url,
             CHAOS_BROKER_URL=broker.url,
+            OUTBOX_MAX_EFFECT_ATTEMPTS=str(_MAX_ATTEMPTS),
         ) as stack,
     ):
         for name in ("OUTBOX_BOTS", "OUTBOX_BROKER_URL"):

@@ -40,7 +40,7 @@ class _ActorOutbox(TaskMethods, SignalMethods):
     settings = SimpleNamespace(task_retention=DONE_TTL)
     _has_store = _has_relay = True
     _waiting_rows = WaitingRows()
-    _in_thread = _sql_calls = None
+    _in_thread = _sql_calls = _receipts = None
 
     def _stored_in_sql(self, *_):
         return False

@@ -5,7 +5,8 @@ from unittest.mock import patch
 
 from pymongo.client_session import TransactionOptions
 
-from outbox_core.stores.memory import driver, store
+from outbox_core.stores.memory import driver
+from outbox_core.stores.memory.sessions import NoSessions
 from outbox_core.stores.mongo import sessions
 
 
@@ -25,10 +26,6 @@ class Session(driver.Session):
         super().start_transaction()
         self.options = TransactionOptions(write_concern=write_concern)
 
-    def abort_transaction(self):
-        self.kill()
-        self.in_transaction = False
-
     def end_session(self):
         if self.in_transaction:
             self.abort_transaction()
@@ -42,6 +39,6 @@ class Client(driver.Client):
 def callers_sessions_accepted():
     """Return a context manager in which calls and events can join the transactions of a `Client`."""
     patches = ExitStack()
-    patches.enter_context(patch.object(store._NoSessions, "validate", lambda _self, session: session))
+    patches.enter_context(patch.object(NoSessions, "validate", lambda _self, session: session))
     patches.enter_context(patch.object(sessions, "options_of", lambda session: session.options))
     return patches
