@@ -33,6 +33,7 @@ ALWAYS_ON_MONGO = {"a caller's session", "delete a card", "park"}
 
 FOR_PEOPLE = "for people: nothing is decided by it"
 NOT_STRUCK = {
+    "maintenance.due_tenants": "only the in-process outbox reads it",
     "maintenance.revoked": "only the relay reads it, which needs PostgreSQL",
     "limiters.due_tenants": "it follows `survey` with no write between, and only orders the tenants",
     "limiters.with_live_work": "it precedes a claim with no write between, and only orders the tenants",
