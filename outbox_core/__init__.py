@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from outbox_core.events.append import Appended as Appended
     from outbox_core.events.bots import Run as Run
     from outbox_core.events.drain import DrainReport as DrainReport
+    from outbox_core.events.following.follower import FollowedEvent as FollowedEvent
     from outbox_core.events.model import Event as Event
     from outbox_core.events.schedules import Schedule as Schedule
     from outbox_core.events.subscriptions import Match as Match
@@ -106,6 +107,7 @@ _EXPORTS = {
     "events.append": "Appended",
     "events.bots": "Run",
     "events.drain": "DrainReport",
+    "events.following.follower": "FollowedEvent",
     "events.model": "Event",
     "events.schedules": "Schedule",
     "events.subscriptions": "Match Subscription",

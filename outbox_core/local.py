@@ -101,11 +101,13 @@ class LocalOutbox(Outbox):
         """Drain every tenant and run every effect that is due now, without waiting for retries.
 
         Waits if another thread is running effects. Does nothing inside a bot, because queued work runs after the bot.
-        Raises OutboxError on an endless loop, such as a bot that triggers itself.
+        Raises OutboxError on an endless loop, such as a bot that triggers itself. With `at_once=False`, also raises
+        the exception of a `follow_events` function that has failed.
         """
         with self._turns.taken() as acquired:
             if acquired:
                 self._settle_all()
+                self._own_event_followers().raise_if_failed()
 
     def _settle_all(self) -> None:
         maintenance = self.store.maintenance

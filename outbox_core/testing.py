@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import warnings
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakSet
 
+from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.effects.admission import Admission
 from outbox_core.effects.model import DEFAULT_TENANT
@@ -217,7 +219,7 @@ class OutboxTest:
         """Drain all events, run all due effects, and return the effects that were attempted.
 
         To retry a failed effect, `advance` the clock and call again. Raises OutboxError on an endless loop, such as a
-        bot that triggers itself. If a task cannot start because the app's lifespan fails, raises that exception.
+        bot that triggers itself. If the app's lifespan or a `follow_events` function fails, raises its exception.
         """
         before = {one.effect_id: one.claims for one in self._stored_effects()}
         self._sql.settle_all()
@@ -291,15 +293,16 @@ class OutboxTest:
 
     # Queries and assertions
 
-    def effects(self, *, bot_id: str | None = None, sub_id: str | None = None) -> list[Ran]:
-        """Return the effects of all tenants in creation order, optionally filtered by bot or subscription."""
+    def effects(self, *, bot_id: str | NamedTask | None = None, sub_id: str | None = None) -> list[Ran]:
+        """Return the effects of all tenants in creation order, optionally filtered by bot, task or subscription."""
+        name = None if bot_id is None else _name_of(bot_id)
         return [
             effect
             for effect in self._all_effects()
-            if bot_id in {None, effect.bot_id} and sub_id in {None, effect.sub_id}
+            if name in {None, effect.bot_id} and sub_id in {None, effect.sub_id}
         ]
 
-    def effect(self, *, bot_id: str | None = None, sub_id: str | None = None) -> Ran:
+    def effect(self, *, bot_id: str | NamedTask | None = None, sub_id: str | None = None) -> Ran:
         """Return the only matching effect. Raises AssertionError unless there is exactly one."""
         found = self.effects(bot_id=bot_id, sub_id=sub_id)
         if len(found) != 1:
@@ -338,16 +341,15 @@ class OutboxTest:
             after = entries[-1].seq
         return found
 
-    def assert_delivered(self, bot_id: str, times: int = 1) -> None:
-        """Assert that the bot succeeded for exactly `times` effects. A failure lists all effects."""
-        self._assert_count(
-            f"{bot_id} delivered", [effect for effect in self.effects(bot_id=bot_id) if effect.delivered], times
-        )
+    def assert_delivered(self, bot_id: str | NamedTask, times: int = 1) -> None:
+        """Assert that the task or bot succeeded for exactly `times` effects. A failure lists all effects."""
+        found = [effect for effect in self.effects(bot_id=bot_id) if effect.delivered]
+        self._assert_count(bot_id, "delivered", found, times)
 
-    def assert_dead(self, bot_id: str, times: int = 1, *, says: str = "") -> None:
+    def assert_dead(self, bot_id: str | NamedTask, times: int = 1, *, says: str = "") -> None:
         """Assert that the bot has `times` dead letters whose error contains `says`. A failure lists all effects."""
         found = [effect for effect in self.effects(bot_id=bot_id) if effect.dead and says in effect.error]
-        self._assert_count(f"{bot_id} dead" + (f" saying {says!r}" if says else ""), found, times)
+        self._assert_count(bot_id, f"dead saying {says!r}" if says else "dead", found, times)
 
     def assert_quiet(self) -> None:
         """Assert that every event is drained and no effect is waiting. A failure lists all effects."""
@@ -358,9 +360,19 @@ class OutboxTest:
             summary = f"{len(waiting)} effects are waiting; undrained tenants: {', '.join(undrained) or 'none'}"
             raise AssertionError(f"{summary}\n{_format_effects(self._all_effects())}")
 
-    def _assert_count(self, what: str, found: Sequence[Ran], times: int) -> None:
+    def _assert_count(self, target: str | NamedTask, what: str, found: Sequence[Ran], times: int) -> None:
+        name = _name_of(target)
         if len(found) != times:
-            raise AssertionError(f"{what}: {len(found)} times, not {times}\n{_format_effects(self._all_effects())}")
+            raise AssertionError(
+                f"{name} {what}: {len(found)} times, not {times}\n{_format_effects(self._all_effects())}"
+            )
+        if times == 0 and not self._is_known(name):
+            message = f"no durable task or bot is named {name!r}; check the name, or pass the task itself"
+            warnings.warn(message, stacklevel=3)
+
+    def _is_known(self, name: str) -> bool:
+        runtime = self.outbox.runtime
+        return bool(runtime.bots.get(name) or runtime.tasks.get(task_bot_id(name)) or self.effects(bot_id=name))
 
     def _all_effects(self) -> list[Ran]:
         return self._snapshots(self._stored_effects())
@@ -394,6 +406,10 @@ class _SequentialEntropy:
     def jitter(self) -> float:
         """Return 1, for no jitter."""
         return 1.0
+
+
+def _name_of(target: str | NamedTask) -> str:
+    return target if isinstance(target, str) else target.name
 
 
 def _duration(given: Duration, name: str) -> timedelta:

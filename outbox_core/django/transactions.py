@@ -7,11 +7,14 @@ from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db import connection as default_connection
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from outbox_core.common.django_threads import transaction_state
 from outbox_core.django.conf import database_alias, has_table_of_calls, is_testing
 from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.running import assigned
+from outbox_core.errors import InvalidInputError
 from outbox_core.tasks import framework
 from outbox_core.tasks.framework import AfterCommit, Framework
 from outbox_core.tasks.sending.after_commit import PendingRows
@@ -75,6 +78,18 @@ class Django(Framework):
         if self._collect is not None:
             self._collect()
         return None
+
+    def adapted(self, session: object) -> object:  # noqa: D102 - see Framework
+        connection = connections[DEFAULT_DB_ALIAS] if session is default_connection else session
+        if not isinstance(connection, BaseDatabaseWrapper):
+            return session
+        if not self.stores_after_commit or has_table_of_calls(connection.alias):
+            return session
+        if connection.alias != self.alias:
+            raise InvalidInputError(f"session: the outbox uses DATABASES[{self.alias!r}], not {connection.alias!r}")
+        if not connection.in_atomic_block:
+            raise InvalidInputError("session: it is outside a transaction; use Django's `transaction.atomic()`")
+        return AfterCommit(partial(_defer, connection))
 
     def commit_hooks(self) -> int:  # noqa: D102 - see Framework
         return len(connections[self.alias].run_on_commit)

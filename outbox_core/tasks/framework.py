@@ -54,6 +54,10 @@ class Framework:
         """Return this thread's connection or AfterCommit if it is in a transaction that calls join, or else None."""
         return None
 
+    def adapted(self, session: object) -> object:
+        """Return an AfterCommit for the framework's connection if that has no table of calls, or else `session`."""
+        return session
+
     def commit_hooks(self) -> int:
         """Return how many functions wait for this thread's transaction to commit."""
         return 0

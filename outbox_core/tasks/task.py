@@ -190,6 +190,8 @@ class DurableTask(Task):
             return self.app.outbox_installation.tasks.lifespan.value
         except (AttributeError, LookupError):
             problem = "pass lifespan= to install(), and use self.lifespan in an async task that runs as a task"
+            if not self.outbox_async:
+                problem = "self.lifespan is only for async tasks, so declare this one with `async def`"
             raise _UnavailableError(f"task {self.name} has no lifespan; {problem}") from None
 
     @_Default

@@ -15,13 +15,14 @@ def sqlite(tmp_path):
 
 CALLS = """
 import jobs
-from django.db import transaction
+from django.db import connection, transaction
 from orders.models import Order
 from outbox_core import TransientError
 try:
     with transaction.atomic():
         Order.objects.create(quantity=1)
         jobs.note.delay("kept")
+        jobs.note.apply_async(["explicit"], session=connection)
         with transaction.atomic():
             jobs.note.delay("undone")
             transaction.set_rollback(True)
@@ -38,7 +39,7 @@ def test_the_project_starts_with_one_warning_and_stores_committed_calls(shop, sq
     shop.manage("migrate", settings=sqlite)
     shop.shell(CALLS, settings=sqlite)
     stored = list(shop.mongo["trigger_effects"].find())
-    assert len(stored) == 2
+    assert len(stored) == 3
     assert "undone" not in str(stored)
 
 

@@ -58,12 +58,13 @@ def test_each_block_begins_at_its_own_time_and_gets_its_own_copy():
 def test_an_exception_is_followed_by_on_gap_until_that_succeeds():
     kit = OutboxTest(bots=[])
     calls = Mock()
-    calls.handler.side_effect = [KeyError, None]
+    calls.handler.side_effect = [ZeroDivisionError, None]
     calls.on_gap.side_effect = [KeyError, None]
     with kit.outbox.follow_events(Match(), calls.handler, on_gap=calls.on_gap):
         kit.publish("a")
         kit.publish("b")
-        kit.drain_and_run_all()
+        with pytest.raises(ZeroDivisionError):
+            kit.drain_and_run_all()
         kit.drain_and_run_all()
     assert [name for name, *_ in calls.mock_calls] == ["handler", "on_gap", "handler", "on_gap"]
 
@@ -148,3 +149,14 @@ def test_in_the_kit_a_coroutine_runs_at_the_next_await_or_at_the_end_of_the_bloc
         assert seen.qsize() == 3
 
     asyncio.run(scenario())
+
+
+def test_in_the_kit_an_async_block_raises_the_exception_of_its_handler():
+    async def scenario():
+        kit = OutboxTest(bots=[])
+        async with kit.outbox.follow_events(Match(), lambda event: event["misspelt"]):
+            kit.publish("a")
+            kit.drain_and_run_all()
+
+    with pytest.raises(KeyError, match="misspelt"):
+        asyncio.run(scenario())

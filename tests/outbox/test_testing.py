@@ -7,8 +7,10 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import pytest
+from celery import Celery
+from pydantic import BaseModel, Field
 
-from outbox_core import DefinitiveError, RetryLater
+from outbox_core import DefinitiveError, Match, RetryLater, install
 from outbox_core.common.limits import Limits
 from outbox_core.errors import OutboxError
 from outbox_core.events.bots import Bot
@@ -199,3 +201,61 @@ def test_an_assertion_that_fails_lists_every_effect() -> None:
         outbox.assert_dead("act", says="other")
     with pytest.raises(AssertionError, match=f"there are 2:{both}"):
         outbox.effect()
+
+
+@pytest.fixture
+def app() -> Celery:
+    app = Celery(set_as_current=False, broker="memory://")
+    install(app, durable="*")
+    return app
+
+
+@pytest.mark.filterwarnings("error")
+def test_assertions_take_tasks_and_warn_of_unknown_names(app: Celery) -> None:
+    @app.task(name="divide", shared=False)
+    def divide(divisor: int) -> float:
+        return 1 / divisor
+
+    with OutboxTest(app=app, bots={"act": lambda: None}) as kit:
+        for check in (kit.assert_delivered, kit.assert_dead):
+            for known in (divide, "divide", "act"):
+                check(known, times=0)
+            with pytest.warns(UserWarning, match="named 'misspelt'") as caught:
+                check("misspelt", times=0)
+            assert caught[0].filename == __file__
+        divide.delay(1)
+        divide.delay(0)
+        kit.run_to_the_end()
+        kit.assert_delivered(divide)
+        kit.assert_dead(divide)
+
+
+def test_a_synchronous_task_is_told_that_the_lifespan_is_for_async_tasks(app: Celery) -> None:
+    @app.task(name="job", bind=True, shared=False)
+    def job(self) -> object:
+        return self.lifespan
+
+    with OutboxTest(app=app) as kit:
+        job.delay()
+        kit.run_to_the_end()
+        kit.assert_dead("job", says="only for async tasks")
+
+
+class Order(BaseModel, populate_by_name=True):
+    order_id: int = Field(alias="orderId")
+
+
+class OrderPlaced(BaseModel):
+    data: Order
+
+
+def test_a_model_with_aliases_is_stored_and_read_by_its_field_names(app: Celery) -> None:
+    @app.task(name="confirm", on=Match(), pydantic=True, shared=False)
+    def confirm(event: OrderPlaced) -> None:
+        assert event.data.order_id == 17
+
+    with OutboxTest(app=app) as kit:
+        kit.publish("placed", Order(orderId=17))
+        kit.run_to_the_end()
+        assert kit.events()[0].data == {"order_id": 17}
+        kit.assert_delivered("confirm")

@@ -193,3 +193,4 @@ class _InLoop:
             self._followers.remove(self._follower)
             self._task.cancel()
         await asyncio.wait([self._task])
+        self._followers.raise_if_failed()

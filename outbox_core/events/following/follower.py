@@ -34,9 +34,10 @@ _log = logging.getLogger("outbox.follow")
 
 
 class FollowedEvent(dict[str, Any]):
-    """The dict that a subscribed task gets. A task finds the tenant in its request, and a handler finds it here."""
+    """The argument of a `follow_events` handler: the dict that a subscribed task gets, with a `tenant` attribute."""
 
     tenant: str
+    """The tenant of the event."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +71,7 @@ class Follower:
 
     def __init__(self, interest: Interest, wake: Callable[[Follower], None]) -> None:
         self.interest = interest
+        self.on_failure: Callable[[BaseException], None] = lambda _error: None
         self._wake = wake
         self._subscription = Subscription(tenant_id=ALL_TENANTS, sub_id="follow", bot_id="follow", match=interest.match)
         self._name = getattr(interest.handler, "__qualname__", type(interest.handler).__name__)
@@ -175,6 +177,7 @@ class Follower:
         except BaseException as error:
             if _is_interruption(error):
                 raise
+            self.on_failure(error)
             if isinstance(item, _Gap):
                 self._has_failed_gap = True
                 log_failure(_log, error, "on_gap of follower %s failed, and will be called again", self._name)

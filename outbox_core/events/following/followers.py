@@ -50,9 +50,12 @@ class EventFollowers:
         self._stopped = threading.Event()
         self._caught_up_at = 0.0
         self._why_behind = _BEHIND
+        self._failure: BaseException | None = None
 
     def add(self, follower: Follower, *, is_synchronous: bool) -> None:
         """Give a follower the events that commit from now on. Raises TransientError."""
+        if self.is_manual:
+            follower.on_failure = self._note_failure
         with self._reading:
             audience = self._audience
             self._read_to_end(audience)  # Earlier events belong only to the other followers.
@@ -90,6 +93,17 @@ class EventFollowers:
             follower.repeat_failed_gap()
             if follower in self._synchronous:
                 follower.deliver()
+
+    def _note_failure(self, error: BaseException) -> None:
+        if self._failure is None:
+            self._failure = error
+
+    def raise_if_failed(self) -> None:
+        """If `is_manual`, raise the first exception that a follower's function has raised since the last call."""
+        failure = self._failure
+        if failure is not None:
+            self._failure = None
+            raise failure
 
     def _read_to_end(self, audience: Audience) -> None:
         if audience.followers:

@@ -6,7 +6,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from cases import rolled_back
 from celery import group
 from config.celery import app
-from django.db import transaction
+from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase
 from jobs import note
 from kombu.exceptions import EncodeError
@@ -76,7 +76,11 @@ class InTestCase(WithKit, TestCase):
 
 
 class InTransactionTestCase(WithKit, TransactionTestCase):
-    pass
+    def test_a_connection_that_cannot_be_joined_is_refused(self):
+        with pytest.raises(InvalidInputError, match="outside a transaction"):
+            note.apply_async([1], session=connections["default"])
+        with transaction.atomic("other"), pytest.raises(InvalidInputError, match="not 'other'"):
+            note.apply_async([1], session=connections["other"])
 
 
 class WithoutKit(TransactionTestCase):

@@ -6,7 +6,8 @@ from importlib import import_module
 
 import jobs
 import pytest
-from celery import chain, chord
+from asgiref.sync import async_to_sync
+from celery import chain, chord, group
 from celery.exceptions import Ignore
 from config.celery import app
 from django.db import connection, transaction
@@ -59,6 +60,22 @@ class WithKit:
     def ran(self):
         self.kit.run_to_the_end()
         return seen
+
+    def test_the_connection_can_be_passed_as_the_session(self):
+        for block, value in ((rolled_back, "undone"), (transaction.atomic, "kept")):
+            with block():
+                note.apply_async([value], session=connection)
+                with app.outbox.using(transaction.get_connection()):
+                    note.delay(value)
+                    group(note.s(value)).delay()
+                    app.outbox.publish("noted", {"value": value})
+        assert self.ran() == ["kept"] * 3
+        assert [event.data for event in self.kit.events("noted")] == [{"value": "kept"}]
+
+    def test_adelay_under_async_to_sync_does_not_join_the_block(self):
+        with rolled_back():
+            async_to_sync(note.adelay)("kept")
+        assert self.ran() == ["kept"]
 
     def test_run_once_commits_once(self):
         result = pay.delay()
