@@ -17,6 +17,7 @@ from outbox_core import InvalidInputError
 class WithKit(cases.WithKit):
     databases = "__all__"
     test_delay_on_commit_is_written_in_the_transaction = None
+    test_run_once_commits_once = None  # It needs PostgreSQL.
 
     def test_calls_keep_their_order_and_their_arguments(self):
         values = []
