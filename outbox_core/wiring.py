@@ -230,6 +230,7 @@ class Wiring(OutboxBase):
         if within is not None and not is_sql_transaction(within):
             return False
         host = framework.current()
+        within = host.adapted(within)
         direct = (self._substitute or self).stores_directly
         if host.is_testing and not direct and host.stores_after_commit and not is_sql_session(within):
             return True  # A test's calls must not reach real workers.
