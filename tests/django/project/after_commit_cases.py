@@ -6,7 +6,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from cases import rolled_back
 from celery import group
 from config.celery import app
-from django.db import transaction
+from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase
 from jobs import note
 from kombu.exceptions import EncodeError
@@ -17,6 +17,7 @@ from outbox_core import InvalidInputError
 class WithKit(cases.WithKit):
     databases = "__all__"
     test_delay_on_commit_is_written_in_the_transaction = None
+    test_run_once_commits_once = None  # It needs PostgreSQL.
 
     def test_calls_keep_their_order_and_their_arguments(self):
         values = []
@@ -76,7 +77,11 @@ class InTestCase(WithKit, TestCase):
 
 
 class InTransactionTestCase(WithKit, TransactionTestCase):
-    pass
+    def test_a_connection_that_cannot_be_joined_is_refused(self):
+        with pytest.raises(InvalidInputError, match="outside a transaction"):
+            note.apply_async([1], session=connections["default"])
+        with transaction.atomic("other"), pytest.raises(InvalidInputError, match="not 'other'"):
+            note.apply_async([1], session=connections["other"])
 
 
 class WithoutKit(TransactionTestCase):
