@@ -127,6 +127,24 @@ def test_a_claimed_task_takes_no_call_and_can_be_released_beside_the_next(site):
     assert sorted(site.runs) == [("a", 1), ("a", 2)]
 
 
+@pytest.mark.parametrize("options", [{}, {"debounce": 0}])
+def test_a_released_task_counts_as_started(site, options):
+    sync = site.task(**options)
+    first = sync.delay("a", "old")
+    assert site.effects.release(site.claim(), [site.row(first)["_id"]]) == 1
+    assert sync.delay("a", "new").duplicate is False
+
+
+def test_a_task_that_is_reclaimed_from_a_stopped_worker_counts_as_started(site):
+    sync = site.task()
+    first = sync.delay("a", "old")
+    site.effects.claim_due(1, worker="w", lease=timedelta(0))
+    site.effects.mark_shutdown("w")
+    wait_until(site.effects.reclaim)
+    assert site.row(first)["attempts"] == 0
+    assert sync.delay("a", "new").duplicate is False
+
+
 @pytest.mark.parametrize(("until", "merged"), [("started", False), ("finished", True)])
 def test_only_finished_extends_the_window_to_a_run_and_its_retry(site, until, merged):
     during = []

@@ -12,9 +12,11 @@ from outbox_core.effects.model import RESTORED, TASK
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import (
     CRASHED,
+    PASS_OVER,
     RECLAIM,
     RENEW,
     REPLAY,
+    REROUTE,
     RERUN,
     RETRY,
     UNBLOCK,
@@ -131,7 +133,7 @@ def edge_update(
     not_before = _not_before(edge, values)
     if not_before is not None:
         fields["not_before"] = not_before
-    fields |= _flags(edge) | _ordering(edge)
+    fields |= _flags(edge) | _ordering(edge) | _start_mark(edge)
     if edge is RENEW:  # One that changes nothing is no write, so it does not abort the transaction of a step.
         fields["updated_at"] = {"$cond": [{"$gt": [not_before, "$not_before"]}, NOW, "$updated_at"]}
     if edge is RECLAIM:
@@ -149,6 +151,14 @@ def edge_update(
     if edge.remembered:
         fields["history"] = _history(edge, values, fields.get("ran"))
     return [{"$set": fields}]
+
+
+def _start_mark(edge: Edge) -> dict[str, Any]:
+    """Mark a unique task that is pending again. Its next run skips recorded work, so it must take no further call."""
+    is_requeued = State.CLAIMED in edge.sources and edge.target is State.PENDING
+    if not is_requeued or edge in (PASS_OVER, REROUTE):  # These two are decided before the task runs.
+        return {}
+    return {"may_have_run": {"$cond": ["$unique_key", True, "$$REMOVE"]}}
 
 
 def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewTask, Origin, Unique
 
-STARTED = ("attempts", "retries", "waiting_since", "waits_for", "steps", "replacement")
-"""A waiting task that has none of these will run from its beginning, for the first time or after a release."""
+STARTED = ("may_have_run", "attempts", "retries", "waiting_since", "waits_for", "steps", "replacement")
+"""A waiting task that has none of these has never run. Release 0.4.0 does not write `may_have_run`."""
 
 
 def waits(task: Mapping[str, Any]) -> bool:
