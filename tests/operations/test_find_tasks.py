@@ -161,6 +161,14 @@ def test_a_number_does_not_match_a_part_of_another_value(outbox, put):
         assert ids(outbox.find_tasks(search=search)) == expected, search
 
 
+@pytest.mark.parametrize("value", ["user:7:42", "invoice-42.2026.pdf", "20:15:03,42,paid", 42.0, "42.00"])
+def test_a_number_matches_in_a_value_that_resembles_a_time_or_decimal(outbox, put, value):
+    put("whole", value)
+    put("part", 42.05, -42.5, "42.0.1", "7:42", "20:15:03.42")
+    assert ids(outbox.find_tasks(search="42")) == ["whole"]
+    assert ids(outbox.find_tasks(search="0")) == []
+
+
 def test_the_outboxs_own_tasks_are_listed_only_by_name_or_if_they_failed(outbox, put):
     put("check", name="outbox.chord_check")
     put("failed", name="outbox.publish", state="failed")

@@ -31,9 +31,15 @@ _STORED_START = r"(?:(?<![A-Za-z0-9])|(?<=\\u[0-9a-f]{4}))"
 """A stored call is ASCII, so the character before a number may be an escape that ends in a digit."""
 
 _DATE = r"\d{4}-\d\d-\d\d|\d{4}/\d\d/\d\d|\d\d?[-/]\d\d?[-/]\d{4}"
-_TIME = r"[0-2]?\d:[0-5]\d(?::\d\d(?:[.,]\d+)?)?(?: ?[+-]\d\d:?\d\d)?"
-_DECIMAL = r"\d+(?:\.\d+)?e[+-]\d+|\d+(?:\.\d+)+"
-_COMPOUND = re.compile(rf"(?<!\d)(?:{_UUID.pattern}|{_DATE}|{_TIME}|{_DECIMAL})(?!\d)", re.IGNORECASE)
+_TIME = r"(?<!:)[0-2]?\d:[0-5]\d(?::\d\d(?:\.\d+)?)?(?: ?[+-]\d\d:?\d\d)?"
+_SCIENTIFIC = r"\d+(?:\.\d+)?e[+-]\d+"
+_ZERO_FRACTION = r"\.0+(?!\.?\d)"
+_DECIMAL = rf"(?<![a-z][-_]|\d\.)\d+(?!{_ZERO_FRACTION})(?:\.\d+)++(?!\.[a-z])"
+"""Excludes a whole number such as 42.00, and the numbers in a name such as invoice-42.2026.pdf."""
+
+_COMPOUND = re.compile(
+    rf"(?<!\d)(?:{_UUID.pattern}|{_DATE}|{_TIME}|{_SCIENTIFIC}|{_DECIMAL})(?!\d)|(?<=\d){_ZERO_FRACTION}", re.IGNORECASE
+)
 """A value whose groups of digits are not numbers of their own."""
 
 
