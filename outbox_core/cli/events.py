@@ -43,9 +43,15 @@ _filter_options = stacked(
 )
 
 
-@click.group()
-def events() -> None:
-    """List, search and erase events."""
+@click.group(invoke_without_command=True)
+@json_option
+@click.pass_context
+def events(ctx: click.Context, *, as_json: bool) -> None:
+    """List, search and erase events. Without a command, list them."""
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_command, as_json=as_json)
+    elif as_json:
+        ctx.default_map = {ctx.invoked_subcommand: {"as_json": True}}
 
 
 @events.command("list")

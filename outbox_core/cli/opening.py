@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
+from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.handlers import import_from_here, load_bots, registry
 from outbox_core.outbox import Outbox
@@ -126,3 +128,13 @@ def load_handlers(outbox: Outbox) -> None:
 def mongo_database(outbox: Outbox) -> Any:  # noqa: ANN401 - the driver's type
     """Return the driver's database, for the commands that administer MongoDB itself."""
     return driver_database(outbox.store)
+
+
+def subscription_tenant(outbox: Outbox, tenant: str | None, sub_id: str) -> str:
+    """Return the given tenant, or else ALL_TENANTS unless the id names only a subscription of the default tenant."""
+    if tenant is not None:
+        return tenant
+    if any(sub.sub_id == sub_id for sub in outbox.subscriptions(ALL_TENANTS)):
+        return ALL_TENANTS
+    own = outbox.tenant(DEFAULT_TENANT).subscriptions.all()
+    return DEFAULT_TENANT if any(sub.sub_id == sub_id for sub in own) else ALL_TENANTS

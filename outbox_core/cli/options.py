@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import parse_duration
 from outbox_core.common.terminal import login, say
 from outbox_core.effects.model import DEFAULT_TENANT
@@ -33,7 +32,7 @@ def stacked(*options: Decorator) -> Decorator:
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document on stdout.")
 declared_or_tenant_option = click.option(
-    "--tenant", default=ALL_TENANTS, metavar="TENANT", help="Tenant id. Omit it for the subscriptions for all tenants."
+    "--tenant", metavar="TENANT", help="Tenant id, or '*' for all tenants.  [default: '*', then default]"
 )
 tenant_option = click.option("--tenant", default=DEFAULT_TENANT, show_default=True, metavar="TENANT", help="Tenant id.")
 by_option = click.option("--by", default="", metavar="WHO", help="Your name for the audit log.")

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import sys
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.opening import mongo_database, opened
+from outbox_core.cli.opening import mongo_database, opened, subscription_tenant
 from outbox_core.cli.options import (
     by_or_login_option,
     declared_or_tenant_option,
@@ -72,13 +73,13 @@ def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 @declared_or_tenant_option
 @click.argument("sub_id", metavar="ID")
 @pause_options
-def pause_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
+def pause_subscription(*, tenant: str | None, sub_id: str, why: str, by: str, as_json: bool) -> None:
     """Pause a subscription.
 
     Its effects are still created but do not run. The pause also applies if the subscription is recreated with the same
     id.
     """
-    _pause([Scope(PauseKind.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
+    _pause(_NamedSubscription(tenant, sub_id), why, by, as_json=as_json)
 
 
 @pause.command("bot")
@@ -124,9 +125,9 @@ def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 @declared_or_tenant_option
 @click.argument("sub_id", metavar="ID")
 @resume_options
-def resume_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
+def resume_subscription(*, tenant: str | None, sub_id: str, why: str, by: str, as_json: bool) -> None:
     """Resume a subscription's effects, earliest due first."""
-    _resume([Scope(PauseKind.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
+    _resume(_NamedSubscription(tenant, sub_id), why, by, as_json=as_json)
 
 
 @resume.command("bot")
@@ -175,8 +176,14 @@ def _table_row(item: Pause) -> tuple[object, ...]:
     return scope.kind, scope.tenant_id or "(all)", scope.name, item.at, item.by, why, _resume_command(scope)
 
 
-_Targets = list[Scope] | tuple[str, tuple[str, ...]]
-"""Scopes, or a tenant and consumer ids. No ids means every consumer that is not retired."""
+@dataclass(frozen=True)
+class _NamedSubscription:
+    tenant: str | None
+    sub_id: str
+
+
+_Targets = list[Scope] | _NamedSubscription | tuple[str, tuple[str, ...]]
+"""Scopes, a subscription, or a tenant and consumer ids. No ids means every consumer that is not retired."""
 
 
 def _describe(outbox: Outbox, scope: Scope) -> str:
@@ -278,6 +285,9 @@ def _scopes(outbox: Outbox, targets: _Targets) -> Sequence[Scope]:
     """Resolve targets to scopes, raising before any change if a consumer does not exist."""
     if isinstance(targets, list):
         return targets
+    if isinstance(targets, _NamedSubscription):
+        tenant = subscription_tenant(outbox, targets.tenant, targets.sub_id)
+        return [Scope(PauseKind.SUBSCRIPTION, tenant, targets.sub_id)]
     tenant, requested = targets
     consumers = outbox.consumers(tenant)
     for consumer_id in requested:

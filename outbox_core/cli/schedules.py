@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.events.schedules import Schedule
+    from outbox_core.outbox import Outbox
 
 _schedule_id = click.argument("schedule_id", metavar="ID")
 
@@ -107,12 +108,15 @@ def _print_event_schedules(found: Sequence[Schedule]) -> None:
 def remove_schedule(*, tenant: str | None, schedule_id: str, as_json: bool) -> None:
     """Remove a schedule. What it has stored still runs. An entry of `beat_schedule` returns if a worker has it.
 
-    Without --tenant, ID is a task's schedule in any tenant or, failing that, the default tenant's schedule of events.
+    Without --tenant, ID is a task's schedule in any tenant or the default tenant's schedule of events. If both exist,
+    --tenant is required.
 
     \b
     JSON: {"schedule_id", "changed": true}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
+        if tenant is None:
+            _require_unambiguous(outbox, schedule_id)
         if tenant is None or not is_id(schedule_id) or not outbox.unschedule(tenant, schedule_id):
             try:
                 outbox.store.task_schedules.remove(outbox.task_schedule(schedule_id, tenant).schedule_id)
@@ -123,3 +127,16 @@ def remove_schedule(*, tenant: str | None, schedule_id: str, as_json: bool) -> N
                     message = f"tenant {DEFAULT_TENANT} has no such schedule of events, and {error}"
                     raise ScheduleNotFoundError(message) from None
     print_result({"schedule_id": schedule_id, "changed": True}, f"{schedule_id} is removed", as_json=as_json)
+
+
+def _require_unambiguous(outbox: Outbox, schedule_id: str) -> None:
+    if all(schedule.schedule_id != schedule_id for schedule in outbox.schedules(DEFAULT_TENANT)):
+        return
+    try:
+        of_task = outbox.task_schedule(schedule_id)
+    except ScheduleNotFoundError:
+        return
+    raise InvalidInputError(
+        f"{schedule_id!r} is both a schedule of events in tenant {DEFAULT_TENANT} "
+        f"and a task's schedule in tenant {of_task.tenant_id}; give --tenant"
+    )

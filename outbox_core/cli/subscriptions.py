@@ -16,11 +16,12 @@ import click
 from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, ValidationError
 
 from outbox_core.cli.backfill import backfill
-from outbox_core.cli.opening import load_handlers, opened, warn_if_unknown_tenant
+from outbox_core.cli.opening import load_handlers, opened, subscription_tenant, warn_if_unknown_tenant
 from outbox_core.cli.options import declared_or_tenant_option, stacked, tenant_command
 from outbox_core.cli.output import print_json, print_result, print_table
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import as_duration, duration_text
+from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.declaring import remove_declared
 from outbox_core.events.shared import start_time, store_to_change
@@ -191,8 +192,10 @@ def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **
 
 
 @tenant_command(subscriptions, "list", declared_or_tenant_option)
-def list_subscriptions(*, tenant: str, as_json: bool) -> None:
+def list_subscriptions(*, tenant: str | None, as_json: bool) -> None:
     """List a tenant's subscriptions by id, and then those for all tenants.
+
+    Without --tenant, list the default tenant's, and count the work of the others in all tenants.
 
     \b
     JSON: {"subscriptions": [{FILE's fields of `add`, "paused",
@@ -202,17 +205,22 @@ def list_subscriptions(*, tenant: str, as_json: bool) -> None:
     A webhook also has "endpoint": {"origin", "key"}.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        subs = outbox.subscriptions(tenant)
+        of_default = outbox.tenant(DEFAULT_TENANT).subscriptions.all() if tenant is None else ()
+        tenant = ALL_TENANTS if tenant is None else tenant
+        of_tenant = outbox.subscriptions(tenant)
+        subs = [*of_default, *of_tenant]
         if not subs and tenant == ALL_TENANTS:
             raise click.UsageError("there is no subscription for all tenants; give --tenant to list those of a tenant")
         if not subs:
             warn_if_unknown_tenant(outbox, tenant)
-        backlogs = backlogs_of(outbox.store, [dataclasses.replace(sub, tenant_id=tenant) for sub in subs])
+        to_count = [*of_default, *(replace(sub, tenant_id=tenant) for sub in of_tenant)]
+        counts = backlogs_of(outbox.store, to_count)
+    backlogs = [counts[sub.tenant_id, sub.sub_id] for sub in to_count]
     if as_json:
-        print_json({"subscriptions": [_listed_document(sub, backlogs[tenant, sub.sub_id]) for sub in subs]})
+        print_json({"subscriptions": list(map(_listed_document, subs, backlogs))})
         return
     columns = ("subscription", "runs", "mode", "enabled", "from seq", "matches", "waiting", "failed")
-    rows = [_table_row(sub, backlogs[tenant, sub.sub_id]) for sub in subs]
+    rows = list(map(_table_row, subs, backlogs))
     print_table(columns, rows, folds=("subscription", "runs", "matches"))
 
 
@@ -273,7 +281,7 @@ def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
 
 @tenant_command(subscriptions, "remove", declared_or_tenant_option)
 @_sub_id
-def remove(*, tenant: str, sub_id: str, as_json: bool) -> None:
+def remove(*, tenant: str | None, sub_id: str, as_json: bool) -> None:
     """Remove a subscription.
 
     Its queued effects are dropped when a worker reaches them. Exits with 1 if it does not exist.
@@ -284,6 +292,7 @@ def remove(*, tenant: str, sub_id: str, as_json: bool) -> None:
     JSON: {"sub_id", "changed": true}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
+        tenant = subscription_tenant(outbox, tenant, sub_id)
         if tenant == ALL_TENANTS and sub_id in outbox.store.declarations.all():
             remove_declared(outbox.store, sub_id)
             existed = True

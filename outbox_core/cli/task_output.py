@@ -86,7 +86,7 @@ def _print_recent_runs(rows: Sequence[tuple[str, TaskFigures]], minutes: int) ->
 
 def _print_worker_counts(consuming: Sequence[Worker], *, stopping: int) -> None:
     processes = sum(worker.concurrency for worker in consuming)
-    capacity = f", running up to {processes} tasks" if consuming else ""
+    capacity = f", running up to {counted(processes, 'task')}" if consuming else ""
     echo(f"\n{counted(len(consuming), 'live worker')}{capacity}.")
     if stopping:
         echo(f"{counted(stopping, 'other worker')} shutting down, or without a queue.")

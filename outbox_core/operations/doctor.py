@@ -277,7 +277,8 @@ class Doctor:
         active = {sub_id for sub_id, one in stored.items() if one.subscription.enabled}
         missing = sorted(declared_by(self._outbox.tasks).keys() - active)
         fix = "start a worker that has these tasks, or run `celery -A APP outbox schema`"
-        return _finding(missing, "not active:", fix) or CheckResult("ok", f"all {len(active)} declared ones are active")
+        summary = "the declared one is active" if len(active) == 1 else f"all {len(active)} declared ones are active"
+        return _finding(missing, "not active:", fix) or CheckResult("ok", summary)
 
     def _event_types(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield a result only if there is something to report. It is a warning, because such a type may be intended."""
@@ -287,7 +288,10 @@ class Doctor:
             if not lacks_index(error):  # The check of the schema reports that.
                 yield "event types", CheckResult("warning", f"they cannot be read: {error}", "check the server")
             return
-        fix = "unless that is intended, correct the type or subscribe to it; see `outbox events list --type TYPE`"
+        fix = (
+            "correct the type or subscribe to it; see `outbox events list --type TYPE`; "
+            "ignore this if the type is only used with follow_events"
+        )
         if finding := _finding(unmatched, "no subscription matched", fix, "warning"):
             yield "event types", finding
 

@@ -201,6 +201,8 @@ def test_an_unmatched_type_is_logged_once_and_is_a_warning_of_the_doctor(app, ca
     assert named in line
     result = dict(Doctor(outbox, "worker", lambda _: []).results())["event types"]
     assert (result.status, result.text) == ("warning", f"{UNMATCHED} {named}")
+    assert "only used with follow_events" in line
+    assert "only used with follow_events" in result.fix
 
 
 def test_a_search_finds_a_whole_value_in_a_list(outbox):
@@ -217,3 +219,16 @@ def test_a_number_does_not_match_a_part_of_a_time_or_decimal(outbox):
         data = {"customer": customer, "at": "2026-03-04T20:42:03Z", "total": 9.42}
         outbox.publish("order.placed", data, event_id=f"c{customer}")
     assert statuses(outbox, search="42").keys() == {"c42"}
+
+
+def test_the_doctor_reports_one_declared_subscription_in_the_singular(app):
+    app.task(name="mail", shared=False, on=Match(types=["order.placed"]))(lambda _event: None)
+    app.outbox.declare_subscriptions()
+    results = dict(Doctor(app.outbox, "worker", lambda _: []).results())
+    assert results["subscriptions"].text == "the declared one is active"
+
+
+def test_events_are_listed_without_a_subcommand(app, cli):
+    app.outbox.publish("order.placed")
+    assert "order.placed" in cli("events")
+    assert cli("events", "--json") == cli("events", "list", "--json")

@@ -101,3 +101,20 @@ def test_a_signal_is_checked_for_spelling_and_audited(flows, cli, app):
     assert flows.result(result) == "yes"
     (record,) = app.outbox.tenant("default").audit.rows(subject=flows.effect_id(result.id))
     assert (record.code, record.by, record.why) == ("effect:signalled", "ann", "test")
+
+
+def test_removing_a_schedule_needs_the_tenant_if_both_kinds_have_its_id(app, flows, cli):
+    app.outbox.schedule_task("nightly", flows.value.s(1), every=600, tenant="acme")
+    cli("schedules", "set", "nightly", "0 3 * * *")
+    assert "give --tenant" in cli("schedules", "remove", "nightly", code=2)
+    cli("schedules", "remove", "nightly", "--tenant", "default")
+    assert app.outbox.task_schedule("nightly").tenant_id == "acme"
+    cli("schedules", "remove", "nightly")
+    assert not app.outbox.task_schedules()
+
+
+def test_a_capacity_of_one_task_is_in_the_singular(app, flows, cli):
+    own = {"worker_id": "w", "name": "one@here", "tasks": ["value"], "pool": "prefork", "concurrency": 1, "running": 0}
+    app.outbox.store.workers.record(WorkerReport(queues=["celery"], default_queue="celery", **own))
+    flows.value.delay(1)
+    assert "1 live worker, running up to 1 task." in cli("tasks")
