@@ -140,7 +140,8 @@ class Stack:
     def places(self) -> list[Service]:
         """The services, in start order."""
         addresses = {name: self.environment.get(variable, "") for name, variable in _URL_VARIABLES.items()}
-        addresses |= {"worker": f"{self._workers} processes", "flower": f"{self.flower_url}outbox"}
+        processes = "1 process" if self._workers == 1 else f"{self._workers} processes"
+        addresses |= {"worker": processes, "flower": f"{self.flower_url}outbox"}
         given = [
             Service(what, f"{_without_password(self.environment[variable])} (given by {variable})", None, None)
             for what, variable in _URL_VARIABLES.items()

@@ -60,7 +60,8 @@ def _report_new_types(runtime: Runtime, events: Sequence[Event], matched: Matche
         seen.add(event_type)
         if event_type not in expected and event.attributes.source != BOARD:
             _log.warning(
-                "tenant %s: no subscription matched the event type %s; `outbox events list` shows its events",
+                "tenant %s: no subscription matched the event type %s; `outbox events list` shows its events; "
+                "ignore this if the type is only used with follow_events",
                 event.tenant_id,
                 with_nearest(event_type, declared),
             )
