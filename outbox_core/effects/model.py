@@ -291,6 +291,10 @@ class Effect:
     """The number of calls in its batch, or 0 if it was not claimed for a batch."""
     moved_to: str | None = None
     """The queue to which an operator has moved a match, and in which its call is stored. "" is the default queue."""
+    first_created_at: datetime | None = None
+    """When it was first stored, if an operator's retry of its workflow has reset `created_at`."""
+    keeps_id: bool = False
+    """Whether its sender has asked for its id to stay for the week, as the relay and schedules do."""
 
     @property
     def task_id(self) -> str:

@@ -221,6 +221,11 @@ class StoredEffect:
         return stored_time(self.document, "created_at")
 
     @property
+    def first_created_at(self) -> datetime | None:
+        """When it was first stored, if an operator's retry of its workflow has reset `created_at`."""
+        return stored_time(self.document, "first_created_at")
+
+    @property
     def updated_at(self) -> datetime | None:
         """When it last changed. For a failed effect, that is when it failed."""
         return stored_time(self.document, "updated_at")

@@ -92,7 +92,7 @@ class TaskMethods(OutboxBase):
         InvalidInputError outside a task or a PostgreSQL transaction, or if the result cannot be stored.
         """
         within = require_session(transaction_of(session, self), is_async=False)
-        receipt = receipt_for(name, within, [*args, *kwargs.values()])
+        receipt = receipt_for(self.runtime, name, within, [*args, *kwargs.values()])
 
         def write() -> str:
             with nullcontext() if session is None else self.using(within):
@@ -106,7 +106,7 @@ class TaskMethods(OutboxBase):
     ) -> Any:
         """Like `run_once`, for an asynchronous session. The function may be a coroutine function."""
         within = require_session(transaction_of(session, self), is_async=True)
-        receipt = receipt_for(name, within, [*args, *kwargs.values()])
+        receipt = receipt_for(self.runtime, name, within, [*args, *kwargs.values()])
 
         async def write() -> str:
             async with self.using(within):

@@ -68,7 +68,7 @@ from outbox_core.tasks.canvas.collecting import PUBLISH
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, walk
-from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.current import current_attempt, current_inline_call
 from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.internals import publisher
 from outbox_core.tasks.own_tasks import own_class
@@ -454,8 +454,11 @@ def _starmap(self: _OwnTask, task: Any, it: Any) -> list[Any]:
     if reason := _reason_to_wait(self.attempt.run, inner):
         error = TransientError(f"task {inner.name} is {reason}")
         raise self.retry(exc=error, countdown=_LONGEST_CHECK_S, max_retries=self.request.retries + 1)
-    with assigned(mapped_task, inner):
-        return [inner(*item) for item in it]
+    results = []
+    for index, item in enumerate(it):
+        with assigned(mapped_task, inner), assigned(current_inline_call, ("item", str(index))):
+            results.append(inner(*item))
+    return results
 
 
 def _reason_to_wait(run: ClaimedTask, task: Any) -> str:

@@ -124,6 +124,9 @@ current_attempt: ContextVar[CurrentAttempt | None] = ContextVar("outbox_attempt"
 current_step: ContextVar[tuple[Any, StoredStep] | None] = ContextVar("outbox_step", default=None)
 """The step whose function is running, after its `StepLog`."""
 
+current_inline_call: ContextVar[tuple[str, ...]] = ContextVar("outbox_inline_call", default=())
+"""Identifies the item of a map, or the error callback, that is running inside the current task."""
+
 running_attempts: set[CurrentAttempt] = set()
 """The runs in all threads of this process."""
 

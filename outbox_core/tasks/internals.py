@@ -25,7 +25,9 @@ from celery.utils.imports import symbol_by_name
 from kombu import serialization
 from kombu.utils import json
 
+from outbox_core.effects.running import assigned
 from outbox_core.errors import ConfigurationError
+from outbox_core.tasks.current import current_inline_call
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -322,8 +324,31 @@ class FailureHooks(Backend):
         self.fail_chain(partial(super()._fail_chain, chain, exc, *args, **options), chain, exc)
 
     def _call_task_errbacks(self, request: Any, exc: BaseException, traceback: Any) -> None:
-        with self.calling_error_links():
+        with self.calling_error_links(), _identifying_error_links(request):
             super()._call_task_errbacks(request, exc, traceback)
+
+
+@contextmanager
+def _identifying_error_links(request: Any) -> Iterator[None]:
+    """Set `current_inline_call` as Celery's loop reaches each error link. It has no hook around a single link."""
+    if not isinstance(request, Context):  # A worker's main process has a read-only request, and runs no task.
+        yield
+        return
+    links = request.errbacks
+    outer = current_inline_call.get()
+
+    def identified() -> Iterator[Any]:
+        request.errbacks = links  # The callbacks get this request.
+        for index, link in enumerate(links):
+            current_inline_call.set((*outer, "link_error", str(request.id), str(index)))
+            yield link
+
+    request.errbacks = identified()
+    try:
+        with assigned(current_inline_call, outer):
+            yield
+    finally:
+        request.errbacks = links
 
 
 class KeyValueHooks(KeyValueStoreBackend):

@@ -1,5 +1,6 @@
 """The retention, erasure and cost of the receipts of `run_once`."""
 
+from datetime import timedelta
 from unittest import mock
 
 import pytest
@@ -71,6 +72,49 @@ def test_an_id_that_is_free_again_is_a_new_task(ledger, pay, effects):
     ledger.admin.execute("UPDATE outbox.receipts SET live_at = live_at - interval '7 days'")
     pay()
     assert ledger.results() == ["2"]
+
+
+@pytest.mark.parametrize("reviewed", [False, True])
+@pytest.mark.parametrize(("minutes", "keeps_id", "writes"), [(61, False, 2), (30, False, 1), (61, True, 1)])
+def test_keep_for_decides_when_an_id_is_free(flows, ledger, effects, reviewed, minutes, keeps_id, writes):
+    task = flows.flow(ledger.book_once, keep_for="1h")
+    task.apply_async(task_id="sync")
+    effects.update_many({}, {"$set": {"keeps_id": keeps_id}})
+    flows.work()
+    effects.delete_many({})
+    ledger.admin.execute("UPDATE outbox.receipts SET live_at = live_at - %s", [timedelta(minutes=minutes)])
+    task.AsyncResult("sync").forget()  # Celery does not overwrite a success.
+    result = task.apply_async(task_id="sync")
+    if reviewed:
+        ledger.review_after(days=0)
+    flows.work()
+    assert flows.result(result) == ledger.count() == writes
+
+
+def test_a_child_keeps_its_receipt_when_its_parent_is_retried(flows, ledger, effects):
+    def child(task):
+        booked = ledger.book_once()
+        if flows.broken:
+            raise task.retry(countdown=600)
+        return booked
+
+    call = flows.flow(child).s()
+    flows.broken.add("bank")
+    result = flows.flow(lambda task: task.step.call("book", call)).delay()
+    flows.work()
+    age = timedelta(days=8)
+    for row in effects.find():
+        effects.update_one({"_id": row["_id"]}, {"$set": {"created_at": row["created_at"] - age}})
+    ledger.admin.execute("UPDATE outbox.receipts SET live_at = live_at - %s", [age])
+    for _ in range(2):
+        flows.work()
+        assert ledger.outbox.find_tasks(name=call.task).change("cancel", by="ada", why="test").settled == 1
+        flows.work()
+        assert ledger.outbox.find_tasks(state="failed").change("retry", by="ada", why="test").settled == 1
+    ledger.review_after(days=0)
+    flows.broken.clear()
+    flows.work()
+    assert flows.result(result) == ledger.count() == 1
 
 
 def test_the_receipts_of_another_app_are_left_alone(ledger, pay, effects):

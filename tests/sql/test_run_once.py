@@ -198,6 +198,71 @@ def test_eager_and_direct_calls(flows, ledger):
         outcome(flows, lambda _: task.apply(throw=True))
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_each_item_of_a_map_has_its_own_receipt(flows, ledger, is_async):
+    def book(_item):
+        assert ledger.book_once() == ledger.book_once()
+
+    async def abook(item):
+        await asyncio.to_thread(book, item)
+
+    task = flows.app.task(shared=False)(abook if is_async else book)
+    for canvas in (task.map([1] * 4), task.starmap([(1,)] * 4), task.chunks([(1,)] * 4, 2)):
+        before = ledger.count()
+        canvas.delay()
+        flows.work()
+        assert ledger.count() == before + 4
+
+
+def test_each_inline_error_callback_has_its_own_receipt(flows, ledger):
+    seen = []
+
+    def pay(_task):
+        ledger.book_once()
+        raise KeyError
+
+    @flows.app.task(shared=False)
+    def refund(request, _error, _traceback):
+        seen.append((ledger.book_once(), len(request.errbacks)))
+
+    @flows.app.task(shared=False)
+    async def arefund(request, _error, _traceback):
+        seen.append((await asyncio.to_thread(ledger.book_once), len(request.errbacks)))
+
+    flows.flow(pay).apply_async(link_error=[refund.s(), refund.s(), arefund.s()])
+    flows.work()
+    ledger.outbox.find_tasks(state="failed").change("retry", by="ada", why="test")
+    flows.work()
+    assert seen == [(2, 3), (3, 3), (4, 3)] * 2
+
+
+@pytest.mark.parametrize("kind", [kind for kind in async_sessions.KINDS if not kind.startswith("scoped")])
+def test_calls_on_one_connection_can_be_nested_but_not_concurrent(flows, ledger, server, kind):
+    async def book_two(session, names):
+        def book(name):
+            return ledger.outbox.arun_once(name, insert, session, session=session)
+
+        first, second = await asyncio.gather(*map(book, names), return_exceptions=True)
+        assert first is None
+        assert isinstance(second, InvalidInputError)
+        assert "another call is running" in str(second)
+        await book(names[1])
+
+    async def insert(session):
+        await async_sessions.sql(session, BOOK)
+
+    @flows.app.task(shared=False)
+    async def pay():
+        async with async_sessions.opened(kind, server.url) as session:
+            await book_two(session, ["a", "b"])
+            await ledger.outbox.arun_once("outer", book_two, session, ["c", "d"], session=session)
+            await session.commit()
+
+    pay.delay()
+    flows.work()
+    assert ledger.count() == 4
+
+
 def test_misuse_is_refused(flows, ledger, admin, connection):
     def pay(_task):
         for name, function, session, message in (

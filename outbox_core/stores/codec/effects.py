@@ -72,6 +72,8 @@ class EffectDocument(StoredDocument):
     runs_alone: Any = False
     batch_size: int = 0
     moved_to: str | None = None
+    first_created_at: datetime | None = None
+    keeps_id: bool = False
 
 
 def decode_effect(document: dict[str, Any]) -> Effect:

@@ -163,6 +163,7 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
         fields["replay"] = {"$cond": ["$set_aside", {"$literal": values.operation}, "$$REMOVE"]}
     if edge is RERUN:  # It is a new call, from which `expires` counts.
         fields |= {"outcome": "$$REMOVE", "created_at": NOW}
+        fields["first_created_at"] = {"$ifNull": ["$first_created_at", "$created_at"]}
     return fields
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.limits import DONE_TTL
 from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.stores.postgres.savepoints import async_savepoint, savepoint
 from outbox_core.stores.postgres.schema import table_access
@@ -23,14 +22,13 @@ GRACE = timedelta(days=30)
 """A receipt outlasts its task by this long, because a frozen worker or a restored backup may still run the task."""
 
 _TABLE = CallersTable("receipts", "result", "SELECT, INSERT, UPDATE, DELETE")
-_ID_WINDOW = f"interval '{DONE_TTL.total_seconds():.0f} seconds'"
-"""A task id is free again this long after its task was done. A task that is stored sooner is the same task."""
 
-_INSERT = f"""INSERT INTO OUTBOX.receipts AS stored (mongo_db, effect_id, key, live_at)
-VALUES (%s, %s, %s, %s::text::timestamptz)
+_INSERT = """INSERT INTO OUTBOX.receipts AS stored (mongo_db, effect_id, key, live_at, id_window)
+VALUES (%s, %s, %s, %s::text::timestamptz, %s::text::interval)
 ON CONFLICT (mongo_db, effect_id, key) DO UPDATE
-SET result = NULL, live_at = excluded.live_at, created_at = DEFAULT, review_at = DEFAULT, missing_since = NULL
-WHERE excluded.live_at >= stored.live_at + {_ID_WINDOW} RETURNING 1"""
+SET result = NULL, live_at = excluded.live_at, id_window = excluded.id_window,
+    created_at = DEFAULT, review_at = DEFAULT, missing_since = NULL
+WHERE excluded.live_at >= stored.live_at + stored.id_window RETURNING 1"""
 _READ = "SELECT result FROM OUTBOX.receipts WHERE mongo_db = %s AND effect_id = %s AND key = %s"
 
 # Only this transaction has inserted a row at its own `now()`.
@@ -44,14 +42,14 @@ _DUE = """SELECT ctid::text AS place, effect_id FROM OUTBOX.receipts
 WHERE mongo_db = %(mongo_db)s AND review_at <= now() ORDER BY review_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED"""
 
 # An update gives a row a new ctid, so the later statements see only the receipts whose tasks are missing.
-_REVIEW = f"""UPDATE OUTBOX.receipts AS stored SET missing_since = NULL,
+_REVIEW = """UPDATE OUTBOX.receipts AS stored SET missing_since = NULL,
     live_at = greatest(stored.live_at, task.live_at),
     result = CASE WHEN NOT task.is_erased THEN result END,
     review_at = now() + least(greatest(now() - created_at, interval '1 hour'), interval '1 day')
 FROM unnest(%(ids)s::text[], %(called)s::timestamptz[], %(live)s::timestamptz[], %(erased)s::boolean[])
     AS task (effect_id, called_at, live_at, is_erased)
 WHERE stored.ctid = ANY(%(places)s::tid[]) AND stored.effect_id = task.effect_id
-    AND (task.called_at >= stored.live_at + {_ID_WINDOW}) IS NOT TRUE;
+    AND (task.called_at >= stored.live_at + stored.id_window) IS NOT TRUE;
 DELETE FROM OUTBOX.receipts WHERE ctid = ANY(%(places)s::tid[]) AND missing_since <= now() - %(grace)s;
 UPDATE OUTBOX.receipts SET result = NULL, missing_since = coalesce(missing_since, now()), review_at = now() + %(grace)s
 WHERE ctid = ANY(%(places)s::tid[])"""
@@ -69,7 +67,7 @@ class PostgresReceipts:
         fetch = self._connections.fetch
         key = (self._mongo_db, receipt.effect_id, receipt.key)
         with savepoint(session):
-            if not fetch(session, _INSERT, [*key, receipt.called_at.isoformat()]):
+            if not fetch(session, _INSERT, [*key, *_times(receipt)]):
                 return _stored_result(receipt, fetch(session, _READ, key))
             result = write()
             _require_completed(receipt, fetch(session, _COMPLETE, [result, *key]))
@@ -79,7 +77,7 @@ class PostgresReceipts:
         fetch = self._connections.afetch
         key = (self._mongo_db, receipt.effect_id, receipt.key)
         async with async_savepoint(session):
-            if not await fetch(session, _INSERT, [*key, receipt.called_at.isoformat()]):
+            if not await fetch(session, _INSERT, [*key, *_times(receipt)]):
                 return _stored_result(receipt, await fetch(session, _READ, key))
             result = await write()
             _require_completed(receipt, await fetch(session, _COMPLETE, [result, *key]))
@@ -111,7 +109,7 @@ class PostgresReceipts:
                 transaction,
                 places=[row["place"] for row in due],
                 ids=[task.effect_id for task in tasks],
-                called=[task.created_at for task in tasks],
+                called=[task.first_created_at or task.created_at for task in tasks],
                 live=[task.done_at or now for task in tasks],
                 erased=[task.is_erased for task in tasks],
                 grace=GRACE,
@@ -123,6 +121,10 @@ def has_receipts(query: Queries) -> bool:
     """Return False if `run_once` has never been used. This needs neither the table nor a privilege."""
     table = table_access(query, _TABLE.name).get(_TABLE.name)
     return table is not None and table.used
+
+
+def _times(receipt: Receipt) -> tuple[str, str]:
+    return receipt.called_at.isoformat(), f"{receipt.id_window.total_seconds()} seconds"
 
 
 def _stored_result(receipt: Receipt, row: Sequence[Any]) -> str:

@@ -5,18 +5,27 @@
 from __future__ import annotations
 
 from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.effects.running import assigned
 from outbox_core.errors import InvalidInputError
 from outbox_core.stores.postgres.callers import async_caller_of, caller_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
+    from outbox_core.stores.postgres.callers import Caller
+
 _BEGIN = "SAVEPOINT outbox_once"
 _RELEASE = "RELEASE SAVEPOINT outbox_once"
 _ROLL_BACK = "ROLLBACK TO SAVEPOINT outbox_once"
+
+_open_blocks: dict[int, list[object]] = {}
+"""The open `_exclusive` blocks of each session or connection by its id, outermost first."""
+
+_enclosing_blocks: ContextVar[tuple[object, ...]] = ContextVar("outbox_savepoints", default=())
 
 
 @contextmanager
@@ -40,8 +49,37 @@ def savepoint(session: Any) -> Iterator[None]:
 
 @asynccontextmanager
 async def async_savepoint(session: Any) -> AsyncIterator[None]:
-    """Like `savepoint`, for an asynchronous session."""
-    caller = await async_caller_of(session)
+    """Like `savepoint`, for an asynchronous session. Raises InvalidInputError if a concurrent block is using it."""
+    with _exclusive(session):  # Finding the connection may already send SQL.
+        caller = await async_caller_of(session)
+        with _exclusive(caller.driver):  # Several sessions can share it.
+            async with _async_savepoint(session, caller):
+                yield
+
+
+@contextmanager
+def _exclusive(connection: object) -> Iterator[None]:
+    """Allow only nested blocks, because rolling back a savepoint also undoes all later ones."""
+    enclosing = _enclosing_blocks.get()
+    blocks = _open_blocks.setdefault(id(connection), [])
+    if blocks and blocks[-1] not in enclosing:
+        raise InvalidInputError(
+            "arun_once: another call is running on this connection; "
+            "await the calls one after another, or give each its own connection"
+        )
+    block = object()
+    blocks.append(block)
+    try:
+        with assigned(_enclosing_blocks, (*enclosing, block)):
+            yield
+    finally:
+        blocks.remove(block)
+        if not blocks:
+            del _open_blocks[id(connection)]
+
+
+@asynccontextmanager
+async def _async_savepoint(session: Any, caller: Caller) -> AsyncIterator[None]:
     if caller.owner is not None:
         async with session.begin_nested():
             yield

@@ -5,17 +5,18 @@ from __future__ import annotations
 import inspect
 import json
 import sys
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_key
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.effects.batches import BatchCall
 from outbox_core.effects.running import current_batch_effects, current_launch, current_tenant
 from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.current import current_attempt, current_step
+from outbox_core.tasks.current import current_attempt, current_inline_call, current_step
 from outbox_core.tasks.sql.receipts import Receipt
 from outbox_core.tasks.sql.rows import is_sql_session
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.effects.model import Effect
+    from outbox_core.runtime import Runtime
 
 
 def require_session(within: object, *, is_async: bool) -> object:
@@ -41,7 +43,7 @@ def require_session(within: object, *, is_async: bool) -> object:
     return session
 
 
-def receipt_for(name: str, session: object, arguments: Sequence[object]) -> Receipt:
+def receipt_for(runtime: Runtime, name: str, session: object, arguments: Sequence[object]) -> Receipt:
     """Identify a write of the running task, step or bot. Raises InvalidInputError."""
     require_name(name, "run_once: the name")
     effect = _running_effect(arguments)
@@ -51,19 +53,28 @@ def receipt_for(name: str, session: object, arguments: Sequence[object]) -> Rece
     if effect:
         workflow = effect.call.workflow if effect.call else None
         key = _key(name, session, workflow.replacement if workflow else "")
-        return Receipt(name, effect.effect_id, key, effect.created_at)
+        called_at = effect.first_created_at or effect.created_at
+        return Receipt(name, effect.effect_id, key, called_at, _id_window(runtime, effect))
     if eager_task:
         effect_id = task_key(current_tenant.get(), eager_task.request.id)
-        return Receipt(name, effect_id, _key(name, session, eager_task.name), datetime.now(UTC))
+        return Receipt(name, effect_id, _key(name, session, eager_task.name), datetime.now(UTC), DONE_TTL)
     raise InvalidInputError(
         "run_once works only in a running durable task or bot; call the task with `delay()`, "
         "and start a thread's function with `contextvars.copy_context().run`"
     )
 
 
+def _id_window(runtime: Runtime, effect: Effect) -> timedelta:
+    """A call that may be delivered again keeps its id for the week, whatever its task's retention is."""
+    if effect.call is None or effect.call.origin or effect.keeps_id:
+        return DONE_TTL
+    handler = runtime.tasks.get(effect.name)
+    return handler.keep if handler else DONE_TTL
+
+
 def _key(name: str, session: object, replacement: str) -> str:
     """Stored receipts depend on this format. A task may make the same write in each schema of django-tenants."""
-    parts = [name, replacement or "", getattr(session, "schema_name", "")]
+    parts = [name, replacement or "", getattr(session, "schema_name", ""), current_inline_call.get()]
     if running := current_step.get():
         _, step = running
         parts += [step.name, str(step.number)]

@@ -6,16 +6,18 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
-    from datetime import datetime
+    from datetime import datetime, timedelta
 
 
 class Receipt(NamedTuple):
-    """One write of the task or bot `effect_id`, which was stored at `called_at`."""
+    """One write of the task or bot `effect_id`, which was first stored at `called_at`."""
 
     name: str
     effect_id: str
     key: str
     called_at: datetime
+    id_window: timedelta
+    """The id is free again this long after the task was done. A task that is stored sooner is the same task."""
 
 
 class Receipts(Protocol):
