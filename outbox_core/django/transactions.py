@@ -38,6 +38,8 @@ def detached(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _defer(connection: Any, store: Store, runtime: Runtime, payloads: Sequence[str]) -> None:
+    if not connection.commit_on_exit:  # Django would not call the function at a manual commit.
+        raise InvalidInputError("on SQLite and MySQL, calls in `atomic()` need autocommit; make them after `commit()`")
     connection.on_commit(PendingRows(store, runtime, payloads))
 
 

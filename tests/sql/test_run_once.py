@@ -40,7 +40,7 @@ def connect(kind, url):
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "psycopg2", "session", "connection"])
-def test_only_one_successful_call_commits(flows, ledger, server, kind):
+def test_only_one_successful_call_commits(flows, ledger, server, kind, caplog):
     returned = []
 
     def book(session, result):
@@ -68,6 +68,7 @@ def test_only_one_successful_call_commits(flows, ledger, server, kind):
     outcome(flows, pay)
     flows.work()
     assert returned == [["1", "%s"]] * 6
+    assert caplog.text.count("'book' was used twice in one run") == 1
     assert ledger.count() == 1
     assert flows.ran("value") == ["thanks"]
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+from collections import deque
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +22,9 @@ if TYPE_CHECKING:
 
 GRACE = timedelta(days=30)
 """A receipt outlasts its task by this long, because a frozen worker or a restored backup may still run the task."""
+
+_REMEMBERED_WRITES = 1_000
+_log = logging.getLogger("outbox.run")
 
 _TABLE = CallersTable("receipts", "result", "SELECT, INSERT, UPDATE, DELETE")
 
@@ -62,15 +67,16 @@ class PostgresReceipts:
         self._query = query
         self._mongo_db = mongo_db
         self._connections = CallersConnections(query, _TABLE)
+        self._written: deque[Receipt] = deque(maxlen=_REMEMBERED_WRITES)
 
     def run(self, session: object, receipt: Receipt, write: Callable[[], str]) -> str:
         fetch = self._connections.fetch
         key = (self._mongo_db, receipt.effect_id, receipt.key)
         with savepoint(session):
             if not fetch(session, _INSERT, [*key, *_times(receipt)]):
-                return _stored_result(receipt, fetch(session, _READ, key))
+                return self._stored_result(receipt, fetch(session, _READ, key))
             result = write()
-            _require_completed(receipt, fetch(session, _COMPLETE, [result, *key]))
+            self._note_completed(receipt, fetch(session, _COMPLETE, [result, *key]))
         return result
 
     async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> str:
@@ -78,10 +84,30 @@ class PostgresReceipts:
         key = (self._mongo_db, receipt.effect_id, receipt.key)
         async with async_savepoint(session):
             if not await fetch(session, _INSERT, [*key, *_times(receipt)]):
-                return _stored_result(receipt, await fetch(session, _READ, key))
+                return self._stored_result(receipt, await fetch(session, _READ, key))
             result = await write()
-            _require_completed(receipt, await fetch(session, _COMPLETE, [result, *key]))
+            self._note_completed(receipt, await fetch(session, _COMPLETE, [result, *key]))
         return result
+
+    def _stored_result(self, receipt: Receipt, row: Sequence[Any]) -> str:
+        if row[0] is None:
+            raise DefinitiveError(
+                f"run_once {receipt.name!r} has already run, but has no result: it was erased or has expired, "
+                "or the function committed the transaction or used its own name again"
+            )
+        if receipt in self._written.copy():
+            _log.warning(
+                "run_once %r was used twice in one run, so its function was skipped; give each write its own name",
+                receipt.name,
+            )
+        return str(row[0])
+
+    def _note_completed(self, receipt: Receipt, row: object) -> None:
+        if row is None:
+            raise InvalidInputError(
+                f"run_once {receipt.name!r}: the function must not commit or roll back the transaction"
+            )
+        self._written.append(receipt)
 
     def erase(self, effect_ids: Sequence[str]) -> None:
         if effect_ids and has_receipts(self._query):
@@ -125,17 +151,3 @@ def has_receipts(query: Queries) -> bool:
 
 def _times(receipt: Receipt) -> tuple[str, str]:
     return receipt.called_at.isoformat(), f"{receipt.id_window.total_seconds()} seconds"
-
-
-def _stored_result(receipt: Receipt, row: Sequence[Any]) -> str:
-    if row[0] is None:
-        raise DefinitiveError(
-            f"run_once {receipt.name!r} has already run, but has no result: it was erased or has expired, "
-            "or the function committed the transaction or used its own name again"
-        )
-    return str(row[0])
-
-
-def _require_completed(receipt: Receipt, row: object) -> None:
-    if row is None:
-        raise InvalidInputError(f"run_once {receipt.name!r}: the function must not commit or roll back the transaction")

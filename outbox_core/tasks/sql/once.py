@@ -54,7 +54,7 @@ def receipt_for(runtime: Runtime, name: str, session: object, arguments: Sequenc
         workflow = effect.call.workflow if effect.call else None
         key = _key(name, session, workflow.replacement if workflow else "")
         called_at = effect.first_created_at or effect.created_at
-        return Receipt(name, effect.effect_id, key, called_at, _id_window(runtime, effect))
+        return Receipt(name, effect.effect_id, key, called_at, _id_window(runtime, effect), effect.claims)
     if eager_task:
         effect_id = task_key(current_tenant.get(), eager_task.request.id)
         return Receipt(name, effect_id, _key(name, session, eager_task.name), datetime.now(UTC), DONE_TTL)

@@ -18,6 +18,8 @@ class Receipt(NamedTuple):
     called_at: datetime
     id_window: timedelta
     """The id is free again this long after the task was done. A task that is stored sooner is the same task."""
+    claims: int = 0
+    """Tells one run of the task from another. It is not stored."""
 
 
 class Receipts(Protocol):

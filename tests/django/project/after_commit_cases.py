@@ -17,7 +17,11 @@ from outbox_core import InvalidInputError
 class WithKit(cases.WithKit):
     databases = "__all__"
     test_delay_on_commit_is_written_in_the_transaction = None
-    test_run_once_commits_once = None  # It needs PostgreSQL.
+    test_run_once_commits_once = None
+
+    def test_run_once_is_refused(self):
+        with transaction.atomic(), pytest.raises(InvalidInputError, match="needs a PostgreSQL transaction"):
+            app.outbox.run_once("book", pytest.fail)
 
     def test_calls_keep_their_order_and_their_arguments(self):
         values = []
@@ -82,6 +86,13 @@ class InTransactionTestCase(WithKit, TransactionTestCase):
             note.apply_async([1], session=connections["default"])
         with transaction.atomic("other"), pytest.raises(InvalidInputError, match="not 'other'"):
             note.apply_async([1], session=connections["other"])
+
+    def test_a_block_without_autocommit_is_refused(self):
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, autocommit=True)
+        self.addCleanup(transaction.rollback)
+        with transaction.atomic(), pytest.raises(InvalidInputError, match="need autocommit"):
+            note.delay(1)
 
 
 class WithoutKit(TransactionTestCase):
