@@ -164,10 +164,10 @@ class QueueListener:
             effect = DueEffect(one.tenant_id, one.queue, effect_id=one.effect_id, is_unique=one.is_unique)
             if one.blocked:
                 self._unblocker.add(one.tenant_id)
-            else:
-                due.append(
-                    effect if one.effect_id else Expected(effect)
-                )  # A timer also checks whether a batch is full.
+            elif one.effect_id:
+                due.append(effect)
+            else:  # The end of a timer also makes the worker check whether a batch is full.
+                due.append(Expected(effect))
         self._claimer.post(*due)
 
     def note_stored(self, queue: str, tenant_id: str, delay_s: float) -> None:
@@ -191,7 +191,7 @@ class QueueListener:
 
     def note_polled(self, polled: Polled) -> None:
         """Decide whether work can be left to other workers. It cannot if they do not take it."""
-        free_queues = set(filter(self._has_free_listener, self._queues()))
+        free_queues = set(filter(self._has_free_worker, self._queues()))
         overdue = any(_overdue_s(one) > POLL_S and not limited_bot(one.queue) for one in polled.waiting)
         unserved = any(broker_queue(one.queue) not in free_queues for one in polled.waiting)
         backlog = polled.cut_at is not None and bool(polled.waiting)
@@ -207,7 +207,7 @@ class QueueListener:
             for peer in {one for queue in self._listened_queues() for one in self._peers.others(queue_topic(queue))}:
                 self._wakeups.send(peer, Wakeup(poll=True))
 
-    def _has_free_listener(self, queue: str) -> bool:
+    def _has_free_worker(self, queue: str) -> bool:
         return not all(peer.full for peer in self._peers.others(queue_topic(queue)))
 
 
