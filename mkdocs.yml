@@ -37,7 +37,7 @@ plugins:
               - "!^(wake_consumers|repair_undrained|prune_more)$"
 
 nav:
-  - Start: [index.md, tutorial.md, guarantees.md, comparison.md, benchmarks.md, glossary.md]
+  - Start: [index.md, tutorial.md, concepts.md, guarantees.md, comparison.md, benchmarks.md, glossary.md]
   - Adopt: [how-to/migrate.md, how-to/django.md, how-to/fastapi.md, how-to/transactions.md, how-to/testing.md]
   - Write tasks:
       - how-to/tasks.md
@@ -53,10 +53,8 @@ nav:
       - events/operate.md
       - events/backfill.md
       - events/webhooks.md
-      - events/boards.md
       - events/lifecycle.md
       - events/postgres.md
-      - events/bots.md
   - Deploy:
       - how-to/production.md
       - how-to/containers.md
@@ -67,6 +65,7 @@ nav:
       - upgrading.md
       - changelog.md
   - Operate: [how-to/operate.md, how-to/troubleshoot.md, how-to/monitor.md, runbook.md]
+  - Bots and boards: [events/bots.md, events/boards.md, reference/bots.md]
   - Reference:
       - reference/tasks.md
       - reference/transactions.md
