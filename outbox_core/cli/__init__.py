@@ -28,22 +28,28 @@ _TASK_COMMANDS = {
 }
 _EVENT_COMMANDS = {
     "events": "outbox_core.cli.events:events",
+    "subscriptions": "outbox_core.cli.subscriptions:subscriptions",
+    "explain": "outbox_core.cli.explain:explain",
     "pause": "outbox_core.cli.pausing:pause",
     "resume": "outbox_core.cli.pausing:resume",
     "paused": "outbox_core.cli.pausing:paused",
-    "dead": "outbox_core.cli.dead:dead",
-    "explain": "outbox_core.cli.explain:explain",
-    "effects": "outbox_core.cli.effects:effects",
     "stats": "outbox_core.cli.monitoring:stats",
     "ingest": "outbox_core.cli.ingest:ingest",
-    "subscriptions": "outbox_core.cli.subscriptions:subscriptions",
+    "consumers": "outbox_core.cli.consumers:consumers",
+}
+_BOT_COMMANDS = {
+    "effects": "outbox_core.cli.effects:effects",
+    "dead": "outbox_core.cli.dead:dead",
     "audit": "outbox_core.cli.audit:audit",
     "boards": "outbox_core.cli.boards:boards",
     "cards": "outbox_core.cli.boards:cards",
-    "consumers": "outbox_core.cli.consumers:consumers",
 }
-_SECTIONS = {"Commands": _TASK_COMMANDS, "Commands for events": _EVENT_COMMANDS}
-_COMMANDS = {**_TASK_COMMANDS, "signal": "outbox_core.cli.signal:signal", **_EVENT_COMMANDS}
+_SECTIONS = {
+    "Commands": _TASK_COMMANDS,
+    "Commands for events": _EVENT_COMMANDS,
+    "Commands for bots and boards": _BOT_COMMANDS,
+}
+_COMMANDS = {**_TASK_COMMANDS, "signal": "outbox_core.cli.signal:signal", **_EVENT_COMMANDS, **_BOT_COMMANDS}
 """`signal` is short for `tasks signal`, and the help does not list it."""
 
 EXIT_CODES = """\b
@@ -63,7 +69,7 @@ class LazyGroup(click.Group):
         return list(_COMMANDS)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands for tasks first, and those for events under their own heading."""
+        """List the commands in sections, beginning with those for tasks."""
         for title, names in _SECTIONS.items():
             commands = {name: self.get_command(ctx, name) for name in names}
             with formatter.section(title):

@@ -38,7 +38,7 @@ _RESULT_SHOWN = 200
 _KINDS = ("event", "card", "subscription", "run", "task")
 
 
-@click.command(short_help="Explain why a bot did or did not run.")
+@click.command(short_help="Explain why a task did or did not run.")
 @click.option("--tenant", metavar="TENANT", help="Tenant id.  [default: default; for a task, any]")
 @click.argument("kind", type=click.Choice(_KINDS))
 @click.argument("target_id", metavar="ID")
@@ -56,10 +56,13 @@ _KINDS = ("event", "card", "subscription", "run", "task")
 def explain(
     *, tenant: str | None, kind: str, target_id: str, limit: int | None, before: int | None, data: bool, as_json: bool
 ) -> None:
-    """Explain what happened to an event, card, subscription, bot run or durable task, and why.
+    """Explain what happened to a task, event or subscription, and why.
 
-    For an event, ID is its id or sequence number. For a run, it is the effect id, and for a task, the task id. The
-    first line of output is the conclusion. This command is read-only and never prints the values of arguments.
+    For example, `outbox explain event ID` shows which subscribers an event has started, and why it skipped the others.
+    The first line of output is the conclusion. This command is read-only and never prints the values of arguments.
+
+    For a task, ID is the task id. For an event, it is its id or sequence number. If you use bots and boards, you can
+    also explain a card, or a bot's run by its effect id.
 
     A task's finished steps, and the signals that no wait has taken, are shown with short, redacted values. A call with
     argsrepr or kwargsrepr shows none.

@@ -48,7 +48,7 @@ resume_options = stacked(
 )
 
 
-@click.group(short_help="Pause a tenant, subscription, bot or consumer.")
+@click.group(short_help="Pause work, such as that of a tenant or subscription.")
 def pause() -> None:
     """Pause a tenant, subscription, bot or consumer without losing work.
 
@@ -100,7 +100,7 @@ def pause_consumer(*, tenant: str, consumer_ids: tuple[str, ...], why: str, by: 
     _pause((tenant, consumer_ids), why, by, as_json=as_json)
 
 
-@click.group(short_help="Resume a tenant, subscription, bot or consumer.")
+@click.group(short_help="Resume work, such as that of a tenant or subscription.")
 def resume() -> None:
     """Resume a paused tenant, subscription, bot or consumer.
 

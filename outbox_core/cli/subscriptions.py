@@ -59,9 +59,12 @@ MAX_FILE_BYTES = 1024 * 1024
 _Terms = Annotated[tuple[StrictStr, ...], Field(max_length=1_000)]
 
 
-@click.group(short_help="Manage which events run which bots.")
+@click.group(short_help="Manage which events run which tasks.")
 def subscriptions() -> None:
-    """Manage subscriptions. A subscription runs a bot (your handler function) for each matching event."""
+    """Manage subscriptions. A subscription calls a task for each published event that matches its filters.
+
+    A task that has the option on=Match(...) declares its own subscription. A subscription can also run a bot.
+    """
 
 
 subscriptions.add_command(backfill)
@@ -119,7 +122,7 @@ _subscription_options = stacked(
 @click.option("--created-by", default="", metavar="WHO", help="Person to record as the creator.")
 @click.pass_context
 def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
-    """Create a subscription that runs a bot for future events.
+    """Create a subscription that runs a task or bot for future events.
 
     Give ID and --bot, or --file. An event must pass every filter you set. Repeat a filter to accept any of its values;
     repeated --label values are all required. With --tenant '*', a webhook or other bot gets all tenants' events.
@@ -162,7 +165,7 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
 @click.option("--clear", multiple=True, type=click.Choice(list(_EMPTY)), help="Empty this field.")
 @click.pass_context
 def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
-    """Change a subscription in place, keeping its queued effects.
+    """Change a subscription in place, keeping its queued calls.
 
     Each option replaces that whole field, so repeat every --var or --type that should remain. Other fields are
     unchanged. Queued effects run with the new bot and arguments; those that no longer match are dropped.
