@@ -141,6 +141,11 @@ _MODULE_BY_NAME = {name: f"outbox_core.{module}" for module, names in _EXPORTS.i
 __all__ = list(_MODULE_BY_NAME)
 
 
+def __dir__() -> list[str]:
+    """List the public names too, without importing them, so that a shell can complete them."""
+    return sorted({*globals(), *__all__})
+
+
 if not TYPE_CHECKING:  # A type checker would accept any name, even a misspelt one.
 
     def __getattr__(name: str) -> Any:  # noqa: ANN401 - each name has its own type, above

@@ -180,9 +180,18 @@ class RetryLaterExceededError(DefinitiveError):
 
 
 class RetryLater(Exception):  # noqa: N818 - a request, not an error
-    """Raise this in a bot to run again after `delay`, a timedelta or seconds, without using an attempt.
+    """Raise this in a task to run it again after `delay`, a timedelta or seconds, without using a retry.
 
-    The effect fails if the bot still raises it RETRY_LATER_MAX (24 h) after the first time.
+    ```python
+    @durable_task
+    def read_export(path):
+        if not Path(path).exists():
+            raise RetryLater(60)
+        return Path(path).read_text()
+    ```
+
+    The task fails with RetryLaterExceededError if it keeps raising this for OUTBOX_RETRY_LATER_MAX (24 hours by
+    default) without finishing a step. A bot can raise it too, for the same length of time.
     """
 
     def __init__(self, delay: timedelta | float, reason: str = "") -> None:

@@ -168,7 +168,15 @@ def observer(
     time_limit: Duration | None = None,
     all_tenants: bool = False,
 ) -> Callable[[_Function], _Function]:
-    """Register `function(observation)` as a consumer's observer. It receives an `Observation`.
+    """Register a function that receives an `Observation` whenever a row or card is deleted or restored.
+
+    ```python
+    @observer("deletion-log", start="beginning", all_tenants=True)
+    def log_deletion(observation):
+        print(observation.tenant, observation.event.event_type)
+    ```
+
+    `consumer_id` names the consumer, which stores how far the function has got in the stream of these changes.
 
     `start` is where a new consumer begins: "beginning", or "latest", which requires `reconcile`. `reconcile` is called
     with a `Reconciliation` when the stream cannot supply the full history. With `all_tenants`, workers register the

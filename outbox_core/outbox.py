@@ -84,7 +84,7 @@ class Outbox(
         down. `scope(name, run_id)` returns a context manager that wraps each call of a bot, projector or observer.
 
         `notice` is called at most once for each deletion and restore that this process commits, and `sink` with the
-        report of each consumer poll. Both are best effort, and are awaited for at most AUDIT_BOUND (L16).
+        report of each consumer poll. Both are best effort, and are awaited for at most AUDIT_BOUND.
         """
         resolved = settings or load_settings()
         listeners = ProcessListeners(resolved.limits.audit_bound, notice=notice, sink=sink)

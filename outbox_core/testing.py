@@ -105,6 +105,13 @@ class Ran:
 class OutboxTest:
     """An outbox for one test. Nothing runs until `drain_and_run_all`, and time moves only with `advance`.
 
+    ```python
+    with OutboxTest(app=app) as kit:
+        result = send_receipt.delay(17)
+        kit.drain_and_run_all()
+        assert result.get() == "Receipt 17"
+    ```
+
     `bots` is a mapping of ids to functions, or a list of `@bot` functions; `projectors` is the same by kind. Both
     default to everything registered. Pass `outbox`, a full `Outbox`, to the code under test. Retries have no jitter.
 

@@ -24,10 +24,20 @@ _MIB = 2**20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Batch:
-    """A run takes up to `size` calls of one tenant, whose stored arguments take up to `max_bytes`.
+    """Make a task process many calls in one run. The task receives a list of `BatchCall` objects.
 
-    It starts when it is full, or when its oldest call has been due for `wait`. Calls run together only if they
-    agree in the named `headers`; by default, in all but those for tracing and ids. Raises ConfigurationError.
+    ```python
+    @app.task(base=DurableTask, batch=Batch(size=500, wait="2s"))
+    def index(calls):
+        print("Indexing", [call.args[0] for call in calls])
+
+    index.delay("a.pdf")
+    index.delay("b.pdf")
+    ```
+
+    A run takes up to `size` calls of one tenant, whose stored arguments take up to `max_bytes`. It starts when it is
+    full, or when its oldest call has been due for `wait`. Calls run together only if they agree in the named `headers`;
+    by default, in all but those for tracing and ids. Raises ConfigurationError.
     """
 
     size: int = 100

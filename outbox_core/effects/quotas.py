@@ -89,7 +89,15 @@ _defined: dict[str, Quota] = {}
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """One limit for all the tasks and bots that have it as their `limit`, across workers and queues.
+    """A rate or concurrency limit that is shared by every task that uses it, across all workers and queues.
+
+    ```python
+    crm = Limit("crm", rate_limit="10/m", concurrency=2)
+
+    @durable_task(limit=crm)
+    def sync_customer(customer_id):
+        return f"Synced {customer_id}"
+    ```
 
     `rate_limit` is written as in Celery, and `burst` calls may start at once after a quiet time. With `per_tenant`,
     each tenant has the whole limit. Raises ConfigurationError if a value is invalid, or this process has another

@@ -61,6 +61,10 @@ class EventMethods(TaskMethods):
     ) -> str:
         """Publish an event and return its id. It has the tenant, transaction and batch that a task's call would have.
 
+        ```python
+        event_id = outbox.publish("order.placed", {"email": "ada@example.com"})
+        ```
+
         `fields` are the other keywords of `append`. Raises InvalidInputError, with nothing written, or TransientError.
         """
         runtime = self.runtime

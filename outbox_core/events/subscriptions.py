@@ -56,7 +56,16 @@ class Term(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Match:
-    """OR within a dimension, AND across, empty means any; `labels` must all be present.
+    """Select the events that a subscriber receives.
+
+    ```python
+    @durable_task(on=Match(types=["order.placed"]))
+    def confirm(event):
+        return f"Confirmation for {event['data']['email']}"
+    ```
+
+    An event must match every field that you set. Within a field, any one of the values is enough, except that the event
+    must have all of the `labels`. An empty field matches every event.
 
     Actions, repos, authors and labels are case-insensitive. Sources, types and states are case-sensitive.
     """

@@ -61,7 +61,7 @@ class Consumers:
         self._store = store
 
     def register(self, consumer_id: str, *, start: str, by: str = "") -> Consumer:
-        """Register a consumer. The stream then retains the events that it has not acknowledged (L22).
+        """Register a consumer. The stream then retains the events that it has not acknowledged.
 
         `start` is "beginning" or "latest". An existing consumer is unchanged, including its start. A retired one is
         reactivated and reconciles first. The id must be stable across restarts (see `require_consumer_id`).
@@ -95,7 +95,7 @@ class Consumers:
         )
 
     def retire(self, consumer_id: str, *, by: str = "", why: str = "") -> bool:
-        """Retire a consumer. Return False if it is already retired (L14)."""
+        """Retire a consumer. Return False if it is already retired."""
         forbid_in_observer("retire a consumer")
         return self._store.consumers.retire(consumer_id, *audit_fields(by, why))
 

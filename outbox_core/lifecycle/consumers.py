@@ -24,7 +24,7 @@ IDLE_SUFFIX = ":idle"
 
 
 class Start(StrEnum):
-    """Where a consumer without a cursor starts, whether it is new or its record was lost (L05, L12)."""
+    """Where a consumer without a cursor starts, whether it is new or its record was lost."""
 
     BEGINNING = "beginning"
     """Start at the first event, or reconcile if it has been pruned."""
@@ -45,7 +45,7 @@ class LetterState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailedAttempts:
-    """The failed attempts at a consumer's next event. The count restarts for each event (L09)."""
+    """The failed attempts at a consumer's next event. The count restarts for each event."""
 
     event_id: str
     attempts: int
@@ -101,7 +101,7 @@ class ConsumerSnapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """A consumer as of taking its lease. Later writes require `fence` and a consumer that is not retired (L07, L14).
+    """A consumer as of taking its lease. Later writes require `fence` and a consumer that is not retired.
 
     `taken_at` is server time. Unless renewed, the lease expires `CONSUMER_LEASE` later.
     """

@@ -76,7 +76,7 @@ class LifecycleChange:
 class LifecycleEvent(LifecycleChange):
     """An event of the stream; `occurred_at` is the server's time.
 
-    A tenant's sequence numbers start at 1 and follow commit order without gaps (L04).
+    A tenant's sequence numbers start at 1 and follow commit order without gaps.
     """
 
     tenant_id: str

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
-    """One delivery of an event. The change has already happened, and the observer must not repeat it (L08).
+    """One delivery of an event. The change has already happened, and the observer must not repeat it.
 
-    A plain observer may receive an event twice (L06); deduplicate by `event.event_id` and `event.deleted_at`. `own` is
+    A plain observer may receive an event twice; deduplicate by `event.event_id` and `event.deleted_at`. `own` is
     true if this process wrote the event. `attempt` counts from 1. `replayed` marks the replay of a dead letter.
     `transaction` is set only for a transactional observer: writes through it commit with the cursor, so they happen
     exactly once.
@@ -62,7 +62,7 @@ class Observation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reconciliation:
-    """The data from which an observer rebuilds its state if the stream cannot supply missed events (L12).
+    """The data from which an observer rebuilds its state if the stream cannot supply missed events.
 
     `cards` yields all of the tenant's live cards in id order, including archived ones; any other cached card has been
     deleted. Events committed meanwhile are delivered afterwards. `why` describes what was missed.

@@ -205,7 +205,7 @@ class OperatorMethods(Wiring):
         since: datetime | None = None,
         until: datetime | None = None,
     ) -> DeadLetters:
-        """Select the dead letters of one tenant, or of all tenants in turn (O01).
+        """Select the dead letters of one tenant, or of all tenants in turn.
 
         `kind` is one or more of "effect", "event" and "delivery". `since` (inclusive) and `until` (exclusive) filter on
         the time of dead-lettering. Iterate over the result, or call its `page`, `count`, `replay` or `discard`. Raises
@@ -310,7 +310,7 @@ class OperatorMethods(Wiring):
     def audit(
         self, tenant: Id, *, first_seq: int = 1, last_seq: int | None = None, tell: AuditProgress | None = None
     ) -> AuditReport:
-        """Verify that each event up to the cursor, or `last_seq`, has its effects or a recorded skip reason (O03).
+        """Verify that each event up to the cursor, or `last_seq`, has its effects or a recorded skip reason.
 
         Read-only. A million events may take minutes.
         """

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class PauseMethods(Wiring):
-    """Pause and resume work. Paused work is kept, uses no worker time, and resumes where it stopped (O09).
+    """Pause and resume work. Paused work is kept, uses no worker time, and resumes where it stopped.
 
     Each change is audited with `by` and `why`, one line each. Pausing returns False if already paused. Resuming reports
     whether a pause was lifted and how many effects became due. Any call may raise TransientError and is safe to retry.

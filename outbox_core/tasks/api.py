@@ -68,7 +68,15 @@ class TaskMethods(OutboxBase):
     def using(self, session: object) -> TaskBlock:
         """Return a context manager in which task calls join the session's transaction.
 
-        For an asynchronous session, use `async with` inside the transaction.
+        ```python
+        with client.start_session() as session, session.start_transaction():
+            orders.insert_one({"_id": 18}, session=session)
+            with outbox.using(session):
+                result = send_receipt.delay(18)
+        ```
+
+        Here, `client` is a PyMongo client and `orders` is one of its collections. The task runs only if the transaction
+        commits. For an asynchronous session, use `async with` inside the transaction.
         """
         if session is None:
             raise InvalidInputError("session: expected a pymongo session or a SQL connection, not None")

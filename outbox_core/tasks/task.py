@@ -75,6 +75,14 @@ class _Default(cached_property[_T]):
 class DurableTask(Task):
     """A task that is stored when it is called, and kept until it has finished.
 
+    ```python
+    @app.task(base=DurableTask)
+    def send_receipt(order_id):
+        return f"Receipt {order_id}"
+
+    result = send_receipt.delay(17)
+    ```
+
     `apply_async` also takes `tenant`, `session`, `ordering_key` and the options of unique calls.
     For the options `on`, `batch` and `limit`, see `Match`, `Batch` and `Limit`. For the differences from Celery, see
     docs/reference/tasks.md.

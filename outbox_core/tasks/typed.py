@@ -132,7 +132,16 @@ def durable_task(*, bind: Literal[False] = False, pydantic: Literal[False] = Fal
 
 
 def durable_task(*function: Any, **options: Any) -> Any:
-    """Like `shared_task(base=DurableTask)`. Type checkers check the arguments of its calls, and know its result."""
+    """Like `shared_task(base=DurableTask)`. Type checkers check the arguments of its calls, and know its result.
+
+    ```python
+    @durable_task
+    def add(x: int, y: int) -> int:
+        return x + y
+
+    result = add.delay(2, 3)
+    ```
+    """
     base = symbol_by_name(options.pop("base", None) or DurableTask)
     if not (isinstance(base, type) and issubclass(base, DurableTask)):
         raise ConfigurationError(f"durable_task: base must be a subclass of DurableTask, not {base!r:.80}")

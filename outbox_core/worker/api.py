@@ -48,7 +48,7 @@ class WorkerMethods(Wiring):
         self._effects_tick("the check for due work", dispatch_slices)
 
     def repair_undrained(self) -> None:
-        """Restore missing undrained flags (E16)."""
+        """Restore missing undrained flags."""
         from outbox_core.worker.upkeep.ticks import repair_undrained
 
         self._effects_tick("the periodic repair", repair_undrained)
@@ -93,7 +93,7 @@ class WorkerMethods(Wiring):
             dispatch_polls(self.lifecycle, self._dispatch_runtime)
 
     def prune(self) -> None:
-        """Start deleting old lifecycle events (L13), and old events and audit records if configured (O15)."""
+        """Start deleting old lifecycle events, and old events and audit records if configured."""
         from outbox_core.lifecycle.ticks import prune_lifecycle
 
         with self._task_scope("pruning"):

@@ -111,7 +111,7 @@ class LifecycleConsumer:
             self._thread = None
 
     def wake(self) -> None:
-        """Make `run` poll now. This reduces latency and is never required for delivery (L17)."""
+        """Make `run` poll now. This reduces latency and is never required for delivery."""
         with self._changed:
             self._woken = True
             self._changed.notify_all()

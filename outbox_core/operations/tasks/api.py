@@ -43,6 +43,11 @@ class TaskOperatorMethods(OperatorMethods):
     ) -> TaskQuery:
         """Select tasks by id, or by the terms of a filter. Iterate over it, or call `page`, `errors` or `change`.
 
+        ```python
+        for task in outbox.find_tasks(name="shop.*", state="failed"):
+            print(task.name, task.error_class)
+        ```
+
         `since` and `until` bound the time of a task's last change, inclusively. `search` is words that its
         arguments contain, or its id. `error` and `error_at` select failed and retrying tasks by their exception's class
         and place. Raises InvalidInputError for an invalid term, and EffectNotFoundError for an unknown id.

@@ -43,6 +43,10 @@ class ScheduleMethods(OutboxBase):
     ) -> datetime | None:
         """Create or replace a schedule that calls a durable task, and return its next time, or None if it is paused.
 
+        ```python
+        outbox.schedule_task("sync-42", sync_customer.s(42), every="15m")
+        ```
+
         `cron` is an expression or a `crontab`, and `timezone` defaults to the app's. After an outage the latest missed
         occurrence runs, or with `catch_up` the last 100 or the given number. Raises InvalidInputError.
         """

@@ -95,7 +95,19 @@ class _Steps:
 
 
 class Steps(_Steps):
-    """The steps of a synchronous task. Each is identified by its name, and a repeated name is numbered."""
+    """The steps of a synchronous task, which it finds in `self.step`.
+
+    ```python
+    @app.task(base=DurableTask, bind=True)
+    def fulfil(self, order_id):
+        self.step.run("reserve", print, f"Reserved {order_id}")
+        approver = self.step.wait_for("approved", timeout="7d")
+        return f"Approved by {approver}"
+    ```
+
+    The result of a finished step is stored, so the step is not repeated when the task runs again. Each step is
+    identified by its name, and a repeated name is numbered.
+    """
 
     def run(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function, unless an earlier run has stored its result. A crash during the call repeats it."""

@@ -54,6 +54,11 @@ class SignalMethods(OutboxBase):
     ) -> None:
         """Send a JSON value to a task's `self.step.wait_for(name)`, now or in the current or given transaction.
 
+        ```python
+        result = fulfil.delay(17)
+        outbox.signal(result.id, "approved", "ada")
+        ```
+
         A repeated `signal_id` adds nothing. `tenant` is needed only if several have this task id. Raises
         EffectNotFoundError for an unknown task, and InvalidInputError for a finished one.
         """

@@ -72,6 +72,11 @@ def install(
 ) -> Outbox:
     """Add the outbox to a Celery app and return it. It is also available as `app.outbox`.
 
+    ```python
+    app = Celery("shop")
+    outbox = install(app, durable="shop.*")
+    ```
+
     The app's workers and beat then run durable tasks, bots and observers. This neither connects nor loads the app's
     configuration. `settings` defaults to the OUTBOX_* variables. `durable` holds the names or patterns, such as
     "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of

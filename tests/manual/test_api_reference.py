@@ -1,0 +1,70 @@
+"""The API reference, `help()` and `outbox --help` begin with what a user of tasks needs."""
+
+import inspect
+import os
+import pkgutil
+import re
+import subprocess
+import sys
+from pathlib import Path
+from secrets import token_hex
+
+from click.testing import CliRunner
+
+import outbox_core
+from outbox_core.cli import outbox
+
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs/reference/python-api.md").read_text("utf-8")
+ENTRY = re.compile(r"^::: outbox_core\.(\S+)$", re.MULTILINE)
+GUARANTEE_ID = re.compile(r"\b[A-Z]\d\d\b")
+
+
+def public_objects():
+    for name in {*outbox_core.__all__, *ENTRY.findall(PAGE)}:
+        value = pkgutil.resolve_name(f"outbox_core.{name}")
+        yield name, value
+        if inspect.isclass(value):
+            for attribute, member in inspect.getmembers(value):
+                if attribute == "__init__" or not attribute.startswith("_"):
+                    yield f"{name}.{attribute}", member
+
+
+def run_examples(folder, checks, mongo_url="mongodb://127.0.0.1:1/"):
+    environment = {
+        **os.environ,
+        "PYTHONPATH": str(ROOT),
+        "CELERY_BROKER_URL": "memory://",
+        "OUTBOX_MONGO_URL": mongo_url,
+        "OUTBOX_MONGO_DB": f"examples_{token_hex(8)}",
+    }
+    command = [sys.executable, "-m", "tests.manual.docstring_examples", *checks]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()
+
+
+def test_each_essential_name_has_an_example_that_works(tmp_path):
+    checks = ["tasks", "events", "limit", "batch", "retry_later", "steps", "schedule", "search", "observer"]
+    executed = run_examples(tmp_path, checks)
+    first_section = PAGE.split("\n## ")[1]
+    assert set(executed) == set(ENTRY.findall(first_section)) - {"Outbox.using"}
+
+
+def test_the_example_of_using_works_in_a_real_transaction(tmp_path, mongo_server):
+    assert "Outbox.using" in run_examples(tmp_path, ["tasks", "transaction"], mongo_server.url)
+
+
+def test_public_docstrings_have_no_guarantee_ids():
+    assert [name for name, value in public_objects() if GUARANTEE_ID.search(inspect.getdoc(value) or "")] == []
+
+
+def test_dir_lists_the_public_names():
+    assert set(outbox_core.__all__) <= set(dir(outbox_core))
+
+
+def test_the_help_mentions_bots_and_boards_only_in_its_last_section():
+    text = CliRunner().invoke(outbox, ["--help"]).output
+    before, _, last = text.partition("Commands for bots and boards:")
+    assert re.findall(r"^  (\w+)  ", last, re.MULTILINE) == ["effects", "dead", "audit", "boards", "cards"]
+    assert not re.search(r"\b(effect|bot|dead letter|board|card|append)s?\b", before)
