@@ -143,7 +143,7 @@ GAUGES = (
     Gauge(
         "outbox_tick_overdue_seconds",
         "ticks_overdue",
-        "Seconds that a periodic task is overdue. Grows if beat is down or no worker consumes its queue.",
+        "Seconds that a periodic task is overdue. Grows if no worker runs it.",
         ("tick",),
         lambda overview: _ages(overview.ticks_overdue),
     ),

@@ -44,7 +44,7 @@ class TaskOperatorMethods(OperatorMethods):
         """Select tasks by id, or by the terms of a filter. Iterate over it, or call `page`, `errors` or `change`.
 
         ```python
-        for task in outbox.find_tasks(name="shop.*", state="failed"):
+        for task in outbox.find_tasks(name="shop.add", state="failed"):
             print(task.name, task.error_class)
         ```
 
