@@ -31,7 +31,7 @@ def test_pytest_django_without_migrations(shop):
 
 
 def test_migrations(shop):
-    printed = shop.manage("sqlmigrate", "effect_outbox", "0004")
+    printed = shop.manage("sqlmigrate", "effect_outbox", "0005")
     assert all(name in printed for name in MIGRATIONS), "add a Django migration for the new SQL file"
     shop.manage("makemigrations", "--check", "--dry-run")
     shop.manage("migrate")

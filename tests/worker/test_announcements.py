@@ -157,6 +157,15 @@ def test_an_announced_task_is_claimed_in_one_command(counting_harness):
     assert counting_harness.sent() - before == 1
 
 
+def test_a_worker_on_standby_claims_only_after_a_poll(mongo_harness):
+    worker = Worker(mongo_harness, 2)
+    worker.parts.poller.is_on_standby = True
+    worker.send(call("t"))
+    assert worker.claimed() == []
+    worker.poll()
+    assert worker.claimed() == ["t"]
+
+
 @pytest.mark.promise("E30")
 def test_an_announced_task_does_not_overtake_waiting_ones(mongo_harness):
     worker = Worker(mongo_harness, 1)
