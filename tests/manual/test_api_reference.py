@@ -25,7 +25,7 @@ def public_objects():
         value = pkgutil.resolve_name(f"outbox_core.{name}")
         yield name, value
         if inspect.isclass(value):
-            for attribute, member in inspect.getmembers(value):
+            for attribute, member in inspect.getmembers_static(value):  # Reading `app` would bind a task class.
                 if attribute == "__init__" or not attribute.startswith("_"):
                     yield f"{name}.{attribute}", member
 
