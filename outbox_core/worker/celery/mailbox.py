@@ -89,7 +89,9 @@ class BrokerMailbox:
                 self._read(connection)
         except Exception as error:  # noqa: BLE001 - each transport has its own errors
             if not (self._failures or self._is_closing):
-                _log.warning("other workers cannot wake this one through the broker, so it polls instead: %r", error)
+                _log.warning(
+                    "other workers cannot reach this one through the broker; it still finds calls in MongoDB: %r", error
+                )
             self._failures += 1
         return min(self._failures * _RECONNECT_S, _LONGEST_RECONNECT_S)
 

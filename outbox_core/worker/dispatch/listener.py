@@ -13,7 +13,6 @@ from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.dispatch.distributor import Distributor
 from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled
 from outbox_core.worker.dispatch.peers import EVENTS, isolated_topic, queue_topic
-from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import POLL_S
 from outbox_core.worker.pacing import Spacing
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.dispatch.staged import StagedRelay
     from outbox_core.worker.dispatch.unblocker import Unblocker
+    from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
     from outbox_core.worker.pool import Pool
 
 
@@ -204,8 +204,7 @@ class QueueListener:
             return
         earlier, self._controls_version = self._controls_version, polled.controls
         if earlier not in {None, polled.controls}:
-            for peer in {one for queue in self._listened_queues() for one in self._peers.others(queue_topic(queue))}:
-                self._wakeups.send(peer, Wakeup(poll=True))
+            self._wakeups.ask_to_poll(map(queue_topic, self._listened_queues()))
 
     def _has_free_worker(self, queue: str) -> bool:
         return not all(peer.full for peer in self._peers.others(queue_topic(queue)))

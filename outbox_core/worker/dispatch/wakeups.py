@@ -21,7 +21,7 @@ from outbox_core.worker.dispatch.peers import MAX_RECIPIENTS, Peers
 from outbox_core.worker.loop import POLL_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Iterable
 
     from outbox_core.common.system import Clock
     from outbox_core.effects.workers import Peer
@@ -117,12 +117,15 @@ class Wakeups:
         for peer in sorted(peers, key=lambda peer: peer.full)[:MAX_RECIPIENTS]:
             self.send(peer, Wakeup(poll=True))
 
-    def hand_over(self, topics: Collection[str]) -> None:
-        """Wake the workers that may become responsible for topics that this one no longer reports."""
-        for peer in dict.fromkeys(
-            one for topic in sorted(topics) for one in self._peers.others(topic)[:MAX_RECIPIENTS]
-        ):
+    def ask_to_poll(self, topics: Iterable[str], limit: int | None = None) -> None:
+        """Wake the other workers of these topics once, or only the first `limit` of each topic."""
+        peers = [peer for topic in sorted(topics) for peer in self._peers.others(topic)[:limit]]
+        for peer in dict.fromkeys(peers):
             self.send(peer, Wakeup(poll=True))
+
+    def hand_over(self, topics: Iterable[str]) -> None:
+        """Wake the workers that may become responsible for topics that this one no longer reports."""
+        self.ask_to_poll(topics, MAX_RECIPIENTS)
 
     def _contact(self, worker_id: str) -> _Contact:
         return self._contacts.get(worker_id) or _Contact()
