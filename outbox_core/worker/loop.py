@@ -19,7 +19,6 @@ IDLE = math.inf
 REST_S = 5.0
 """The wait of a loop that has nothing to check until its worker gets work. `wake_if_resting` ends it."""
 
-_BRIEF_S = 0.25
 _RETRY_S = 0.5
 _WARNING_INTERVAL_S = 60
 _log = logging.getLogger("outbox.dispatcher")
@@ -38,8 +37,9 @@ class Loop:
         finish: Callable[[], None] = lambda: None,
         *,
         on_demand: bool = False,
+        busy_wait_s: float = 0.0,
     ) -> None:
-        """The thread calls `finish` after its last step."""
+        """The thread calls `finish` after its last step. A wait longer than `busy_wait_s` counts as resting."""
         self._finish = finish
         self._activity = activity
         self._step = step
@@ -47,6 +47,7 @@ class Loop:
         self._stopped = threading.Event()
         self._warned_at = -float(_WARNING_INTERVAL_S)
         self._on_demand = on_demand
+        self._busy_wait_s = busy_wait_s
         self._is_started = False
         self._may_rest = True
         self._thread: threading.Thread | None = None
@@ -74,7 +75,7 @@ class Loop:
                 self._start_thread()
 
     def wake_if_resting(self) -> None:
-        """Run the next step now, unless the last one has asked for only a brief wait."""
+        """Run the next step now, unless it is due within `busy_wait_s` anyway."""
         if self._may_rest:
             self.wake()
 
@@ -103,7 +104,7 @@ class Loop:
                 self._report(error)
                 self._stopped.wait(_RETRY_S)
                 continue
-            self._may_rest = wait_s > _BRIEF_S
+            self._may_rest = wait_s > self._busy_wait_s
             if wait_s > 0 and not self._stopped.is_set():
                 self._woken.wait(POLL_S if wait_s == IDLE else wait_s)
             with self._lock:

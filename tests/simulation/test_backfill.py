@@ -12,6 +12,15 @@ from tests.simulation.workers.simulation import simulated
 pytestmark = [pytest.mark.promise("E68"), pytest.mark.long]
 
 
+def start_backfill(simulation, task, events_per_tenant):
+    outbox = simulation.outbox
+    for tenant in range(50):
+        outbox.append_many(tenant, [{"type": "job"}] * events_per_tenant)
+        outbox.subscribe(tenant, "index", task, args_var="event")
+    outbox.backfill("index", since="1h", by="ann", why="test")
+    simulation.start_workers(1)
+
+
 @pytest.mark.parametrize("options", [{}, {"ordering_key": lambda event: event["type"]}, {"concurrency": 2}])
 def test_a_live_event_does_not_wait_for_a_turn_of_every_tenant(options):
     with simulated() as simulation:
@@ -24,11 +33,7 @@ def test_a_live_event_does_not_wait_for_a_turn_of_every_tenant(options):
             started.append(event)
             scheduler.sleep(0.5)
 
-        for tenant in range(50):
-            outbox.append_many(tenant, [{"type": "job"}] * 3)
-            outbox.subscribe(tenant, "index", index, args_var="event")
-        outbox.backfill("index", since="1h", by="ann", why="test")
-        simulation.start_workers(1)
+        start_backfill(simulation, index, events_per_tenant=3)
         scheduler.run_for(3)
         assert started
         for tenant in (0, 25, 49):
@@ -87,11 +92,7 @@ def test_a_tenant_outside_a_backfill_does_not_wait_for_a_round_of_a_shared_limit
             subjects.append(event["subject"])
             scheduler.sleep(0.5)
 
-        for tenant in range(50):
-            outbox.append_many(tenant, [{"type": "job"}] * 6)
-            outbox.subscribe(tenant, "index", index, args_var="event")
-        outbox.backfill("index", since="1h", by="ann", why="test")
-        simulation.start_workers(1)
+        start_backfill(simulation, index, events_per_tenant=6)
         scheduler.run_for(10)
         for tenant in ("first", "second", "third", "fourth"):
             outbox.subscribe(tenant, "index", index, args_var="event")

@@ -20,7 +20,7 @@ def idle_workers(count=4, concurrency=2, seed=0, **options):
     with simulated(seed) as simulation:
         workers = simulation.start_workers(count, concurrency, **options)
         simulation.scheduler.run_for(4 + seed / 3)
-        assert sum(one.dispatcher.poller.is_on_standby for one in workers) == count - 2
+        assert sum(one.dispatcher.poller.standby.is_active for one in workers) == count - 2
         yield simulation
 
 

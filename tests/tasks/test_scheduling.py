@@ -22,6 +22,7 @@ from outbox_core.worker.dispatch.messages import Found, RunEnded
 from outbox_core.worker.dispatch.peers import Peers
 from outbox_core.worker.dispatch.poller import Poller
 from outbox_core.worker.dispatch.settler import Settler
+from outbox_core.worker.dispatch.standby import Standby
 from outbox_core.worker.jobs import run_effect
 from outbox_core.worker.pool import Duties
 from tests.stores.mongo.test_query_plans import profiled
@@ -52,7 +53,8 @@ class Worker:
         pool.share = pool.spare = lambda: size
         finder = SimpleNamespace(now=harness.now)
         peers = Peers(self.runtime.worker)
-        poller = Poller(self.store, None, self.runtime, pool, peers, Mock())
+        standby = Standby(self.runtime.clock, pool, peers, Mock())
+        poller = Poller(self.store, None, self.runtime, pool, peers, standby)
         settler = Settler(self.held, self.runtime, pool)
         self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, peers, Mock(), poller, settler)
 

@@ -159,7 +159,7 @@ def test_an_announced_task_is_claimed_in_one_command(counting_harness):
 
 def test_a_worker_on_standby_claims_only_after_a_poll(mongo_harness):
     worker = Worker(mongo_harness, 2)
-    worker.parts.poller.is_on_standby = True
+    worker.parts.poller.standby.is_active = True
     worker.send(call("t"))
     assert worker.claimed() == []
     worker.poll()

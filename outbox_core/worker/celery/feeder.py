@@ -81,7 +81,7 @@ class PoolFeeder:
         self._check_due = False
         self._events_flush_at = 0.0
         self.stopper = RunStopper(pool)
-        self.loop = Loop("starting requests", self._step)
+        self.loop = Loop("starting requests", self._step, busy_wait_s=_CHECK_S)
         if consumer.hub is not None:
             self._reader, self._writer = socket.socketpair()
             self._reader.setblocking(False)

@@ -16,6 +16,7 @@ from outbox_core.effects.model import Claim, DueEffect, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
 from outbox_core.errors import OutboxError
 from outbox_core.events.leaving import Leaving
+from outbox_core.worker import timings
 from outbox_core.worker.dispatch.admitted import AdmittedClaims
 from outbox_core.worker.dispatch.backfills import BackfillTurns
 from outbox_core.worker.dispatch.endpoints import Endpoints, endpoint_of
@@ -81,7 +82,7 @@ class Claimer:
         """One item for each effect that other threads may claim. Unlike a counter, a deque needs no lock."""
         self._admitted = AdmittedClaims(runtime, self.planner, held, pool, peers, poller)
         self._crowded_until = 0.0
-        self.loop = Loop("claiming work", self.step)
+        self.loop = Loop("claiming work", self.step, busy_wait_s=timings.RUNNING_CHECK_S)
 
     def post(self, *messages: Notice | Claimed) -> None:
         """Queue messages. The end of a run wakes the thread only if that can lead to a claim."""
@@ -92,7 +93,7 @@ class Claimer:
 
     def room(self) -> int:
         """Return how many new effects the worker could claim at once."""
-        return 0 if self._inbox or self._poller.is_on_standby else len(self._offer)
+        return 0 if self._inbox or self._poller.standby.is_active else len(self._offer)
 
     def take_room(self, wanted: int) -> int:
         """Return how many new effects the caller may claim, and must post as `Claimed`. None overtakes a due one."""

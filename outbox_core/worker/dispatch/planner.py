@@ -146,7 +146,7 @@ class Planner:
             self.capacity.note_caught_up(is_shared=not self._peers.is_alone)
             check_s = REST_S if self._pool.is_idle() else timings.RUNNING_CHECK_S
             return NoClaim(min(check_s, self._timers.wait_s()))
-        awaits_poll = self._poller.is_on_standby
+        awaits_poll = self._poller.standby.is_active
         self._poller.note_work()
         if awaits_poll:  # The poll's result wakes the claimer.
             return NoClaim(POLL_S)

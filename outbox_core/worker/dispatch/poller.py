@@ -47,10 +47,8 @@ class Poller:
         self._pool = pool
         self._peers = peers
         self._closed = ClosedQueues(store, runtime)
-        self._standby = standby
+        self.standby = standby
         self._poll_at = 0.0
-        self._is_requested = True
-        self._is_polling = False
         self._polled_at = 0.0
         self._gap_s = POLL_S
         self._poll_s = 0.0
@@ -58,8 +56,6 @@ class Poller:
         self._search_at = 0.0
         self._pauses: Sequence[Scope] = ()
         self._pauses_until = 0.0
-        self.is_on_standby = False
-        """Whether a poll has been left out. The worker then claims nothing, because limits may have changed."""
         self.app = ""
         self.on_polled: list[Callable[[Polled], object]] = []
         self.on_waiting: Callable[[Sequence[Waiting], bool], object] = lambda *_: None
@@ -77,7 +73,7 @@ class Poller:
 
     def poll_within(self, seconds: float) -> None:
         """Bring the next poll forward."""
-        self._is_requested = True
+        self.standby.request_poll()
         at = self._runtime.clock.monotonic() + seconds
         if at < self._poll_at:
             self._poll_at = at
@@ -85,8 +81,8 @@ class Poller:
 
     def note_work(self) -> None:
         """Note that the worker has work, which ends a standby with a poll."""
-        self._standby.note_work()
-        if self.is_on_standby and not self._is_polling:
+        self.standby.note_work()
+        if self.standby.needs_poll:
             self.poll_within(0.0)
 
     def note_found(self) -> None:
@@ -118,28 +114,20 @@ class Poller:
         if wait_s > 0:
             return wait_s
         self._poll_at = now + timings.STANDBY_CHECK_S
-        if self._may_skip_poll(now):
+        if self.standby.begin(self._polled_at) and not self._has_overdue():
             return 0.0
-        self._is_requested = False
-        self._polled_at = now
-        self._poll_at = now + self._gap_s
-        self._gap_s = min(POLL_S, self._gap_s * _BACKOFF)
-        thorough, self._thorough = self._thorough, False
-        if thorough:
-            self._runtime.controls.note_new_calls()
-        self._is_polling = True
-        try:
+        with self.standby.polling():
+            self._polled_at = now
+            self._poll_at = now + self._gap_s
+            self._gap_s = min(POLL_S, self._gap_s * _BACKOFF)
+            thorough, self._thorough = self._thorough, False
+            if thorough:
+                self._runtime.controls.note_new_calls()
             self._poll(thorough=thorough)
-        finally:
-            self._is_polling = False
         return 0.0
 
-    def _may_skip_poll(self, now: float) -> bool:
-        is_recent = now - self._polled_at < timings.STANDBY_POLL_S
-        if self._is_requested or not (self._standby.is_allowed() and is_recent):
-            return False
-        self.is_on_standby = True
-        return not self._polling.has_due(self._pool.duties().queues, timedelta(seconds=self.patience_s))
+    def _has_overdue(self) -> bool:
+        return self._polling.has_due(self._pool.duties().queues, timedelta(seconds=self.patience_s))
 
     def _poll(self, *, thorough: bool) -> None:
         queues = self._pool.duties().queues
@@ -154,9 +142,9 @@ class Poller:
         # A pause waits for copies to expire only if it finds a live worker's report.
         if any(peer.worker_id == self._runtime.worker for peer in polled.peers):
             self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
-        self.is_on_standby = False
+        self.standby.end()
         if self._closed.queues or any(one.delay_s < -self.patience_s for one in polled.waiting):
-            self._standby.note_work()
+            self.standby.note_work()
         self._peers.update(polled.peers)
         claimable = replace(
             polled, waiting=self._claimable([*polled.waiting, *polled.searched, *polled.joining_batches])

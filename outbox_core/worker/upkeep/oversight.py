@@ -61,7 +61,7 @@ class Oversight:
         self._running_since = 0.0
         self._denied = False
         self.on_topics_left: Callable[[Collection[str]], object] = lambda _: None
-        self.loop = Loop("reporting to operators", self._step)
+        self.loop = Loop("reporting to operators", self._step, busy_wait_s=_STEP_S)
         peers.on_update.append(self.loop.wake)
 
     def _step(self) -> float:
