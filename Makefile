@@ -115,9 +115,9 @@ chaos-bystanders: chaos
 chaos-once: override APP = once
 chaos-once: chaos
 
-# The published figures, in one run of about an hour on an idle machine. Peers and results go to .bench.
-# CASES=fleet,sql selects cases, and ALL=1 adds those that are not published. See docs/benchmarks.md.
-BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES)) $(if $(ALL),--all)
+# The published figures, in one run of about 35 minutes on an idle machine. Peers and results go to .bench.
+# CASES=fleet,sql selects cases, ALL=1 adds those that are not published, and ROUNDS=3 repeats each measurement.
+BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES)) $(if $(ALL),--all) $(if $(ROUNDS),--pairs $(ROUNDS))
 
 bench: $(READY)
 	$(BENCH)

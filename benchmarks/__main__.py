@@ -30,7 +30,7 @@ from benchmarks.summary import SHOWN
 from benchmarks.targets import judged, table
 
 CACHE = ROOT / ".bench"
-ROUNDS = 2
+ROUNDS = 1
 
 
 def main() -> None:
