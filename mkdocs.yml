@@ -65,7 +65,13 @@ nav:
       - upgrading.md
       - changelog.md
   - Operate: [how-to/operate.md, how-to/troubleshoot.md, how-to/monitor.md, runbook.md]
-  - Bots and boards: [events/bots.md, events/boards.md, reference/bots.md]
+  - Bots and boards: [events/bots.md, events/boards.md, reference/bots.md, reference/bots-api.md, reference/boards-api.md]
+  - Python API:
+      - Essentials: reference/python-api.md
+      - Tasks: reference/tasks-api.md
+      - Operations: reference/operations-api.md
+      - Events: reference/events-api.md
+      - Observers: reference/observers-api.md
   - Reference:
       - reference/tasks.md
       - reference/transactions.md
@@ -78,8 +84,6 @@ nav:
       - reference/observers.md
       - reference/deployment.md
       - reference/operating.md
-      - reference/python-api.md
-      - reference/events-api.md
       - reference/cli.md
       - reference/settings.md
       - reference/metrics.md

@@ -16,12 +16,13 @@ from outbox_core.cli import outbox
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/reference/python-api.md").read_text("utf-8")
+ALL_PAGES = "\n".join(path.read_text("utf-8") for path in ROOT.glob("docs/reference/*-api.md"))
 ENTRY = re.compile(r"^::: outbox_core\.(\S+)$", re.MULTILINE)
 GUARANTEE_ID = re.compile(r"\b[A-Z]\d\d\b")
 
 
 def public_objects():
-    for name in {*outbox_core.__all__, *ENTRY.findall(PAGE)}:
+    for name in {*outbox_core.__all__, *ENTRY.findall(ALL_PAGES)}:
         value = pkgutil.resolve_name(f"outbox_core.{name}")
         yield name, value
         if inspect.isclass(value):
