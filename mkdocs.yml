@@ -65,7 +65,12 @@ nav:
       - upgrading.md
       - changelog.md
   - Operate: [how-to/operate.md, how-to/troubleshoot.md, how-to/monitor.md, runbook.md]
-  - Bots and boards: [events/bots.md, events/boards.md, reference/bots.md, reference/bots-api.md, reference/boards-api.md]
+  - Bots and boards:
+      - events/bots.md
+      - events/boards.md
+      - reference/bots.md
+      - reference/bots-api.md
+      - reference/boards-api.md
   - Python API:
       - Essentials: reference/python-api.md
       - Tasks: reference/tasks-api.md
