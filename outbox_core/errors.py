@@ -53,7 +53,7 @@ class ClaimLostError(OutboxError):
 
 
 class DefinitiveError(OutboxError):
-    """Retrying will not help. If a bot raises this, its effect is dead-lettered immediately."""
+    """Retrying will not help. If a bot raises this, it fails without further attempts."""
 
 
 class ConfigurationError(DefinitiveError):
@@ -89,7 +89,7 @@ class EventNotFoundError(DefinitiveError):
 
 
 class EffectNotFoundError(DefinitiveError):
-    """The tenant has no such effect."""
+    """The tenant has no call or other stored work with this id."""
 
 
 class ScheduleNotFoundError(DefinitiveError):

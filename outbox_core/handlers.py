@@ -168,7 +168,7 @@ def observer(
     time_limit: Duration | None = None,
     all_tenants: bool = False,
 ) -> Callable[[_Function], _Function]:
-    """Register a function that receives an `Observation` whenever a row or card is deleted or restored.
+    """Register a function that receives an `Observation` whenever a record is deleted or restored.
 
     ```python
     @observer("deletion-log", start="beginning", all_tenants=True)

@@ -200,7 +200,7 @@ class OutboxTest:
         return self.outbox.publish(type, data, **{"tenant": self.tenant, **fields})
 
     def append(self, **event: Any) -> Appended:  # noqa: ANN401 - as Outbox.append
-        """Append an event to the test's tenant; keywords as in `Outbox.append`."""
+        """Store an event in the test's tenant, with the keyword arguments of `Outbox.append`."""
         return self.outbox.append(self.tenant, **event)
 
     def backfill(self, sub_id: str, **options: Any) -> BackfillReport:  # noqa: ANN401 - as Outbox.backfill
@@ -223,10 +223,11 @@ class OutboxTest:
         self._clock.advance(delta)
 
     def drain_and_run_all(self) -> list[Ran]:
-        """Drain all events, run all due effects, and return the effects that were attempted.
+        """Call the subscribers of all new events, run all due calls, and return the calls that were attempted.
 
-        To retry a failed effect, `advance` the clock and call again. Raises OutboxError on an endless loop, such as a
-        bot that triggers itself. If the app's lifespan or a `follow_events` function fails, raises its exception.
+        To run a retry that is not due yet, `advance` the clock and call this again. Raises OutboxError on an endless
+        loop, such as a subscriber that triggers itself. If the app's lifespan or a `follow_events` function fails,
+        raises its exception.
         """
         before = {one.effect_id: one.claims for one in self._stored_effects()}
         self._sql.settle_all()
@@ -236,10 +237,10 @@ class OutboxTest:
         return ran
 
     def run_to_the_end(self, within: Duration = timedelta(days=2)) -> list[Ran]:
-        """Run effects and advance the clock until none is waiting. Returns the effects that were attempted.
+        """Run calls and advance the clock until none is waiting. Returns the calls that were attempted.
 
-        Raises AssertionError if an effect is still waiting after `within`, or is due but cannot run, as when its tenant
-        is paused. Effects that a dead letter blocks are left waiting.
+        Raises AssertionError if a call is still waiting after `within`, or is due but cannot run, as when its tenant
+        is paused. Calls that wait for the ordering key of a failed call are left waiting.
         """
         attempted: dict[str, Ran] = {}
         deadline = self.now + _duration(within, "within")
@@ -262,7 +263,7 @@ class OutboxTest:
             self.advance(max(due - self.now, timedelta(0)))
 
     def run_for(self, duration: Duration) -> list[Ran]:
-        """Advance the clock by `duration`, running each effect and schedule on time. Returns the attempted effects."""
+        """Advance the clock by `duration`, running each call and schedule on time. Returns the attempted calls."""
         attempted: dict[str, Ran] = {}
         end = self.now + as_duration(duration, "duration")
         while True:
@@ -301,7 +302,7 @@ class OutboxTest:
     # Queries and assertions
 
     def effects(self, *, bot_id: str | NamedTask | None = None, sub_id: str | None = None) -> list[Ran]:
-        """Return the effects of all tenants in creation order, optionally filtered by bot, task or subscription."""
+        """Return the calls of all tenants in creation order, optionally filtered by task or subscription."""
         name = None if bot_id is None else _name_of(bot_id)
         return [
             effect
@@ -310,7 +311,7 @@ class OutboxTest:
         ]
 
     def effect(self, *, bot_id: str | NamedTask | None = None, sub_id: str | None = None) -> Ran:
-        """Return the only matching effect. Raises AssertionError unless there is exactly one."""
+        """Return the only matching call. Raises AssertionError unless there is exactly one."""
         found = self.effects(bot_id=bot_id, sub_id=sub_id)
         if len(found) != 1:
             raise AssertionError(
@@ -320,7 +321,7 @@ class OutboxTest:
 
     @property
     def dead_letters(self) -> list[Ran]:
-        """The dead-lettered effects."""
+        """The calls that have failed and will not be retried."""
         return [effect for effect in self._all_effects() if effect.dead]
 
     def events(self, type: str | None = None, *, tenant: str | None = None) -> list[Event]:  # noqa: A002 - the event field's name
@@ -349,17 +350,17 @@ class OutboxTest:
         return found
 
     def assert_delivered(self, bot_id: str | NamedTask, times: int = 1) -> None:
-        """Assert that the task or bot succeeded for exactly `times` effects. A failure lists all effects."""
+        """Assert that exactly `times` calls of the task have succeeded. Otherwise, the error lists all calls."""
         found = [effect for effect in self.effects(bot_id=bot_id) if effect.delivered]
         self._assert_count(bot_id, "delivered", found, times)
 
     def assert_dead(self, bot_id: str | NamedTask, times: int = 1, *, says: str = "") -> None:
-        """Assert that the bot has `times` dead letters whose error contains `says`. A failure lists all effects."""
+        """Assert that exactly `times` calls of the task have failed with an error that contains `says`."""
         found = [effect for effect in self.effects(bot_id=bot_id) if effect.dead and says in effect.error]
         self._assert_count(bot_id, f"dead saying {says!r}" if says else "dead", found, times)
 
     def assert_quiet(self) -> None:
-        """Assert that every event is drained and no effect is waiting. A failure lists all effects."""
+        """Assert that no event or call is waiting. Otherwise, the error lists all calls."""
         self._sql.collect()
         undrained = self.outbox.store.maintenance.undrained_tenants("", _PAGE)
         waiting = [effect for effect in self._all_effects() if effect.waits]

@@ -61,7 +61,7 @@ class Batch:
             object.__setattr__(self, "headers", tuple(self.headers))
 
     def choose(self, due: Sequence[Mapping[str, Any]], now: datetime) -> Chosen:
-        """Choose from a tenant's due effects, which are in claim order.
+        """Choose from a tenant's due calls, which are in claim order.
 
         After an error, a call has a `batch_limit`, and starts only with calls that have the same one. After a crash,
         it also starts at once.

@@ -86,7 +86,7 @@ def _pause_consumer(store: Store, scope: Scope, request: OperatorRequest, *, pau
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """Whether a pause was lifted, and how many effects this call made due."""
+    """Whether a pause was lifted, and how many calls became due as a result."""
 
     changed: bool
     rows: int = 0

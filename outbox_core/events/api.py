@@ -158,19 +158,22 @@ class EventMethods(TaskMethods):
         delay: Duration = 0,
         **match: Unpack[MatchKeywords],
     ) -> Subscription:
-        """Create a subscription that runs a bot or durable task for matching events appended from now on.
+        """Create a subscription that calls a durable task or a webhook for matching events published from now on.
 
-        The tenant "*" subscribes a webhook or another bot for all tenants. For that, a task uses `on` instead.
+        The tenant "*" subscribes a webhook for all tenants. For that, a task uses `on` instead.
 
         The match terms are `sources`, `types`, `actions`, `repos`, `authors`, `subject_states` and `labels`. An event
         must have all the labels and one value of each other term. An empty term matches everything.
 
-        `vars` are fixed arguments for the bot, and `args_var` names the argument that receives the event. Mode `board`
-        assigns the bot to the card instead of launching it. `consume_labels` are removed from the card before the
-        launch, so the bot launches once each time they are added. `delay`, such as "10m", counts from the append.
+        `vars` are fixed arguments for the subscriber, and `args_var` names the argument that receives the event.
+        `delay`, such as "10m", counts from the time at which the event was stored.
 
         Idempotent, so it can be called on every start. Raises InvalidInputError if a different subscription has the id,
-        a term is invalid, or the subscription is new and this process knows that its bot or task could never run.
+        a term is invalid, or the subscription is new and this process knows that its subscriber could never run.
+
+        Bots and boards: the subscriber can also be a bot, for one tenant or for "*". Mode `board` assigns the bot to
+        the card instead of running it. `consume_labels` are removed from the card before the subscriber starts, so it
+        starts once each time they are added.
         """
         from outbox_core.events import subscribing  # noqa: PLC0415 - a program that only sends does not need it
         from outbox_core.events.subscriptions import Match, Subscription  # noqa: PLC0415 - as above
@@ -205,11 +208,11 @@ class EventMethods(TaskMethods):
             SubscriptionSync(self.store, self.runtime).sync()
 
     def update_subscription(self, tenant: Id, sub_id: Id, **changes: Any) -> Subscription:  # noqa: ANN401 - as subscribe
-        """Change a subscription in place, keeping its queued effects, and return it.
+        """Change a subscription in place, keeping its waiting calls, and return it.
 
         Takes `bot_id`, `vars`, `args_var`, `repo`, `mode`, `consume_labels`, `delay` and the match terms. Each
-        replaces that whole field. Queued effects run with the new bot and arguments; those that no longer match are
-        dropped. Raises SubscriptionNotFoundError or InvalidInputError, with nothing written.
+        replaces that whole field. Waiting calls run with the new subscriber and arguments; those that no longer match
+        are dropped. Raises SubscriptionNotFoundError or InvalidInputError, with nothing written.
         """
         from outbox_core.events.subscribing import update_subscription  # noqa: PLC0415 - as in subscribe
 
@@ -238,7 +241,7 @@ class EventMethods(TaskMethods):
         data: object = None,
         catch_up: bool = False,
     ) -> Schedule:
-        """Create or replace a schedule that appends an event at each occurrence. `type` defaults to its id.
+        """Create or replace a schedule that publishes an event at each occurrence. `type` defaults to its id.
 
         Occurrences more than SCHEDULE_GRACE late are skipped unless `catch_up` is set. An unchanged expression and zone
         keep their next occurrence, so this can be called on every start. Raises InvalidInputError.
@@ -270,7 +273,7 @@ class EventMethods(TaskMethods):
         return found
 
     def unschedule(self, tenant: Id, schedule_id: Id) -> bool:
-        """Remove a schedule, and return whether it existed. An occurrence that is already due may still be appended."""
+        """Remove a schedule, and return whether it existed. An event that is already due may still be published."""
         return self.store.schedules.remove(self.tenant(tenant).tenant_id, require_id(as_id(schedule_id), "schedule id"))
 
 

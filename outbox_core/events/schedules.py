@@ -60,7 +60,7 @@ class Schedule:
         return next(cron_times(self.cron, self.timezone, moment))
 
     def event(self, at: datetime) -> NewEvent:
-        """Return an occurrence's event. Its id is the same whoever appends it."""
+        """Return an occurrence's event. Its id is the same whoever publishes it."""
         return NewEvent(
             event_id=f"schedule:{self.schedule_id}:{at:%Y-%m-%dT%H:%MZ}",
             attributes=Attributes(source=SCHEDULE, type=self.type, subject=self.schedule_id),

@@ -106,13 +106,14 @@ class Route(NamedTuple):
 class Subscription:
     """A tenant's subscription. An empty `repo` matches any repo or none; `horizon` excludes earlier events.
 
-    `vars` are the bot's fixed arguments, and `args_var` names the argument that receives the event. `origin` and
-    `created_by` identify the creator. While the subscription or its bot is `paused`, effects are created and wait.
-    `version` is a digest of all fields except `created_at`. Mode `direct` launches the bot; mode `board` assigns it to
-    the card. A launch first removes `consume_labels` from the card, once each time they are added. It is
-    due `delay` after its event was appended.
+    `vars` are the subscriber's fixed arguments, and `args_var` names the argument that receives the event. `origin` and
+    `created_by` identify the creator. While the subscription or its subscriber is `paused`, calls are stored and wait.
+    `version` is a digest of all fields except `created_at`. A call is due `delay` after its event was stored.
 
     One with the tenant ALL_TENANTS is `declared` or `shared`. `route` is for the workers that lack its task.
+
+    Bots and boards: mode `direct` runs the bot, and mode `board` assigns it to the card. `consume_labels` are removed
+    from the card before the subscriber starts, once each time they are added.
     """
 
     tenant_id: str

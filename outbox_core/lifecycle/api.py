@@ -112,7 +112,7 @@ class Consumers:
     def letters(
         self, *, consumer_id: str | None = None, state: str | None = None, after: str = "", limit: int = 100
     ) -> Sequence[DeliveryLetter]:
-        """Return dead letters: `state` is "unresolved", "replaying" or "resolved"; `after` is a `letter_key`."""
+        """Return failed deliveries: `state` is "unresolved", "replaying" or "resolved"; `after` is a `letter_key`."""
         if state is not None and state not in set(LetterState):
             raise InvalidInputError(f"state: {state!r} must be one of {', '.join(LetterState)}")
         if limit < 1:
@@ -121,16 +121,16 @@ class Consumers:
         return self._store.consumers.letters(consumer_id=consumer_id, state=wanted, after=after, limit=limit)
 
     def letter(self, consumer_id: str, event_id: str) -> DeliveryLetter:
-        """Return one dead letter."""
+        """Return one failed delivery."""
         return self._store.consumers.letter(consumer_id, event_id)
 
     def replay(self, consumer_id: str, event_id: str, *, by: str = "", why: str = "") -> bool:
-        """Redeliver one dead letter at the consumer's next poll. Return False if this is already requested."""
+        """Retry one failed delivery at the consumer's next poll. Return False if this is already requested."""
         forbid_in_observer("replay a dead letter")
         return self._store.consumers.ask_replay(consumer_id, event_id, *audit_fields(by, why))
 
     def resolve(self, consumer_id: str, event_id: str, *, by: str = "", why: str = "") -> bool:
-        """Settle a dead letter without delivering it. Return False if it is already settled."""
+        """Cancel a failed delivery. Return False if it is already resolved."""
         forbid_in_observer("resolve a dead letter")
         return self._store.consumers.resolve(consumer_id, event_id, *audit_fields(by, why))
 

@@ -169,7 +169,7 @@ class PollReport:
     observed: int = 0
     failed: int = 0
     superseded: int = 0
-    """The number of events that were skipped as obsolete, such as the deletion of a card that has been restored."""
+    """The number of events that were skipped as obsolete, such as the deletion of a record that has been restored."""
 
     parked: int = 0
     replayed: int = 0

@@ -26,7 +26,7 @@ class Observation:
     """One delivery of an event. The change has already happened, and the observer must not repeat it.
 
     A plain observer may receive an event twice; deduplicate by `event.event_id` and `event.deleted_at`. `own` is
-    true if this process wrote the event. `attempt` counts from 1. `replayed` marks the replay of a dead letter.
+    true if this process wrote the event. `attempt` counts from 1. `replayed` is true for an operator's retry.
     `transaction` is set only for a transactional observer: writes through it commit with the cursor, so they happen
     exactly once.
     """
@@ -51,7 +51,7 @@ class Observation:
 
     @property
     def deleted_at(self) -> datetime:
-        """The deletion time, which together with the card identifies the deletion."""
+        """The deletion time, which together with the record's id identifies the deletion."""
         return self.event.deleted_at
 
     @property
@@ -64,8 +64,8 @@ class Observation:
 class Reconciliation:
     """The data from which an observer rebuilds its state if the stream cannot supply missed events.
 
-    `cards` yields all of the tenant's live cards in id order, including archived ones; any other cached card has been
-    deleted. Events committed meanwhile are delivered afterwards. `why` describes what was missed.
+    `cards` yields all of the tenant's live records in id order, including archived ones; any other cached record has
+    been deleted. Events committed meanwhile are delivered afterwards. `why` describes what was missed.
     """
 
     tenant: str
@@ -75,7 +75,7 @@ class Reconciliation:
 
     @property
     def ids(self) -> Iterator[str]:
-        """The ids of the live cards or PostgreSQL rows. Reading them consumes `cards`."""
+        """The ids of the records that are not deleted. Reading them consumes `cards`."""
         return (card.card_id for card in self.cards)
 
 

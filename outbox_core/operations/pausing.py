@@ -29,23 +29,23 @@ class PauseMethods(Wiring):
     """
 
     def pause_tenant(self, tenant: str, *, by: str, why: str) -> bool:
-        """Stop draining a tenant's events and running its effects. Appends and consumers continue."""
+        """Stop processing a tenant's events and starting its calls. Publishing and consumers continue."""
         return self.pause(Scope(PauseKind.TENANT, tenant), by=by, why=why)
 
     def resume_tenant(self, tenant: str, *, by: str, why: str) -> Resumed:
-        """Resume draining a tenant's events and running its effects, in their original order."""
+        """Resume processing a tenant's events and starting its calls, in their original order."""
         return self.resume(Scope(PauseKind.TENANT, tenant), by=by, why=why)
 
     def pause_subscription(self, tenant: str, sub_id: str, *, by: str, why: str) -> bool:
-        """Keep creating a subscription's effects, but do not run them. Raises SubscriptionNotFoundError.
+        """Keep storing a subscription's calls, but do not run them. Raises SubscriptionNotFoundError.
 
-        Disabling the subscription would instead skip new events and drop queued effects. With the tenant "*", a
+        Disabling the subscription would instead skip new events and drop waiting calls. With the tenant "*", a
         subscription for all tenants is paused in all of them.
         """
         return self.pause(Scope(PauseKind.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
 
     def resume_subscription(self, tenant: str, sub_id: str, *, by: str, why: str) -> Resumed:
-        """Resume a subscription's effects, earliest due first."""
+        """Resume a subscription's calls, earliest due first."""
         return self.resume(Scope(PauseKind.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
 
     def pause_bot(self, bot_id: str, tenant: str | None = None, *, by: str, why: str) -> bool:

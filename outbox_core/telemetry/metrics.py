@@ -48,12 +48,12 @@ class ScheduleHealth:
 class Overview:
     """Metrics at server time `now`. Per-tenant values list the top tenants, with the others under `REST`.
 
-    - `rows`: effects that are not done, by state and tenant.
-    - `oldest_due`: how long the oldest due effect has been due.
-    - `due`: effects that wait only for a worker, by queue ("" is the default). Excludes limited and paused ones.
+    - `rows`: calls that are not done, by state and tenant.
+    - `oldest_due`: how long the oldest due call has been due.
+    - `due`: calls that wait only for a worker, by queue ("" is the default). Excludes limited and paused ones.
     - `undrained`, `oldest_undrained`: sequence numbers ahead of the cursor, and the age of the first such event.
     - `ticks_overdue`: how long each tick has been due.
-    - `dead`, `dead_by_class`: dead letters by kind and by error class.
+    - `dead`, `dead_by_class`: failed work by kind and by error class.
     - `lags`, `waiting`: unacknowledged events and the next one's age, by tenant and consumer, ranked separately.
     - `alarms`, `conditions`: the number of active conditions, and the first few of each alarm.
     - `counts`: worker counters by name and label.

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class StartedWork:
-    """A task, bot or projection that an event has started."""
+    """A call, or other work such as a webhook delivery, that an event has started."""
 
     subscription: str
     """The subscription that matched. A projection has none."""

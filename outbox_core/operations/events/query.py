@@ -89,10 +89,10 @@ class EventQuery:
         progress: Callable[[SettleReport], object] | None = None,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
-        """Remove the subject and data of the matching events, also from their tasks and bots, and audit that.
+        """Remove the subject and data of the matching events, also from the work that they started, and audit that.
 
         The report counts the erased events in `settled`, and those that were erased before in `taken`. An event with
-        unfinished work is kept, and explained in `failures`. Failed work is discarded.
+        unfinished work is kept, and explained in `failures`. Failed work is cancelled.
 
         `dry_run` only counts. Pass its report's `until` as `as_of` to leave later events alone. Raises
         InvalidInputError without ids or a filter, and EventNotFoundError for an unknown id.

@@ -125,8 +125,8 @@ class TaskOperatorMethods(OperatorMethods):
         """Return the stored tasks, and the runs of the last `minutes` (at most a day), by name and by queue.
 
         `tenant` restricts the counts of stored tasks. The figures of runs always cover all tenants.
-        `all_work` adds bots, projections and the counts `by_tenant`. Percentiles are within 12%, and counts are lower
-        bounds unless `exact`.
+        `all_work` adds the work that is not a Celery task, such as webhook deliveries, and the counts `by_tenant`.
+        Percentiles are within 12%, and counts are lower bounds unless `exact`.
         """
         from outbox_core.operations.tasks.summary import task_summary
 
@@ -136,7 +136,7 @@ class TaskOperatorMethods(OperatorMethods):
         )
 
     def task(self, task_id: Id, tenant: Id | None = None) -> TaskDetail:
-        """Describe a task and why it has not run, given its task id or effect id.
+        """Describe a task and why it has not run, given its task id or its `effect_id`.
 
         Raises EffectNotFoundError if it is not stored, and InvalidInputError if several tenants have the id.
         """

@@ -169,8 +169,8 @@ class TaskQuery:
     ) -> SettleReport:
         """Change the matching tasks, at most `rate` per second, and audit each change.
 
-        "retry" replays failed tasks, and "run" makes scheduled and retrying ones due. "cancel" ends tasks that are not
-        running, and discards failed ones if they were selected by id or state. "terminate" also stops running tasks.
+        "retry" retries failed tasks, and "run" makes scheduled and retrying ones due. "cancel" ends tasks that are not
+        running, including failed ones if they were selected by id or state. "terminate" also stops running tasks.
         "move" moves them `to` another queue. "erase" removes the data of ended tasks, and refuses unfinished ones.
 
         "again" runs succeeded tasks again as new calls. It makes one call for each task and `why`, so repeating it
