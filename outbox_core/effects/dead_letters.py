@@ -253,11 +253,11 @@ class Settling(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SettleReport:
-    """The result of one replay or discard operation.
+    """The result of an operation on many calls or events, such as retrying or cancelling them.
 
-    `settled` counts dead letters replayed or discarded, `taken` those that another operation settled first, and
-    `failed` those that remain. `failures` gives the first 1,000 reasons by id. `rows` counts effects created for
-    rematched events. Dead letters from `until` onwards were skipped. `ended` is False if the process was interrupted;
+    `settled` counts the items that were changed, `taken` those that another operation changed first, and
+    `failed` those that remain. `failures` gives the first 1,000 reasons by id. `rows` counts the calls that were stored
+    for retried events. Failures from `until` onwards were skipped. `ended` is False if the process was interrupted;
     repeat the call to continue.
     """
 
@@ -271,7 +271,7 @@ class SettleReport:
 
     @property
     def seen(self) -> int:
-        """The number of dead letters processed."""
+        """The number of items processed."""
         return self.settled + self.taken + self.failed
 
     def __add__(self, other: SettleReport) -> SettleReport:

@@ -38,7 +38,7 @@ _WAITS: Mapping[str, str] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredTask:
-    """A call, or the work of a bot or projection. `arguments`, `error` and `progress` are short lines without secrets.
+    """A call, or other stored work. `arguments`, `error` and `progress` are short lines without secrets.
 
     `queue` is "" for the default queue. `retries` counts the runs that failed or asked for a retry. `worker` and
     `started_at` belong to the latest run, and `run_time` is how long that run took or has taken so far. `due_at` is
