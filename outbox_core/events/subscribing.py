@@ -299,7 +299,8 @@ def _reasons(subscription: Subscription) -> Iterator[str]:
             yield f"the type {name!r} is not a pattern; list each type, or none to match all"
     unknown = [source for source in match.sources if source not in _SOURCES]
     for source in unknown:
-        yield f"unknown source {source!r}{_suggestion(source, _SOURCES)}; valid sources: {', '.join(_SOURCES)}"
+        problem = f"unknown source {source!r}{_suggestion(source, _SOURCES)}"
+        yield f"{problem}, unless you publish events with it; built-in sources: {', '.join(_SOURCES)}"
     if not unknown:
         yield from _outside_of_sources(match)
     if subscription.repo and match.repos and subscription.repo.casefold() not in map(str.casefold, match.repos):

@@ -72,28 +72,28 @@ GAUGES = (
     Gauge(
         "outbox_rows",
         "rows",
-        "Effects that are not done, by state and tenant. Tenants beyond --top are grouped as _other.",
+        "Calls that are not done, by state and tenant. Tenants beyond --top are grouped as _other.",
         ("state", "tenant"),
         _effect_counts,
     ),
     Gauge(
         "outbox_oldest_due_seconds",
         "oldest_due",
-        "Seconds that the tenant's oldest due effect has been waiting to run.",
+        "Seconds that the tenant's oldest due call has been waiting to run.",
         ("tenant",),
         lambda overview: _ages(overview.oldest_due),
     ),
     Gauge(
         "outbox_due_tenants",
         "due_tenants",
-        "Tenants with effects due to run.",
+        "Tenants with calls due to run.",
         (),
         lambda overview: {(): float(overview.due_tenants)},
     ),
     Gauge(
         "outbox_due_effects",
         "due",
-        "Effects that wait only for a worker, by queue. Excludes limited bots and paused tenants.",
+        "Calls that wait only for a worker, by queue. Excludes limited tasks and paused tenants.",
         ("queue",),
         lambda overview: _counts({"": 0, **overview.due}),
     ),
@@ -108,14 +108,14 @@ GAUGES = (
     Gauge(
         "outbox_dead_letters",
         "dead",
-        "Dead letters (failed work awaiting replay or discard), by kind.",
+        "Failed work that waits to be retried or cancelled, by kind.",
         ("kind",),
         lambda overview: {(kind.value,): float(overview.dead.get(kind.value, 0)) for kind in LetterKind},
     ),
     Gauge(
         "outbox_dead_letters_by_class",
         "dead_by_class",
-        "Dead letters (failed work awaiting replay or discard), by error class.",
+        "Failed work that waits to be retried or cancelled, by error class.",
         ("error_class",),
         lambda overview: _counts(overview.dead_by_class),
     ),
@@ -209,11 +209,11 @@ GAUGES = (
 COUNTERS: dict[Count, tuple[str, str, str]] = {
     Count.FENCED_OUT: ("outbox_fenced_out", "Writes rejected because the worker had lost its claim.", ""),
     Count.HOLES_FILLED: ("outbox_holes_filled", "Sequence gaps closed with a tombstone after OUTBOX_GAP_GRACE.", ""),
-    Count.EFFECTS_CREATED: ("outbox_rows_made", "Effects created by matching events against subscriptions.", ""),
+    Count.EFFECTS_CREATED: ("outbox_rows_made", "Matches stored for events and their subscriptions.", ""),
     Count.EVENTS_DRAINED: ("outbox_events_drained", "Events processed by subscription matching, including gaps.", ""),
-    Count.SETTLED: ("outbox_settled", "Effect outcomes recorded, by state transition.", "edge"),
-    Count.RUNS: ("outbox_runs", "Finished runs, by bot.", "bot"),
-    Count.RUN_SECONDS: ("outbox_run_seconds", "Total run time in seconds, by bot.", "bot"),
+    Count.SETTLED: ("outbox_settled", "Outcomes recorded, by state transition.", "edge"),
+    Count.RUNS: ("outbox_runs", "Finished runs, by task or bot.", "bot"),
+    Count.RUN_SECONDS: ("outbox_run_seconds", "Total run time in seconds, by task or bot.", "bot"),
 }
 """Metric name (without `_total`), help text and label name of each worker counter."""
 

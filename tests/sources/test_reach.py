@@ -20,10 +20,19 @@ def rule(**given: Any) -> Subscription:
 @pytest.mark.parametrize(
     ("never", "why"),
     [
-        (rule(sources=("github",)), "unknown source 'github'; valid sources: board, forge, app, cloudevents, schedule"),
+        (
+            rule(sources=("github",)),
+            (
+                "unknown source 'github', unless you publish events with it; "
+                "built-in sources: board, forge, app, cloudevents, schedule"
+            ),
+        ),
         (
             rule(sources=("bord",)),
-            "unknown source 'bord' (did you mean board?); valid sources: board, forge, app, cloudevents, schedule",
+            (
+                "unknown source 'bord' (did you mean board?), unless you publish events with it; "
+                "built-in sources: board, forge, app, cloudevents, schedule"
+            ),
         ),
         (rule(sources=("board",), types=("isues",)), "no type 'isues' comes from board (did you mean issues?)"),
         (rule(sources=("board",), types=("issue_comment",)), "no type 'issue_comment' comes from board"),

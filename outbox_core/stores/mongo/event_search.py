@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 _EVENTS = "board_events"
 _SOURCE = f"trace.{SOURCE}"
+_ORIGIN = "origin.event_id"
 _NEWEST_FIRST = dict.fromkeys(LogPosition._fields, -1)
 _INDEXES = {"subject": "by_subject", "tenant_id": "by_tenant", "type": "by_type"}
 """The index that begins with each term. The most selective term usually comes first."""
@@ -181,11 +182,24 @@ class MongoEventSearch:
         return list(map(StoredEffect, self._by_ids(EFFECTS, effect_ids, _WITHOUT_CONTENT)))
 
     def subscribed_tasks(self, tenant_id: str, event_ids: Collection[str]) -> Sequence[StoredEffect]:
-        query = {_SOURCE: None, "origin.event_id": {"$in": list(event_ids), "$exists": True}, "tenant_id": tenant_id}
-        return self._effects(query, "by_event")
+        return self._effects(_subscribed_to(tenant_id, event_ids), "by_event")
 
     def called_tasks(self, sources: Collection[str]) -> Sequence[StoredEffect]:
-        return self._effects({_SOURCE: {"$in": list(sources), "$exists": True}}, "by_event") if sources else []
+        return self._effects(_called_for(sources), "by_event") if sources else []
+
+    def with_open_tasks(self, tenant_id: str, event_keys: Collection[str]) -> set[str]:
+        """Return the keys of the events that have led to a task which is unfinished or has failed."""
+        keys_by_id = {split_key(key)[-1]: key for key in event_keys}
+        # Subscribers first, because each stores its calls before it is done.
+        subscribed = self._values_of_open_tasks(_ORIGIN, _subscribed_to(tenant_id, keys_by_id))
+        called = self._values_of_open_tasks(_SOURCE, _called_for(event_keys))
+        return {key for event_id, key in keys_by_id.items() if event_id in subscribed or key in called}
+
+    def _values_of_open_tasks(self, field: str, query: Mapping[str, Any]) -> set[str]:
+        is_open = {"state": {"$ne": State.DONE.value}}
+        pipeline: list[dict[str, Any]] = [{"$match": {**query, **is_open}}, {"$group": {"_id": f"${field}"}}]
+        with translated():
+            return {str(group["_id"]) for group in self._database[EFFECTS].aggregate(pipeline, hint="by_event")}
 
     def descendants(self, tenant_id: str, root_ids: Collection[str]) -> Sequence[StoredEffect]:
         if not root_ids:
@@ -220,6 +234,14 @@ def of_events(event_keys: Collection[str]) -> dict[str, Any]:
     dead = [dead_event_key(split_key(key)[0], key) for key in event_keys]
     ranges = [prefix_range(join_key(key, "")) for key in event_keys]
     return {"$or": [{"_id": {"$in": dead}}, *ranges]}
+
+
+def _subscribed_to(tenant_id: str, event_ids: Collection[str]) -> dict[str, Any]:
+    return {_SOURCE: None, _ORIGIN: {"$in": list(event_ids), "$exists": True}, "tenant_id": tenant_id}
+
+
+def _called_for(sources: Collection[str]) -> dict[str, Any]:
+    return {_SOURCE: {"$in": list(sources), "$exists": True}}
 
 
 def called_task_id(run: Mapping[str, Any]) -> str:

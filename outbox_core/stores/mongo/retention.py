@@ -18,6 +18,7 @@ from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.event_search import MongoEventSearch
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.subscriptions import SubscriptionHistory
 from outbox_core.stores.mongo.task_data import MongoTaskData
@@ -118,6 +119,8 @@ class EventRetention:
             query = {"$or": [prefix_range(join_key(key, "")) for key in ids], **unfinished}
             found = effects.find(query, ["_id"]).hint(BY_ID)
             ids -= {join_key(*split_key(effect["_id"])[:2]) for effect in found}
+            # Tasks last, because a match makes its call before it is done. An erasure finds them through their event.
+            ids -= MongoEventSearch(self._database).with_open_tasks(tenant_id, ids)
         # By sequence number, because a pruned id may already belong to a new event.
         seqs = [event["seq"] for event in events if str(event["_id"]) in ids]
         self._database["board_events"].delete_many({"tenant_id": tenant_id, "seq": {"$in": seqs}}, hint="by_seq")

@@ -77,7 +77,7 @@ def install(
     outbox = install(app, durable="shop.*")
     ```
 
-    The app's workers and beat then run durable tasks, bots and observers. This neither connects nor loads the app's
+    The app's workers and beat then run durable tasks and observers. This neither connects nor loads the app's
     configuration. `settings` defaults to the OUTBOX_* variables. `durable` holds the names or patterns, such as
     "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of
     `beat_schedule` instead of beat. Each process enters `lifespan` before its first async task, which finds what it
