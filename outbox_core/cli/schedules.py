@@ -116,27 +116,38 @@ def remove_schedule(*, tenant: str | None, schedule_id: str, as_json: bool) -> N
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         if tenant is None:
-            _require_unambiguous(outbox, schedule_id)
-        if tenant is None or not is_id(schedule_id) or not outbox.unschedule(tenant, schedule_id):
-            try:
-                outbox.store.task_schedules.remove(outbox.task_schedule(schedule_id, tenant).schedule_id)
-            except ScheduleNotFoundError as error:
-                if tenant is not None:
-                    raise DefinitiveError(f"tenant {tenant} has no schedule {schedule_id!r}") from None
-                if not is_id(schedule_id) or not outbox.unschedule(DEFAULT_TENANT, schedule_id):
-                    message = f"tenant {DEFAULT_TENANT} has no such schedule of events, and {error}"
-                    raise ScheduleNotFoundError(message) from None
+            _remove_without_tenant(outbox, schedule_id)
+        else:
+            _remove_in_tenant(outbox, schedule_id, tenant)
     print_result({"schedule_id": schedule_id, "changed": True}, f"{schedule_id} is removed", as_json=as_json)
 
 
-def _require_unambiguous(outbox: Outbox, schedule_id: str) -> None:
-    if all(schedule.schedule_id != schedule_id for schedule in outbox.schedules(DEFAULT_TENANT)):
+def _remove_in_tenant(outbox: Outbox, schedule_id: str, tenant: str) -> None:
+    """If the tenant has both kinds, the id means its schedule of events."""
+    if _remove_event_schedule(outbox, schedule_id, tenant):
         return
     try:
-        of_task = outbox.task_schedule(schedule_id)
+        of_task = outbox.task_schedule(schedule_id, tenant)
     except ScheduleNotFoundError:
-        return
-    raise InvalidInputError(
-        f"{schedule_id!r} is both a schedule of events in tenant {DEFAULT_TENANT} "
-        f"and a task's schedule in tenant {of_task.tenant_id}; give --tenant"
-    )
+        raise DefinitiveError(f"tenant {tenant} has no schedule {schedule_id!r}") from None
+    outbox.store.task_schedules.remove(of_task.schedule_id)
+
+
+def _remove_without_tenant(outbox: Outbox, schedule_id: str) -> None:
+    try:
+        of_task = outbox.task_schedule(schedule_id)
+    except ScheduleNotFoundError as error:
+        if _remove_event_schedule(outbox, schedule_id, DEFAULT_TENANT):
+            return
+        raise ScheduleNotFoundError(f"tenant {DEFAULT_TENANT} has no such schedule of events, and {error}") from None
+    if any(schedule.schedule_id == schedule_id for schedule in outbox.schedules(DEFAULT_TENANT)):
+        raise InvalidInputError(
+            f"{schedule_id!r} is both a schedule of events in tenant {DEFAULT_TENANT} "
+            f"and a task's schedule in tenant {of_task.tenant_id}; give --tenant"
+        )
+    outbox.store.task_schedules.remove(of_task.schedule_id)
+
+
+def _remove_event_schedule(outbox: Outbox, schedule_id: str, tenant: str) -> bool:
+    """Return whether it existed. This also removes a damaged schedule, which `outbox.schedules` leaves out."""
+    return is_id(schedule_id) and outbox.unschedule(tenant, schedule_id)
