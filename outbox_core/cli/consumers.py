@@ -27,7 +27,7 @@ def consumers() -> None:
     """Manage consumers of deletions and restores.
 
     A tenant's lifecycle stream records every committed deletion and restore. A consumer passes these events to an
-    observer, a handler of yours, and stores its own position (cursor) in the stream.
+    observer, a function of yours, and stores its own position (cursor) in the stream.
     """
 
 
@@ -37,7 +37,7 @@ def consumers() -> None:
     "--start",
     type=click.Choice([start.value for start in Start]),
     required=True,
-    help="Start at the oldest retained event, or reconcile with the current cards and then read only new events.",
+    help="Start at the oldest retained event, or reconcile with the current records and then read only new events.",
 )
 @by_option
 def register(*, tenant: str, consumer_id: str, start: str, by: str, as_json: bool) -> None:
@@ -164,7 +164,7 @@ def lag(*, tenant: str, as_json: bool) -> None:
 @_consumer_id
 @optional_audit_options
 def retire(*, tenant: str, consumer_id: str, by: str, why: str, as_json: bool) -> None:
-    """Retire a consumer. Events are no longer retained for it, and its dead letters are resolved.
+    """Retire a consumer. Events are no longer retained for it, and its failed deliveries are cancelled.
 
     \b
     JSON: {"consumer_id", "changed": true or false}
@@ -182,9 +182,10 @@ def retire(*, tenant: str, consumer_id: str, by: str, why: str, as_json: bool) -
 )
 @optional_audit_options
 def reconcile(*, tenant: str, consumer_id: str, skip: bool, by: str, why: str, as_json: bool) -> None:
-    """Resynchronize a consumer with the current cards.
+    """Resynchronize a consumer with the current records.
 
-    At its next poll, the consumer compares its own state with the current cards, then continues after the latest event.
+    At its next poll, the consumer compares its own state with the current records, then continues after the latest
+    event.
 
     \b
     JSON: {"consumer_id", "head": the new cursor with --skip, else null}
@@ -245,7 +246,7 @@ def _next_step(consumer: Consumer) -> str:
     if consumer.cursor is not None:
         return f"continues after event {consumer.cursor}"
     if consumer.start is Start.LATEST:
-        return "begins by reconciling with the live cards"
+        return "begins by reconciling with the current records"
     return "begins at the first event"
 
 

@@ -176,6 +176,8 @@ def dead() -> None:
 def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
     """List dead letters by tenant, oldest first.
 
+    The column "runs" counts the failed attempts and the retries that a task asked for.
+
     \b
     JSON: {"letters": [{"letter_id", "kind": "effect", "event" or
       "delivery", "tenant_id", "event_id", "seq", "parked_at", "attempts",
@@ -195,13 +197,13 @@ def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
     if not page.letters:
         say("no dead letters found")
     print_table(
-        ("tenant", "kind", "name", "attempts", "failed at", "error class", "error", "id"),
+        ("tenant", "kind", "name", "runs", "failed at", "error class", "error", "id"),
         (
             (
                 letter.tenant_id,
                 letter.kind.value,
                 letter.bot_id or letter.consumer_id,
-                letter.attempts,
+                letter.attempts + letter.retries,
                 letter.parked_at,
                 letter.error_class,
                 letter.error,

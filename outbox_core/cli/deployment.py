@@ -173,8 +173,8 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
         echo(f"{counted(counts['effects'], 'task')} held")
         echo(f"review them with: outbox tasks list --error {RESTORED}")
         return
-    echo("effects held: {effects}; counters raised: {counters}; consumers to reconcile: {consumers}".format(**counts))
-    echo(f"review them with: outbox dead list --error-class {RESTORED}")
+    echo("calls held: {effects}; counters raised: {counters}; consumers to reconcile: {consumers}".format(**counts))
+    echo(f"review them with: outbox tasks list --kind all --error {RESTORED}")
 
 
 @click.command(short_help="Check the deployment and suggest fixes.")

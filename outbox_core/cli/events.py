@@ -120,7 +120,7 @@ def erase(
 ) -> None:
     """Remove the subject and data of events.
 
-    Their tasks and bots are erased too, with the tasks that those have called. Failed ones can no longer be retried.
+    The calls that they started are erased too, with the tasks that those have called. Failed calls are cancelled.
     Each event keeps its id, type and sequence number. It also keeps its `reason` field, the optional text in which
     your application says why the event happened. Personal data in these fields is not erased.
 

@@ -16,7 +16,7 @@ from outbox_core.common.terminal import say
 from outbox_core.effects.model import DEFAULT_TENANT, TASK
 from outbox_core.errors import EventNotFoundError
 from outbox_core.operations.explain import MAX_EVENTS
-from outbox_core.operations.explain.history import moment, span
+from outbox_core.operations.explain.history import moment, span, task_action
 from outbox_core.operations.explain.model import (
     CardExplanation,
     EffectExplanation,
@@ -46,7 +46,7 @@ _KINDS = ("event", "card", "subscription", "run", "task")
     "--limit",
     type=click.IntRange(1, MAX_EVENTS),
     help="Maximum events listed for a card (default 20), events tested against a subscription (100), "
-    "subscriptions and effects listed for an event (20), or steps and signals listed for a task (20).",
+    "subscriptions and calls listed for an event (20), or steps and signals listed for a task (20).",
 )
 @click.option(
     "--before", type=click.IntRange(min=1), metavar="SEQ", help="For a card, list events before this sequence number."
@@ -70,7 +70,7 @@ def explain(
     Events are explained using the subscriptions as they were at the time. If an older release processed the event, the
     current subscriptions are used and the output says so.
 
-    In JSON, "rules" are subscriptions, "rows" effects, "tries" attempts and "asked" operator actions.
+    In JSON, "rules" are subscriptions, "rows" calls, "tries" attempts and "asked" operator actions.
 
     \b
     JSON for an event: {"verdict", "tenant_id", "seq", "event_id", "stands":
@@ -164,7 +164,7 @@ def _event_lines(found: EventExplanation, shown: int) -> Iterator[str]:
         if len(ordered) > shown:
             yield f"  and {len(ordered) - shown} more that did not match; --limit shows more of them"
     if found.rows:
-        yield f"effects ({len(found.rows)}):"
+        yield f"calls ({len(found.rows)}):"
         for effect in found.rows[:shown]:
             yield from _history_lines(effect)
         if len(found.rows) > shown:
@@ -211,7 +211,7 @@ def _history_lines(effect: EffectSummary) -> Iterator[str]:
 
 def action_text(action: OperatorAction) -> str:
     """Describe what an operator did."""
-    return f"{action.what} at {moment(action.at)} by {action.by or 'unknown'}: {action.why}"
+    return f"{task_action(action)} at {moment(action.at)} by {action.by or 'unknown'}: {action.why}"
 
 
 def _format_run(run: RunSummary) -> str:

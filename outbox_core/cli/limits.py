@@ -27,7 +27,7 @@ _one_limit = stacked(click.argument("name"), _tenant_option, json_option)
 def limits(ctx: click.Context, *, tenant: str | None, as_json: bool) -> None:
     """Operate limits. Without a command, list them.
 
-    NAME is the name of a Limit, or of a task or bot. Workers apply a change within two seconds.
+    NAME is the name of a Limit, or of a task. Workers apply a change within two seconds.
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_limits, tenant=tenant, as_json=as_json)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 )
 @json_option
 def stats(*, tenant: str, watch: bool, interval: float, as_json: bool) -> None:
-    """Show a tenant's event backlog, effects by state, next due time and pauses.
+    """Show a tenant's event backlog, calls by state, next due time and pauses.
 
     An event is "drained" once it has been matched against the subscriptions.
 
@@ -48,8 +48,8 @@ def stats(*, tenant: str, watch: bool, interval: float, as_json: bool) -> None:
       {"tenant_id", "now", "last_seq", "drained_seq", "undrained", "live",
       "rows": {"pending": N, "claimed": N, "failed": N, "done:delivered": N,
       "done:<reason>": N}, "next_due", "subscriptions", "enabled",
-      "pauses": [same as `paused`, including global bot pauses]}
-    "rows" counts effects by state and omits states with none.
+      "pauses": [same as `paused`, including pauses for all tenants]}
+    "rows" counts calls by state and omits states with none.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox, contextlib.suppress(KeyboardInterrupt):
         found = tenant_stats(outbox.tenant(tenant))
@@ -89,7 +89,7 @@ def _print_stats(found: TenantStats, pauses: Sequence[Pause], *, as_json: bool, 
         ("server time", instant_text(found.now)),
         ("events", f"{found.last_seq}, drained up to {found.drained_seq}"),
         ("subscriptions", f"{found.subscriptions}, enabled {found.enabled}"),
-        *((f"effects {state}", count) for state, count in sorted(found.rows.items())),
+        *((f"calls {state}", count) for state, count in sorted(found.rows.items())),
         ("next due", instant_text(found.next_due) or "nothing"),
         *(("paused", f"{pause.scope} since {instant_text(pause.at)} by {pause.by}: {pause.why}") for pause in pauses),
     ]

@@ -71,7 +71,7 @@ def warn_if_unknown_tenant(outbox: Outbox, tenant: str) -> None:
     """Warn if the tenant has no data, since its name may be a typo."""
     store = outbox.tenant(tenant)
     if not (store.log.head().last_seq or store.subscriptions.all() or store.effects.list(limit=1)):
-        say(f"tenant {tenant} has no events, subscriptions or effects yet")
+        say(f"tenant {tenant} has no events, subscriptions or calls yet")
 
 
 def checked_environment(changes: Mapping[str, str]) -> dict[str, str]:

@@ -50,10 +50,10 @@ resume_options = stacked(
 
 @click.group(short_help="Pause work, such as that of a tenant or subscription.")
 def pause() -> None:
-    """Pause a tenant, subscription, bot or consumer without losing work.
+    """Pause a tenant, subscription, task or consumer without losing work.
 
-    Unlike a disabled subscription, a paused one keeps its queued effects and still matches new events. A pause takes
-    effect within about a second; running bots finish normally. Pauses are recorded in the audit log and listed by
+    Unlike a disabled subscription, a paused one keeps its waiting calls and still matches new events. A pause takes
+    effect within about a second; running tasks finish normally. Pauses are recorded in the audit log and listed by
     `outbox paused`.
 
     \b
@@ -65,7 +65,7 @@ def pause() -> None:
 @click.argument("tenant", metavar="TENANT")
 @pause_options
 def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
-    """Pause a tenant's event matching and effects. Events can still be appended, and consumers keep running."""
+    """Pause a tenant's event matching and calls. Events can still be published, and consumers keep running."""
     _pause([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json)
 
 
@@ -76,7 +76,7 @@ def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 def pause_subscription(*, tenant: str | None, sub_id: str, why: str, by: str, as_json: bool) -> None:
     """Pause a subscription.
 
-    Its effects are still created but do not run. The pause also applies if the subscription is recreated with the same
+    Its calls are still stored but do not run. The pause also applies if the subscription is recreated with the same
     id.
     """
     _pause(_NamedSubscription(tenant, sub_id), why, by, as_json=as_json)
@@ -102,14 +102,14 @@ def pause_consumer(*, tenant: str, consumer_ids: tuple[str, ...], why: str, by: 
 
 @click.group(short_help="Resume work, such as that of a tenant or subscription.")
 def resume() -> None:
-    """Resume a paused tenant, subscription, bot or consumer.
+    """Resume a paused tenant, subscription, task or consumer.
 
-    Waiting effects are released once, in their original order. A bot's per-tenant and global pauses must be resumed
+    Waiting calls are released once, in their original order. A task's per-tenant and global pauses must be resumed
     separately. Each resume is recorded in the audit log.
 
     \b
     JSON: {"resumed": [{"kind", "tenant_id", "name", "changed": BOOL,
-      "rows": number of effects resumed}, ...]}
+      "rows": number of calls resumed}, ...]}
     """  # noqa: D301 - click's no-wrap marker
 
 
@@ -117,7 +117,7 @@ def resume() -> None:
 @click.argument("tenant", metavar="TENANT")
 @resume_options
 def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
-    """Resume a tenant's event matching and effects."""
+    """Resume a tenant's event matching and calls."""
     _resume([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json)
 
 
@@ -126,7 +126,7 @@ def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 @click.argument("sub_id", metavar="ID")
 @resume_options
 def resume_subscription(*, tenant: str | None, sub_id: str, why: str, by: str, as_json: bool) -> None:
-    """Resume a subscription's effects, earliest due first."""
+    """Resume a subscription's calls, earliest due first."""
     _resume(_NamedSubscription(tenant, sub_id), why, by, as_json=as_json)
 
 
@@ -157,7 +157,7 @@ def paused(*, as_json: bool) -> None:
     JSON: {"pauses": [{"kind": "tenant", "subscription", "bot", "consumer",
       "pattern" or "queue", "tenant_id", "name", "at", "by", "why",
       "until"}, ...]}
-    "tenant_id" is "" for a global bot pause; "name" is "" for a tenant pause.
+    "tenant_id" is "" for a global pause; "name" is "" for a tenant pause.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         found = outbox.paused()
@@ -247,7 +247,7 @@ def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
         elif not item.changed:
             echo(f"nothing to do: {names[scope]} is not paused; `outbox paused` lists active pauses")
         elif item.rows:
-            noun = "effect" if names[scope] == str(scope) else "task"
+            noun = "call" if names[scope] == str(scope) else "task"
             echo(f"{names[scope]} is resumed; {counted(item.rows, noun)} resumed")
         else:
             echo(f"{names[scope]} is resumed")
@@ -272,7 +272,7 @@ def _progress(*, shown: bool) -> Iterator[Callable[[int], None] | None]:
 
     def on_progress(count: int) -> None:
         reported.append(count)
-        click.echo(f"\r{counted(count, 'effect')} resumed", nl=False, err=True)
+        click.echo(f"\r{counted(count, 'call')} resumed", nl=False, err=True)
 
     try:
         yield on_progress if shown else None

@@ -1,4 +1,4 @@
-"""`outbox schedules`: the schedules of tasks, and those that append events."""
+"""`outbox schedules`: the schedules of tasks, and those that publish events."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def schedules(ctx: click.Context, *, as_json: bool) -> None:
     """Operate the schedules of tasks. Without a command, list them.
 
     They come from `beat_schedule` under `install(app, periodic=True)`, and from `outbox.schedule_task`. `set` creates
-    the other kind of schedule, which appends an event for each occurrence.
+    the other kind of schedule, which publishes an event for each occurrence.
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_schedules, as_json=as_json)
@@ -51,9 +51,9 @@ for command in (show, pause, resume, run):
 @click.option("--timezone", default="UTC", show_default=True, metavar="ZONE", help="Time zone, such as Europe/Berlin.")
 @click.option("--type", metavar="TYPE", help="Event type.  [default: ID]")
 @click.option("--data", default="{}", metavar="JSON", help="Event data, as a JSON object.")
-@click.option("--catch-up", is_flag=True, help="Append missed occurrences instead of skipping them.")
+@click.option("--catch-up", is_flag=True, help="Publish missed occurrences instead of skipping them.")
 def set_schedule(*, data: str, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
-    """Create or replace a schedule that appends events. Quote CRON, for example "30 6 * * mon-fri".
+    """Create or replace a schedule that publishes events. Quote CRON, for example "30 6 * * mon-fri".
 
     \b
     JSON: {"schedule": {"tenant_id", "schedule_id", "cron", "timezone",
@@ -65,14 +65,14 @@ def set_schedule(*, data: str, as_json: bool, **given: Any) -> None:  # noqa: AN
         raise InvalidInputError("""--data is not JSON; use for example '{"report": "sales"}'""") from None
     with opened() as outbox:
         schedule = outbox.schedule(data=parsed, **given)
-    text = f"{schedule.schedule_id} next appends an event of type {schedule.type} at {instant_text(schedule.next_at)}"
+    text = f"{schedule.schedule_id} next publishes an event of type {schedule.type} at {instant_text(schedule.next_at)}"
     print_result({"schedule": asdict(schedule)}, text, as_json=as_json)
 
 
 @tenant_command(schedules, "list", any_tenant_option)
 @page_options()
 def list_schedules(*, tenant: str | None, after: str, limit: int, as_json: bool) -> None:
-    """List schedules. Times are in UTC. Without --tenant, those that append events are the default tenant's.
+    """List schedules. Times are in UTC. Without --tenant, those that publish events are the default tenant's.
 
     \b
     JSON: {"task_schedules": [same as `show`], "next_after",

@@ -63,7 +63,7 @@ _Terms = Annotated[tuple[StrictStr, ...], Field(max_length=1_000)]
 def subscriptions() -> None:
     """Manage subscriptions. A subscription calls a task for each published event that matches its filters.
 
-    A task that has the option on=Match(...) declares its own subscription. A subscription can also run a bot.
+    A task that has the option on=Match(...) declares its own subscription.
     """
 
 
@@ -75,7 +75,7 @@ def _terms(option: str, name: str, text: str) -> Decorator:
 
 
 _subscription_options = stacked(
-    click.option("--bot", "bot_id", metavar="BOT", help="Bot or durable task to run for each matching event."),
+    click.option("--bot", "bot_id", metavar="BOT", help="Name of the durable task or bot to run."),
     _terms(
         "--source",
         "sources",
@@ -94,9 +94,9 @@ _subscription_options = stacked(
         "pairs",
         multiple=True,
         metavar="NAME=VALUE",
-        help="Fixed bot argument, parsed as JSON if valid, otherwise a string. Repeatable.",
+        help="Fixed argument, parsed as JSON if valid, otherwise a string. Repeatable.",
     ),
-    click.option("--args-var", default="", metavar="NAME", help="Bot argument that receives the event."),
+    click.option("--args-var", default="", metavar="NAME", help="Argument that receives the event."),
     click.option("--mode", default=DIRECT, help="direct (default for add) runs the bot; board assigns it to the card."),
     _terms(
         "--consume-label",
@@ -104,7 +104,7 @@ _subscription_options = stacked(
         "Remove this label from the card, once, before running. Must also be a --label.",
     ),
     click.option("--delay", default="0", metavar="DURATION", help="Run this long after the event, such as 10m."),
-    click.option("--allow-unknown-bot", is_flag=True, help="Accept a bot or task that only the workers define."),
+    click.option("--allow-unknown-bot", is_flag=True, help="Accept a name that only the workers define."),
     click.option("--anyway", is_flag=True, help="Accept filters that appear unable to match any event."),
 )
 
@@ -122,10 +122,10 @@ _subscription_options = stacked(
 @click.option("--created-by", default="", metavar="WHO", help="Person to record as the creator.")
 @click.pass_context
 def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
-    """Create a subscription that runs a task or bot for future events.
+    """Create a subscription that runs a task for future events.
 
     Give ID and --bot, or --file. An event must pass every filter you set. Repeat a filter to accept any of its values;
-    repeated --label values are all required. With --tenant '*', a webhook or other bot gets all tenants' events.
+    repeated --label values are all required. With --tenant '*', a webhook gets all tenants' events.
 
     Adding an identical subscription does nothing, even if it is disabled. Reusing an id for a different subscription is
     an error.
@@ -168,7 +168,7 @@ def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **
     """Change a subscription in place, keeping its queued calls.
 
     Each option replaces that whole field, so repeat every --var or --type that should remain. Other fields are
-    unchanged. Queued effects run with the new bot and arguments; those that no longer match are dropped.
+    unchanged. Waiting events get the new task and arguments; those that no longer match are dropped.
 
     \b
     JSON: {"subscription": same as `list`}
@@ -203,7 +203,7 @@ def list_subscriptions(*, tenant: str | None, as_json: bool) -> None:
     \b
     JSON: {"subscriptions": [{FILE's fields of `add`, "paused",
       "from_seq", "created_at", "waiting", "failed", "exact"}, ...]}
-    "paused" is true if the subscription or its task or bot is paused.
+    "paused" is true if the subscription or its task is paused.
     The counts are lower bounds unless "exact", and null if unknown.
     A webhook also has "endpoint": {"origin", "key"}.
     """  # noqa: D301 - click's no-wrap marker
@@ -222,9 +222,9 @@ def list_subscriptions(*, tenant: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"subscriptions": list(map(_listed_document, subs, backlogs))})
         return
-    columns = ("subscription", "runs", "mode", "enabled", "from seq", "matches", "waiting", "failed")
+    columns = ("subscription", "runs", "mode", "enabled", "from seq", "matches", "waiting", "failed", "tenant")
     rows = list(map(_table_row, subs, backlogs))
-    print_table(columns, rows, folds=("subscription", "runs", "matches"))
+    print_table(columns, rows, folds=("subscription", "runs", "matches", "tenant"))
 
 
 def _listed_document(sub: Subscription, backlog: Backlog) -> Mapping[str, Any]:
@@ -240,11 +240,12 @@ def _table_row(sub: Subscription, backlog: Backlog) -> tuple[object, ...]:
     enabled = "not yet" if sub.declared else "no"
     if sub.enabled:
         enabled = "paused" if sub.paused else "yes"
-    start = "all tenants" if sub.for_all_tenants else sub.horizon.highest + 1
+    tenant = "all tenants" if sub.for_all_tenants else sub.tenant_id
+    start = "-" if sub.for_all_tenants else sub.horizon.highest + 1
     counts = (backlog.waiting.text, backlog.failed.text)
     endpoint = endpoint_of(sub)
     runs = f"{sub.bot_id} to {endpoint.origin} {endpoint.key}" if endpoint else sub.bot_id
-    return sub.sub_id, runs, sub.mode, enabled, start, _describe_filters(sub), *counts
+    return sub.sub_id, runs, sub.mode, enabled, start, _describe_filters(sub), *counts, tenant
 
 
 @tenant_command(subscriptions, "disable")
@@ -252,7 +253,7 @@ def _table_row(sub: Subscription, backlog: Backlog) -> tuple[object, ...]:
 def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     """Disable a subscription.
 
-    New events are ignored, and queued effects are dropped when a worker reaches them. To keep both, use `outbox pause
+    New events are ignored, and waiting events are dropped when a worker reaches them. To keep both, use `outbox pause
     subscription`.
 
     \b
@@ -287,7 +288,7 @@ def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
 def remove(*, tenant: str | None, sub_id: str, as_json: bool) -> None:
     """Remove a subscription.
 
-    Its queued effects are dropped when a worker reaches them. Exits with 1 if it does not exist.
+    Its waiting events are dropped when a worker reaches them. Exits with 1 if it does not exist.
 
     The queued work of a subscription that a task declares still runs. It returns if a worker starts that declares it.
 
@@ -353,7 +354,7 @@ def _require_bot(outbox: Outbox, sub: Subscription) -> None:
     if not check_handler(sub, outbox.tasks):
         available = ", ".join(sorted(bot.bot_id for bot in registry)) or "none: OUTBOX_BOTS names no module"
         raise InvalidInputError(
-            f"unknown bot {sub.bot_id!r}; available: {available} "
+            f"unknown task or bot {sub.bot_id!r}; available: {available} "
             "(for those of your app, use `celery -A APP outbox`; if only workers define it, pass --allow-unknown-bot)"
         )
 

@@ -32,7 +32,7 @@ _HELP = {
     TaskAction.RETRY: "Run failed tasks again.\n\nThey get a fresh set of retries, and keep their finished steps.",
     TaskAction.RUN: "Run scheduled and retrying tasks now.\n\nThey still wait for a pause, a limit or an ordering key.",
     TaskAction.CANCEL: "Cancel tasks that are not running.\n\nTheir results become REVOKED, and the rest of their "
-    "chains never run. Failed tasks are discarded only by id or with --state failed.",
+    "chains never run. Failed tasks are cancelled only by id or with --state failed.",
     TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nAdd --state running to leave the others.",
     TaskAction.MOVE: "Move waiting and failed tasks to another queue.\n\nThey keep their times, order and limits.",
     TaskAction.ERASE: "Remove the data of tasks that have ended.\n\nTheir arguments, results, steps, signals, errors "

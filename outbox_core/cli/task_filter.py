@@ -26,7 +26,7 @@ common_filter_options = stacked(
     click.option("--error", metavar="CLASS", help="The exception of a failed or retrying task, such as KeyError."),
     click.option("--error-at", metavar="FILE:LINE", help="Where it was raised, as `outbox tasks errors` shows it."),
     click.option("--kind", type=click.Choice(list(KINDS)), help="The kind of work.  [default: task]"),
-    click.option("--subscription", metavar="ID", help="Only the tasks and bots that this subscription started."),
+    click.option("--subscription", metavar="ID", help="Only the work that this subscription started."),
     click.option("--event", metavar="ID", help="Only the work that this event started."),
     tenant_option,
 )
@@ -64,13 +64,17 @@ class TaskFilter:
         since = parse_time("--since", self.since, outbox.store.maintenance.now())
         return outbox.find_tasks(*task_ids, **{**asdict(self), "since": since})
 
-    def report_left_out(self, outbox: Outbox) -> None:
-        """Say so if other kinds of work would match too."""
+    def report_left_out(self, outbox: Outbox) -> bool:
+        """Say so if other kinds of work would match too, and return whether they would."""
         if self.kind or self.subscription or self.event:
-            return
+            return False
         with UnlessIndexIsPending():
-            if replace(self, kind="bot-only,projection").query(outbox).page(limit=1).tasks:
-                say("matching bots or projections are left out; add --kind all to include them")
+            others = replace(self, kind="bot-only,projection").query(outbox).page(limit=1).tasks
+            if others:
+                example = f"{others[0].name} ({others[0].state})"
+                say(f"work other than tasks is left out, such as {example}; add --kind all to include it")
+                return True
+        return False
 
     def report_unknown(self, outbox: Outbox) -> None:
         """Say which terms match nothing that is known, and what may have been meant."""

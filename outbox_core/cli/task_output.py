@@ -18,7 +18,7 @@ from outbox_core.common.ids import is_built_in
 from outbox_core.common.terminal import say
 from outbox_core.effects.model import DEFAULT_TENANT, TASK
 from outbox_core.effects.workers import node_name
-from outbox_core.operations.explain.history import run_end, span, task_action
+from outbox_core.operations.explain.history import run_end, span
 from outbox_core.tasks.scan import UNKNOWN_PLACE
 from outbox_core.tasks.states import TaskState
 
@@ -199,7 +199,7 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
         ("queue", task.queue or default_queue),
         ("tenant", "" if task.tenant_id == DEFAULT_TENANT else task.tenant_id),
         ("called", _moment(task.created_at, detail.now)),
-        *(("operator", action_text(replace(action, what=task_action(action)))) for action in explanation.asked),
+        *(("operator", action_text(action)) for action in explanation.asked),
     ]
     print_table(("", ""), ((name, value) for name, value in fields if value))
     if explanation.row and explanation.row.tries:

@@ -103,7 +103,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
       "state", "arguments", "retries", "error", "worker", "progress",
       "created_at", "due_at", "started_at", "finished_at", "run_time",
       "error_class", "error_at", "waits_for", "root_id", "batch_id",
-      "batch_size", "kind", "subscription", "event_id"}],
+      "batch_size", "kind", "subscription", "event_id", "suspended_at"}],
       "next_after": CURSOR or null, "looked": N, "stopped_early": BOOL}
     "run_time" is in seconds, and "queue" is "" for the default queue.
     """  # noqa: D301 - click's no-wrap marker
@@ -150,11 +150,11 @@ def errors(*, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 
         found = filters.query(outbox).errors(limit=limit)
         if not found.groups:
             filters.report_unknown(outbox)
-        dataclasses.replace(filters, state=filters.state or "failed,retrying").report_left_out(outbox)
+        others_failed = dataclasses.replace(filters, state=filters.state or "failed,retrying").report_left_out(outbox)
     if as_json:
         groups = [{**dataclasses.asdict(group), "count": group.count} for group in found.groups]
         print_json({"groups": groups, "more": found.more, "now": found.now})
-    else:
+    elif found.groups or not others_failed:
         print_errors(found, filters)
 
 
@@ -169,7 +169,8 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
 
     \b
     JSON: {"detail": {"task", "now", "status", "reasons", "arguments",
-      "result", "traceback", "log", "explanation"} or null,
+      "indented_arguments", "result", "traceback", "log",
+      "explanation"} or null,
       "workflow": {"tenant_id", "root_id", "now", "nodes", "more"} or null}
     """  # noqa: D301 - click's no-wrap marker
     detail = None

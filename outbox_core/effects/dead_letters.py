@@ -86,7 +86,8 @@ class DeadLetter:
 
     For an effect, `replays` counts only replays within its last 20 history entries. `bot_id` and `sub_id` apply to
     effects, `consumer_id` to deliveries. Inapplicable or unreadable fields are empty or 0. `seq` is the event's
-    sequence number in the log or lifecycle stream.
+    sequence number in the log or lifecycle stream. `retries` counts the runs that asked for a retry, which are not
+    among the `attempts`.
     """
 
     kind: LetterKind
@@ -102,6 +103,7 @@ class DeadLetter:
     sub_id: str = ""
     consumer_id: str = ""
     replays: int = 0
+    retries: int = 0
     key: Any = field(default="", repr=False)
 
     @property
@@ -305,6 +307,7 @@ def letter_of_effect(tenant_id: str, effect: StoredEffect) -> DeadLetter:
         seq=effect.seq,
         parked_at=effect.updated_at or NEVER,
         attempts=effect.attempts,
+        retries=effect.retries,
         error_class=effect.error_class,
         error=effect.last_error,
         bot_id=effect.name,

@@ -24,8 +24,9 @@ from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import ActionRun, Page
+from outbox_core.flower.display import short
 from outbox_core.flower.event_pages import event_filters, event_query
-from outbox_core.flower.pages import DEAD_FILTERS
+from outbox_core.flower.pages import DEAD_FILTERS, find_letters
 from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
 from outbox_core.operations.limits.api import parse_values
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
+_MAX_ARGUMENT_CHARS = 2_000
 _PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
 _TASKS_DONE = {
     "retry": "retried",
@@ -47,6 +49,7 @@ _TASKS_DONE = {
     "terminate": "terminated",
     "again": "called again",
 }
+_SHOWN_VERBS = {"replay": "retry", "discard": "cancel"}
 _TASKS_UNCHANGED = {
     "cancel": "no longer in that state, or reserved by a worker",
     "again": "already called again for this reason",
@@ -85,7 +88,8 @@ class ActionPage(Page):
         detail = None
         if "id" in action.target and not delivery_of(action.target["id"]):
             detail = self.outbox.task(action.target["id"], action.target.get("tenant"))
-            about = {detail.task.kind: f"{detail.task.name}({detail.task.arguments})", "state": detail.task.state}
+            arguments = short(detail.arguments, _MAX_ARGUMENT_CHARS)
+            about = {"call": f"{detail.task.name}({arguments})", "state": detail.task.state}
         elif scope == "schedule":
             schedule = self.outbox.task_schedule(action.target["schedule"])
             about = {"call": f"{schedule.task}({schedule.arguments})", "when": schedule.when, "state": schedule.state}
@@ -226,15 +230,16 @@ class ActionPage(Page):
     def _settle_all(self, verb: str) -> _Action:
         filters = self.filters(*DEAD_FILTERS)
         rate = require_rate(self.number("rate", DEFAULT_RATE))
-        letters = self.outbox.dead_letters(**filters)
+        letters = find_letters(self.outbox, filters)
         settle = getattr(letters, verb)
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = settle(**request, rate=rate, progress=partial(setattr, job, "report"), stopping=job.stopping)
-            return _summary(f"{verb}ed", job.report)
+            return _summary(_TASKS_DONE[_SHOWN_VERBS[verb]], job.report)
 
         preview = partial(letters.replay, **_PREVIEW)
-        return _Action(f"{verb.title()} dead letters", filters, self.link("dead"), run, preview, "until")
+        back = self.link("dead", kind=self.given("kind"))
+        return _Action(f"{_SHOWN_VERBS[verb].title()} failed work", filters, back, run, preview, "until")
 
     def _change_tasks(self, verb: str) -> _Action:
         filters = self.filters("id", *TASK_FILTERS)
@@ -268,10 +273,10 @@ class ActionPage(Page):
 
         def run(job: ActionRun, **request: str) -> str:
             job.report = getattr(self.outbox, f"{verb}_letters")(item, **request)
-            return _summary(f"{verb}ed", job.report)
+            return _summary(_TASKS_DONE[_SHOWN_VERBS[verb]], job.report)
 
         back = self.link("delivery" if delivery_of(item) else "effect", id=item)
-        return _Action(f"{verb.title()} a dead letter", {"id": item}, back, run)
+        return _Action(f"{_SHOWN_VERBS[verb].title()} failed work", {"id": item}, back, run)
 
     def _call_again(self) -> _Action:
         target = self.filters("id", "tenant")
@@ -289,7 +294,7 @@ class ActionPage(Page):
         return _Action("Run a task again", {**target, "new_id": new_id}, self.task_url(new_id, task.tenant_id), run)
 
 
-def _summary(done: str, report: SettleReport, taken: str = "already settled") -> str:
+def _summary(done: str, report: SettleReport, taken: str = "already retried or cancelled") -> str:
     others = {taken: report.taken, "failed": report.failed}
     counts = [f"{report.settled:,} {done}", *(f"{count:,} {what}" for what, count in others.items() if count)]
     return f"{'' if report.ended else 'Stopped: '}{', '.join(counts)}."

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.model import StoredTask
 
 COUNTED = ("waiting", "scheduled", "running", "retrying", "suspended", "paused", "failed")
+OTHER_FAILURES = "event,delivery"
+"""The kinds of dead letters that the page of errors by cause does not list."""
+
 _MAX_PAYLOAD_CHARS = 20_000
 _PRECISE_BELOW = 10
 _COLORS = {
@@ -86,6 +89,8 @@ def latest_time(task: StoredTask) -> tuple[str, datetime | None]:
         return "ended", task.finished_at
     if task.state is TaskState.RUNNING:
         return "started", task.started_at
+    if task.suspended_at:
+        return "began waiting", task.suspended_at
     return ("due", task.due_at) if task.due_at else ("sent", task.created_at)
 
 

@@ -16,10 +16,20 @@ from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 
 if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import LetterGroup
+    from outbox_core.operations.dead_letters import DeadLetters
+    from outbox_core.outbox import Outbox
 
 _SHOWN_PAUSES = 5
 
 DEAD_FILTERS = ("tenant", "kind", "bot", "consumer", "error_class", "since", "until")
+
+
+def find_letters(outbox: Outbox, filters: dict[str, Any]) -> DeadLetters:
+    """Select dead letters by a page's filters, in which commas separate several kinds."""
+    terms = dict(filters)
+    if "kind" in terms:
+        terms["kind"] = terms["kind"].split(",")
+    return outbox.dead_letters(**terms)
 
 
 class DeadLettersPage(Page):
@@ -29,7 +39,7 @@ class DeadLettersPage(Page):
 
     def _variables(self) -> dict[str, Any]:
         filters = self.filters(*DEAD_FILTERS)
-        letters = self.outbox.dead_letters(**filters)
+        letters = find_letters(self.outbox, filters)
         page = letters.page(after=self.given("after"), limit=ROWS)
         counted = self.count(("dead", *map(self.given, DEAD_FILTERS)), letters.count)
         groups: Counter[LetterGroup] = Counter()

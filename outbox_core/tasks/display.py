@@ -112,9 +112,9 @@ def one_line(text: str) -> str:
     return line if len(line) <= _MAX_LINE_CHARS else line[: _MAX_LINE_CHARS - 1] + "…"
 
 
-def json_text(value: object) -> str:
+def json_text(value: object, indent: int | None = None) -> str:
     """Return an argument, result or progress value as JSON, for people."""
-    return json.dumps(value, ensure_ascii=False, default=str)
+    return json.dumps(value, indent=indent, ensure_ascii=False, default=str)
 
 
 def similar_names(name: str, names: Collection[str]) -> list[str]:

@@ -173,7 +173,7 @@ def test_bad_input_is_one_line_and_writes_nothing(harness: MongoHarness, words: 
 def test_an_empty_tenant_is_reported_as_empty(harness: MongoHarness) -> None:
     result = run("--tenant", "typo")
     assert result.exit_code == 0
-    assert "tenant typo has no events, subscriptions or effects yet" in result.stderr
+    assert "tenant typo has no events, subscriptions or calls yet" in result.stderr
     assert harness.raw("board_events", tenant_id="typo") == []
 
 

@@ -140,7 +140,7 @@ def test_a_delivery_that_is_not_signed_with_the_secret_is_refused(
         (["r", "--bot", "print-it", "--mode", "bord"], "mode 'bord' is unknown; use direct or board"),
         (["r", "--bot", "print-it", "--label", "go", "--consume-label", "go"], "consume_labels needs sources [board]"),
         (["r", "--bot", "print-it", "--consume-label", "go"], "not among the labels that the subscription matches"),
-        (["r", "--bot", "print-itt"], "unknown bot 'print-itt'; available: call-back, file-it"),
+        (["r", "--bot", "print-itt"], "unknown task or bot 'print-itt'; available: call-back, file-it"),
         (["r", "--bot", "print-it", "--var", "novalue"], "use NAME=VALUE"),
         (["r", "--bot", "print-it", "--var", "a=1", "--var", "a=2"], "a: given more than once"),
         (["r", "--bot", "call-back"], "takes (run, url): with these vars and args_var, missing"),

@@ -152,6 +152,8 @@ def test_a_list_of_subscriptions_reports_their_modes_and_the_labels_that_they_ta
     text(*rule, "once", "--consume-label", "go")
     text(*rule, "stamp", "--mode", "board")
     rows = [line.split() for line in text("subscriptions", "list", *T).splitlines()]
+    tenants = [row.pop() for row in rows]
+    assert tenants == ["tenant", T[1], T[1]]
     assert rows[0] == ["subscription", "runs", "mode", "enabled", "from", "seq", "matches", "waiting", "failed"]
     assert rows[1][:3] + rows[1][-5:] == ["once", "any", "direct", "removes", "labels:", "go", "0", "0"]
     assert rows[2][:3] + rows[2][-4:] == ["stamp", "any", "board", "labels:", "go", "0", "0"]

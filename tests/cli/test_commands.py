@@ -179,7 +179,7 @@ def test_a_listing_shows_each_effects_outcome_and_the_command_for_the_next_page(
 def test_a_tenant_that_has_nothing_is_reported_and_is_no_error(filled: Outbox, words: list[str]) -> None:
     del filled
     result = CliRunner().invoke(outbox, [*words, "--tenant", "typo", "--json"])
-    assert (result.exit_code, result.stderr) == (0, "tenant typo has no events, subscriptions or effects yet\n")
+    assert (result.exit_code, result.stderr) == (0, "tenant typo has no events, subscriptions or calls yet\n")
     assert json.loads(result.stdout)
     assert CliRunner().invoke(outbox, [*words, "--tenant", "t"]).stderr == ""
 

@@ -92,7 +92,7 @@ def test_a_consumer_is_registered_watched_and_retired_and_its_status_is_shown(de
         "already registered with start beginning; --start was ignored\n",
     )
     said = text("consumers", "register", "mailer", "--start", "latest")
-    assert said == "mailer is registered, and begins by reconciling with the live cards\n"
+    assert said == "mailer is registered, and begins by reconciling with the current records\n"
     deployed.delete("c1", "c2")
     deployed.poll()
     assert (

@@ -128,7 +128,8 @@ def test_a_subscription_and_a_run(opened: Outbox) -> None:
     assert told[0].startswith("pending: due since ")
     assert "subscription every -> counter: matched" in told
     assert told[-3].startswith(
-        "event e1, seq 1: source board, type order, action placed, subject c1, state open; drained at "
+        "event e1, seq 1: source board, type order, action placed, subject c1, state open; "
+        "compared with the subscriptions at "
     )
     assert told[-1] == "card c1 is in open"
     del opened

@@ -93,7 +93,7 @@ def test_a_resumption_says_how_many_effects_resume(deployed: Outbox) -> None:
         deployed.append(ACME, type="thing")
     assert drain_tenant(deployed.tenant(ACME), deployed.runtime) is not None
     assert deployed.tenant(ACME).effects.counts() == {"paused": 3}
-    assert "3 effects resumed" in run("resume", *KINDS["subscription"])
+    assert "3 calls resumed" in run("resume", *KINDS["subscription"])
     assert deployed.tenant(ACME).effects.counts() == {"pending": 3}
 
 
@@ -110,8 +110,8 @@ def test_the_progress_line_of_a_resume_is_terminated(deployed: Outbox, monkeypat
     assert drain_tenant(deployed.tenant(ACME), deployed.runtime) is not None
     monkeypatch.setattr(pausing, "_on_a_terminal", lambda: True)
     result = CliRunner().invoke(outbox, ["resume", *KINDS["subscription"]])
-    assert result.stderr == "\r1 effect resumed\n"
-    assert result.stdout == f"subscription sub of tenant {ACME} is resumed; 1 effect resumed\n"
+    assert result.stderr == "\r1 call resumed\n"
+    assert result.stdout == f"subscription sub of tenant {ACME} is resumed; 1 call resumed\n"
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,7 @@ def test_a_dead_letter_blocks_its_key(world, action, expected):
     world.errors["a1"] = DefinitiveError()
     world.append("a1 a2")
     assert world.work() + world.work() == ["a1"]
-    assert "the dead letter acme|a1|s holds the key" in world.why("a2")
+    assert "the failed call acme|a1|s holds the key" in world.why("a2")
     world.operate(action, "a1")
     assert world.work() == expected
 

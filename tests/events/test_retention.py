@@ -52,7 +52,7 @@ def test_only_old_drained_events_that_nothing_needs_are_pruned(world):
 
     store, limits = world.harness.acme, world.harness.limits
     assert "the event was pruned" in explain(store, limits, (), event=1).verdict
-    assert "a dead letter" in explain(store, limits, (), event="dead").verdict
+    assert "a failed call" in explain(store, limits, (), event="dead").verdict
     with pytest.raises(DefinitiveError, match="up to sequence 7 were pruned"):
         explain(store, limits, (), event="a")
 

@@ -214,8 +214,10 @@ def test_a_change_needs_an_operator_a_token_and_a_post(
         ]
 
 
-@pytest.mark.parametrize(("verb", "state"), [("replay", "pending"), ("discard", "done:discarded")])
-def test_a_bulk_action_covers_only_what_was_previewed(flower, fail, mongo_harness, verb, state):
+@pytest.mark.parametrize(
+    ("verb", "done", "state"), [("replay", "retried", "pending"), ("discard", "cancelled", "done:discarded")]
+)
+def test_a_bulk_action_covers_only_what_was_previewed(flower, fail, mongo_harness, verb, done, state):
     client = flower(**BASIC)
     fail("acme", 3)
     fail("other")
@@ -223,7 +225,7 @@ def test_a_bulk_action_covers_only_what_was_previewed(flower, fail, mongo_harnes
     fail("acme")
     for invalid in ({"why": ""}, {"until": ""}, {"rate": "0"}):
         assert post(client, form | invalid).status_code == 400
-    assert (form["total"], f"3 {verb}ed." in submit(client, form)) == ("3", True)
+    assert (form["total"], f"3 {done}." in submit(client, form)) == ("3", True)
     assert [one.effects.counts() for one in (mongo_harness.acme, mongo_harness.other)] == [
         {state: 3, "failed": 1},
         {"failed": 1},
@@ -289,7 +291,7 @@ def test_without_mongodb_the_tab_says_so_and_flower_works():
 def test_a_confirmation_names_the_bot_and_warns_about_an_unknown_one(app, flower, fail):
     fail("acme")
     client, (letter,) = flower(**BASIC), app.outbox.dead_letters()
-    assert "<dt>bot</dt><dd>mail(" in loaded(client, f"/outbox/action?do=discard&id={letter.letter_id}")
+    assert "<dt>call</dt><dd>mail(" in loaded(client, f"/outbox/action?do=discard&id={letter.letter_id}")
     pages = [loaded(client, f"/outbox/action?do=pause&kind=bot&name={name}") for name in ("typo", "outbox.prune")]
     assert ["is known" in page for page in pages] == [True, False]
 

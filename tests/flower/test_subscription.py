@@ -50,6 +50,9 @@ def test_the_page_shows_deliveries_a_pause_and_a_hold_without_secrets(site, tmp_
             outbox.publish("order.paid", {}, tenant=tenant)
             expect(newest).to_contain_text(re.compile(rf"HTTP {status}\s*<?[\d.]+ m?s"))
         expect(page.locator(".alert-warning:visible")).to_contain_text("answered 410 Gone")
+        page.goto("/outbox/subscriptions")
+        expect(page.get_by_role("row", name="warehouse").locator(".badge")).to_have_text("paused")
+        page.get_by_role("link", name="warehouse").click()
 
         endpoints.answers[PATHS["warehouse"]] = (429, {"Retry-After": "600"})
         page.get_by_role("link", name="Resume").click()

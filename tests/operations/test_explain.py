@@ -148,18 +148,18 @@ class TestMismatches:
         verdict = one(of_event(harness, "e1").rules)
         assert (verdict.verdict, verdict.text) == (
             MatchOutcome.HORIZON,
-            "was created or enabled after the event was appended",
+            "was created or enabled after the event was published",
         )
         assert of_event(harness, "e2").verdict.startswith("fired: subscription sub, bot bot: due since")
 
     @pytest.mark.parametrize(
         ("event", "skip", "text"),
         [
-            ({"run_id": "r1"}, "observational", "it reports on a run, so it launches nothing"),
+            ({"run_id": "r1"}, "observational", "it reports on a run, so it starts nothing"),
             (
                 {"source": "board", "reason": "watchdog"},
                 "machine_caused",
-                "it reports an automatic change, so it launches nothing",
+                "it reports an automatic change, so it starts nothing",
             ),
             ({"source": "board", "subject": "none"}, "card_gone", "its card was gone when it was drained"),
         ],
@@ -189,9 +189,9 @@ class TestMismatches:
         harness.change("board_events", "acme|e1", type=7)
         drain_whole(harness.acme, runtime)
         found = of_event(harness, "e1")
-        assert found.verdict.startswith("did not fire: its stored document cannot be read; it is a dead letter (type: ")
+        assert found.verdict.startswith("did not fire: its stored document cannot be read, so it has failed (type: ")
         assert [row.effect_id for row in found.rows] == ["acme|#event|acme|e1"]
-        assert found.rows[0].text.startswith("a dead event since ")
+        assert found.rows[0].text.startswith("kept as a failed event since ")
 
     def test_an_event_that_fails_each_time_then_one_that_is_dead_lettered(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
@@ -201,7 +201,7 @@ class TestMismatches:
         drain_tenant(harness.acme, runtime)
         waiting = (
             "has not fired: waiting for a drain: {} has failed 1 of 20 attempts; "
-            "at the limit it is dead-lettered and skipped"
+            "at the limit it is marked as failed and skipped"
         )
         assert of_event(harness, "e1").verdict.startswith(waiting.format("it"))
         assert of_event(harness, "e2").verdict.startswith(waiting.format("the earlier event at sequence 1"))
@@ -209,7 +209,7 @@ class TestMismatches:
         drain_whole(harness.acme, runtime)
         found = of_event(harness, "e1")
         assert found.verdict.startswith(
-            "did not fire: no drain could match it; it is a dead letter; a dead event since"
+            "did not fire: no worker could match it, so it has failed; kept as a failed event since"
         )
         assert of_event(harness, "e2").verdict.startswith("fired: ")
 
@@ -263,9 +263,9 @@ class TestEarlierSubscriptionVersions:
         enable_subscription(harness.acme, "off")
         found = of_event(harness, "e1")
         assert one(found.rules, "off").verdict is MatchOutcome.DISABLED
-        assert one(found.rules, "off").text == "was disabled or unreadable when the event was drained"
+        assert one(found.rules, "off").text == "was disabled or unreadable when the event was processed"
         assert one(found.rules, "late").verdict is MatchOutcome.LATER
-        assert one(found.rules, "late").text.endswith(", after the event was drained")
+        assert one(found.rules, "late").text.endswith(", after the event was processed")
         assert found.verdict.startswith("did not fire: none of 2 subscriptions matched")
         assert of_rule(harness, "late").reasons[0].text == "the subscription did not exist or was disabled"
 
@@ -452,7 +452,7 @@ class TestEffects:
                 assert waiting.text.startswith("waiting until ")
                 assert waiting.text.endswith("; last error: KeyError: 'no 1'")
         found = of_event(harness, "e1")
-        assert "a dead letter since" in found.verdict
+        assert "kept as a failed call since" in found.verdict
         assert found.verdict.endswith(": KeyError: 'no 5'")
         assert [(one.worker, one.ended, one.error) for one in found.rows[0].tries] == [
             ("worker-0", "retry", "KeyError: 'no 1'"),
@@ -476,7 +476,7 @@ class TestEffects:
         claim(harness.acme, 1, LEASE, worker="next")
         first, second = of_event(harness, "e1").rows[0].tries
         assert (first.worker, first.ended) == ("lost", "reclaim")
-        assert first.text == "lease expired; the effect was reclaimed"
+        assert first.text == "lease expired; the call was reclaimed"
         assert (second.worker, second.ended) == ("next", "in hand")
 
     @pytest.mark.parametrize("kind", [PauseKind.SUBSCRIPTION, PauseKind.BOT])
@@ -500,7 +500,7 @@ class TestEffects:
         drain_whole(harness.acme, harness.runtime())
         run_slice(harness.acme, harness.runtime({"bot": later}))
         (row,) = of_event(harness, "e1").rows
-        assert row.text.endswith("; its bot requested a retry: the shop is closed")
+        assert row.text.endswith("; it requested a retry: the shop is closed")
         assert [(one.ended, one.text, one.error) for one in row.tries] == [
             ("given back", "deferred by RetryLater", "the shop is closed")
         ]
@@ -570,7 +570,7 @@ class TestEffects:
         assert found.row is not None
         assert [one.what for one in found.row.asked] == ["replayed", "discarded"]
         assert [(one.worker, one.ended) for one in found.row.tries] == [("worker-1", "fail"), ("worker-2", "fail")]
-        assert found.row.text.startswith("discarded by an operator, at ")
+        assert found.row.text.startswith("failed, and was cancelled by an operator, at ")
         assert [one.operation for one in found.asked] == ["replay", "discard"]
         harness.advance(timedelta(days=8))
         harness.expire_now()
@@ -580,7 +580,7 @@ class TestEffects:
             ("replayed", "ann", "fixed"),
             ("discarded", "ann", "too late"),
         ]
-        assert found.verdict == "effect expired; its last run failed: DefinitiveError: no"
+        assert found.verdict == "call expired; its last run failed: DefinitiveError: no"
 
     def test_expired_effects_are_distinguished_from_missing_ones(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
@@ -588,11 +588,11 @@ class TestEffects:
         run_whole(harness.acme, runtime)
         drained(harness, "e2")
         harness.remove_raw("trigger_effects", "acme|e2|sub")
-        assert of_event(harness, "e2").verdict == ("fired: subscription sub: effect is missing; run `outbox audit`")
+        assert of_event(harness, "e2").verdict == ("fired: subscription sub: call is missing; run `outbox audit`")
         harness.advance(timedelta(days=8))
         harness.expire_now()
-        assert of_event(harness, "e1").verdict == "fired: subscription sub: effect expired; its bot finished"
-        assert "effect may have expired" in of_event(harness, "e2").verdict
+        assert of_event(harness, "e1").verdict == "fired: subscription sub: call expired; its bot finished"
+        assert "call may have expired" in of_event(harness, "e2").verdict
         assert of_rule(harness).rows == {"gone": 2}
 
     @pytest.mark.long
@@ -625,7 +625,7 @@ class TestEffects:
         entry = {**cursor["journal"][0], "skips": [{"seq": 1, "reason": "card_gone"}], "rows": 0}
         harness.change("trigger_cursors", "acme", journal=[entry])
         found = of_event(harness, "e1")
-        assert found.verdict == "fired: subscription sub: effect expired; its bot finished"
+        assert found.verdict == "fired: subscription sub: call expired; its bot finished"
         assert [(one.effect_id, one.run is not None) for one in found.left] == [("acme|e1|sub", True)]
 
     def test_effects_of_a_drain_that_died_before_its_cursor_moved(self, harness: Harness) -> None:
@@ -772,7 +772,7 @@ class TestRuns:
         harness.expire_now()
         found = of_effect(harness, "acme|e1|sub")
         assert found.row is None
-        assert found.verdict.startswith("effect expired; its bot finished at ")
+        assert found.verdict.startswith("call expired; its bot finished at ")
         assert found.event is not None
 
     def test_a_dead_event_is_an_effect_too(self, harness: Harness) -> None:
@@ -781,7 +781,7 @@ class TestRuns:
         harness.change("board_events", "acme|e1", type=7)
         drain_whole(harness.acme, runtime)
         found = of_effect(harness, "acme|#event|acme|e1")
-        assert found.verdict.startswith("failed: a dead event since ")
+        assert found.verdict.startswith("failed: kept as a failed event since ")
         assert found.event is not None
         assert (found.event.seq, found.rule, found.card) == (1, None, None)
 

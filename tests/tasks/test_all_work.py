@@ -1,6 +1,7 @@
 """Tasks, bots and projections in one list."""
 
 import json
+import re
 
 import pytest
 from kombu import serialization
@@ -65,6 +66,36 @@ def test_commands_leave_bots_alone_unless_asked(mixed, cli):
     assert "or a filter" in cli("tasks", "erase", "--kind=all", "--why=test", "-y", code=2)
     assert names(mixed, kind="all", state="failed") == ["crm"] * 2
     assert "8 tasks moved" in cli("tasks", "move", "--queue=celery", "--to=new", "--why=test", "-y")
+
+
+def test_errors_names_other_failed_work_instead_of_reporting_no_failure(mixed, cli):
+    mixed.find_tasks(state="failed").change("cancel", **WHO)
+    said = cli("tasks", "errors")
+    assert "such as crm (failed); add --kind all" in said
+    assert "no task has failed" not in said
+
+
+def first_cell(table, heading):
+    headings, first, *_ = (re.split(r" {2,}", line) for line in table.splitlines())
+    return first[headings.index(heading)]
+
+
+@pytest.mark.usefixtures("mixed")
+def test_the_list_of_subscriptions_has_a_column_for_the_tenant(cli):
+    table = cli("subscriptions", "list")
+    assert first_cell(table, "from seq") == "-"
+    assert first_cell(table, "tenant") == "all tenants"
+
+
+def test_the_list_of_dead_letters_counts_retries_as_runs(app, work, cli):
+    @app.task(name="flaky", autoretry_for=[KeyError], max_retries=2, default_retry_delay=0)
+    def flaky():
+        raise KeyError
+
+    flaky.delay()
+    for _ in range(3):
+        work()
+    assert first_cell(cli("dead", "list"), "runs") == "3"
 
 
 def test_arguments_of_any_json_serializer_are_shown_and_found(app, kit):

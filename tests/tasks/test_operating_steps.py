@@ -245,7 +245,7 @@ def test_a_replay_keeps_signals_and_keeps_steps_unless_from_start(flows, cli, by
     assert flows.ran("value").count("charge") == 1 + from_start
     (record,) = flows.app.outbox.tenant("default").audit.rows(subject=effect_id, limit=5)
     assert record.detail.get("from_start", 0) == from_start
-    assert explained(cli, result).count("replayed from the start") == from_start
+    assert explained(cli, result).count("retried from the start") == from_start
 
 
 def test_an_interrupted_replay_continues_from_the_start(flows, cli, monkeypatch):

@@ -186,7 +186,7 @@ def _after_failed_drain(dead: StoredEffect | None) -> str:
         return _UNKNOWN
     if dead.state == State.FAILED:
         return skip_text(POISON)
-    return UNMATCHED if dead.outcome == REMATCHED else "no drain could match it, and it was discarded"
+    return UNMATCHED if dead.outcome == REMATCHED else "no worker could match it, and it was cancelled"
 
 
 def _summary(started: Sequence[StartedWork]) -> str:

@@ -157,9 +157,9 @@ class ExplainContext:
         if effect.state == State.BLOCKED:
             holder = self.store.effects.key_holder(effect.ordering_key)
             if holder is None:
-                return "the key is free, so the next sweep will unblock its first effect"
+                return "the key is free, so the next sweep will unblock its first call"
             if holder.state == State.FAILED:
-                return f"the dead letter {holder.effect_id} holds the key until it is replayed or discarded"
+                return f"the failed call {holder.effect_id} holds the key until it is retried or cancelled"
             return f"{holder.effect_id} holds the key and is {holder.state}"
         bot_id = limited_bot(effect.queue) if effect.state == State.PENDING else ""
         limit = self.limit_of(bot_id) if bot_id else None

@@ -210,7 +210,9 @@ class _EventExplainer:
         again = f" (latest of {drained.times} drains)" if drained.times > 1 else ""
         by = "" if drained.rules_known else "; no subscription snapshot was stored, so current versions are shown"
         skip = self._skip_reason(drained)
-        explanation = f"drained at {moment(drained.at)}{again}{by}" + (f"; {skip}" if skip else "")
+        explanation = f"compared with the subscriptions at {moment(drained.at)}{again}{by}" + (
+            f"; {skip}" if skip else ""
+        )
         return explanation + self._below_cursor()
 
     def _below_cursor(self) -> str:
@@ -239,7 +241,7 @@ class _EventExplainer:
         if failing is not None and failing <= reached + 1:
             which = "it" if failing == self.seq else f"the earlier event at sequence {failing}"
             times = f"{cursor.poison.counts[failing]} of {context.limits.poison_ticks} attempts"
-            return f"waiting for a drain: {which} has failed {times}; at the limit it is dead-lettered and skipped"
+            return f"waiting for a drain: {which} has failed {times}; at the limit it is marked as failed and skipped"
         at_end = len(ahead) < context.limits.event_batch
         if reached < self.seq and (at_end or reached < ahead[-1].seq):
             gap = reached + 1
@@ -332,10 +334,10 @@ class _EventExplainer:
         at = None if drained is None else drained.at
         if subscription.created_at is not None and at is not None and subscription.created_at >= at:
             verdict = MatchOutcome.LATER
-            text = f"was created at {moment(subscription.created_at)}, after the event was drained"
+            text = f"was created at {moment(subscription.created_at)}, after the event was processed"
         else:
             verdict = MatchOutcome.DISABLED
-            text = "was disabled or unreadable when the event was drained"
+            text = "was disabled or unreadable when the event was processed"
         return SubscriptionMatch(
             sub_id=subscription.sub_id,
             bot_id=subscription.bot_id,
@@ -353,9 +355,9 @@ class _EventExplainer:
             return
         tenant = self.context.store.tenant_id
         attributes = event.attributes
-        text = "effect is missing; run `outbox audit`"
+        text = "call is missing; run `outbox audit`"
         if self.context.now - event.recorded_at >= DONE_TTL:
-            text = f"effect may have expired: done effects are kept for {DONE_TTL.days} days"
+            text = f"call may have expired: finished calls are kept for {DONE_TTL.days} days"
         expected = [
             (LAUNCH, item.sub_id, launch_key(tenant, event.event_id, item.sub_id)) for item in _matched(matches)
         ]
@@ -409,7 +411,7 @@ def _expired_effect(effect_id: str, run: Mapping[str, Any]) -> AbsentEffect:
     summary = describe_run(run)
     text = "its bot finished" if summary.error is None else f"its last run failed: {summary.error}"
     sub_id = split_key(effect_id)[-1]
-    return AbsentEffect(effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"effect expired; {text}", run=summary)
+    return AbsentEffect(effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"call expired; {text}", run=summary)
 
 
 def _changes_since(then: Subscription, now: Subscription | None) -> tuple[str, ...]:

@@ -40,8 +40,8 @@ _OUTCOMES = {
     "replaced": "replaced: the last task of its replacement will take over this id",
     "relayed": "its call was merged into another task, or its event was stored",
     "cancelled": "cancelled by an operator",
-    "discarded": "discarded by an operator",
-    "rematched": "its event was replayed and matched again",
+    "discarded": "failed, and was cancelled by an operator",
+    "rematched": "its event was retried and matched again",
 }
 """Descriptions of the outcomes of done effects."""
 
@@ -70,15 +70,15 @@ _RUN_ENDS = {
     "refuse": "not run, because the stored call is damaged",
 }
 _ENDS = {
-    "reclaim": "lease expired; the effect was reclaimed",
+    "reclaim": "lease expired; the call was reclaimed",
     "retry": "failed; retry scheduled",
     "retry_task": "the task requested a retry",
     "suspend": "suspended",
-    "fail": "failed; dead-lettered",
-    "park_hung": "dead-lettered without running: expired leases used up its attempts",
+    "fail": "failed; no retry follows",
+    "park_hung": "failed without running: expired leases used up its attempts",
     "quarantine": "held for review after a restore",
-    "refuse": "refused: the effect belongs to another tenant",
-    "park_malformed": "dead-lettered: the effect is malformed",
+    "refuse": "refused: the call belongs to another tenant",
+    "park_malformed": "failed: the stored call is malformed",
     "done": "finished",
     "raised": "raised an expected exception",
     "drop": "dropped",
@@ -143,6 +143,8 @@ def run_end(attempt: AttemptSummary) -> str:
 
 def task_action(action: OperatorAction) -> str:
     """Say in the words of `outbox tasks` what an operator did."""
+    if action.what == "discarded":
+        return "cancelled"
     return action.what.replace("replayed", "retried")
 
 
@@ -161,7 +163,7 @@ def _status_text(effect: StoredEffect, now: datetime, waits: Sequence[str]) -> s
         case State.DONE:
             return f"{_outcome_text(effect)}, at {moment(effect.done_at)}"
         case State.FAILED:
-            what = "a dead event" if effect.kind == DEAD_EVENT else "a dead letter"
+            what = "kept as a failed event" if effect.kind == DEAD_EVENT else "kept as a failed call"
             return f"{what} since {moment(effect.updated_at)}: {effect.last_error or 'no error is stored'}"
         case State.CLAIMED:
             return _claimed_text(effect, now)
@@ -191,7 +193,7 @@ def _claimed_text(effect: StoredEffect, now: datetime) -> str:
 def _pending_text(effect: StoredEffect, now: datetime, waits: Sequence[str]) -> str:
     due = effect.not_before
     if due is None:
-        return "it has no due time; the next sweep will dead-letter it"
+        return "it has no due time; the next sweep will mark it as failed"
     wait = describe_wait(effect)
     if wait and due > now:
         return wait_text(wait) + _because(waits)
@@ -223,7 +225,7 @@ def wait_text(wait: WaitSummary) -> str:
 def _retry_reason(error: str, error_class: str) -> str:
     if not error:
         return ""
-    reasons = {"RetryLater": "its bot requested a retry", "Unknown": "the worker had no handler for it"}
+    reasons = {"RetryLater": "it requested a retry", "Unknown": "the worker had no handler for it"}
     return f"; {reasons.get(error_class, 'last error')}: {error}"
 
 

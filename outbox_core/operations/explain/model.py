@@ -74,7 +74,7 @@ class SubscriptionMatch:
 class DrainBatch:
     """The batch that drained the event. `rules_known` is true if its subscriptions were stored and evaluated.
 
-    `skip` is the recorded reason why the event launches nothing, regardless of subscriptions. `times` counts the
+    `skip` is the recorded reason why the event starts nothing, regardless of subscriptions. `times` counts the
     batches that drained it, which exceeds one if the cursor was rewound.
     """
 
@@ -324,11 +324,11 @@ _MAX_VALUES = 8
 _NEARNESS = {term: index for index, term in enumerate(Term)}
 _SKIPS = {
     "void": "there is no event: the sequence number was allocated but never used",
-    "undecodable": "its stored document cannot be read; it is a dead letter",
-    "poison": "no drain could match it; it is a dead letter",
+    "undecodable": "its stored document cannot be read, so it has failed",
+    "poison": "no worker could match it, so it has failed",
     "card_gone": "its card was gone when it was drained",
-    "observational": "it reports on a run, so it launches nothing",
-    "machine_caused": "it reports an automatic change, so it launches nothing",
+    "observational": "it reports on a run, so it starts nothing",
+    "machine_caused": "it reports an automatic change, so it starts nothing",
 }
 
 
@@ -353,7 +353,7 @@ def describe_match(
     # As in the drain, reasons that apply to every subscription take precedence.
     if term not in {Term.OBSERVATIONAL, Term.MACHINE} and is_too_late:
         verdict = MatchOutcome.HORIZON
-        text = "was created or enabled after the event was appended"
+        text = "was created or enabled after the event was published"
     elif term is not None:
         verdict = MatchOutcome.TERM
         text = _term_text(subscription, attributes, term)
@@ -387,9 +387,9 @@ def _term_text(subscription: Subscription, attributes: Attributes, term: Term) -
         Term.LABELS: (match.labels, snapshot.labels),
     }
     if term is Term.OBSERVATIONAL:
-        return f"launches nothing for an event that reports on a run (run_id {attributes.run_id!r})"
+        return f"starts nothing for an event that reports on a run (run_id {attributes.run_id!r})"
     if term is Term.MACHINE:
-        return f"launches nothing for an automatic change ({attributes.reason})"
+        return f"starts nothing for an automatic change ({attributes.reason})"
     expected, actual = comparisons[term]
     had = repr(actual) if isinstance(actual, str) else _abbreviated(actual)
     return f"needs {term.value} {_abbreviated(expected)}, the event had {had}"

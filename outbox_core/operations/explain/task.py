@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _ENDINGS: Mapping[str, str] = {
     CANCELLED: "cancelled",
-    DISCARDED: "failed, and was discarded",
+    DISCARDED: "failed, and was cancelled",
     DropReason.REVOKED: "revoked",
     DropReason.EXPIRED: "expired",
     DropReason.IGNORED: "raised Ignore",
@@ -89,14 +89,14 @@ def own_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     elif not effect.is_unfinished:
         return
     elif effect.is_revoked:
-        yield "it was revoked and will not run; the next worker that takes it discards it"
+        yield "it was revoked and will not run; the next worker that takes it cancels it"
     elif due and is_later:
         yield _step_reason(effect) or _time_reason(effect, f"{moment(due)}, in {span(due - context.now)}")
 
 
 def _running_reasons(context: ExplainContext, effect: StoredEffect, *, has_lease: bool) -> Iterator[str]:
     worker = context.worker(effect.claimed_by)
-    then = "discards it" if effect.is_revoked else "runs it again"
+    then = "cancels it" if effect.is_revoked else "runs it again"
     if not has_lease:
         yield f"its worker stopped renewing its lease; the next live worker of its queue {then}"
     elif worker is not None and not worker.alive:

@@ -10,9 +10,10 @@ from outbox_core.common.redaction import redact, redact_value, without_values
 from outbox_core.effects.states import State
 from outbox_core.operations.explain import explain_stored
 from outbox_core.operations.explain.context import ExplainContext
+from outbox_core.operations.masking import call_for_display
 from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.matches import with_arguments
-from outbox_core.operations.tasks.model import arguments_text, error_text, stored_task
+from outbox_core.operations.tasks.model import call_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.display import hidden_in_task, hides_arguments, json_text, read_message
 from outbox_core.tasks.states import TaskState
@@ -35,7 +36,7 @@ class TaskDetail:
 
     `arguments`, `result` and `traceback` are whole, without secrets. Only the result backend "outbox" stores a
     `result`. `explanation` has the runs, steps, signals and operators' actions. `log` has the last lines of
-    the run that `traceback` belongs to.
+    the run that `traceback` belongs to. `indented_arguments` has the same arguments on several lines.
     """
 
     task: StoredTask
@@ -47,6 +48,7 @@ class TaskDetail:
     traceback: str
     explanation: EffectExplanation
     log: str = ""
+    indented_arguments: str = ""
 
 
 def task_detail(
@@ -60,12 +62,14 @@ def task_detail(
         effect = effect.with_started(store.search.started(context.now))
     explanation = explain_stored(context, effect.effect_id, effect, data=True)
     task = stored_task(effect, context.now, progress_of(store, [effect]).get(effect.effect_id, ""))
+    call = call_for_display(effect)
     return TaskDetail(
         task=task,
         now=context.now,
         status=explanation.status or (explanation.row.text if explanation.row else ""),
         reasons=explanation.reasons,
-        arguments=_printable(arguments_text(effect)),
+        arguments=_printable(call_text(call)),
+        indented_arguments=_printable(call_text(call, indent=2)),
         result=_printable(_result_text(effect)) if task.state is TaskState.SUCCEEDED else "",
         traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.traceback)),
         log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.log)),

@@ -47,6 +47,7 @@ class StoredTask:
     `error_class` and `error_at` are the cause of `error`. `waits_for` describes the wait of a suspended task, and
     `root_id` is shared by the tasks of one workflow. `batch_id` and `batch_size` describe the batch of its latest run.
     The times of a task with steps cover all of them. `subscription` and `event_id` say what has caused it.
+    `suspended_at` is when a suspended task began its wait.
     """
 
     task_id: str
@@ -74,6 +75,7 @@ class StoredTask:
     kind: str = TASK
     subscription: str = ""
     event_id: str = ""
+    suspended_at: datetime | None = None
 
     @property
     def batch(self) -> str:
@@ -131,6 +133,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "") -> Stor
         kind="bot" if kind == LAUNCH else kind,
         subscription=effect.origin_sub_id,
         event_id=effect.origin_event_id,
+        suspended_at=_wait_start(effect) if state is TaskState.SUSPENDED else None,
     )
 
 
@@ -178,6 +181,14 @@ def _wait_text(effect: StoredEffect) -> str:
     return one_line(f"{_WAITS.get(kind, 'waits in')} {name!r}")
 
 
+def _wait_start(effect: StoredEffect) -> datetime | None:
+    """Prefer the step's own time, because a pause or an unrelated signal also changes `updated_at`."""
+    for step in reversed(list(effect.steps.values())):
+        if f"{step.kind}:{step.name}" == effect.waits_for and not step.has_result:
+            return step.began or step.at
+    return effect.updated_at
+
+
 def _root_id(effect: StoredEffect, call: Mapping[str, Any]) -> str:
     """The members of a group that no task has called are their own roots."""
     task_id = effect.task_id
@@ -203,8 +214,11 @@ def message_arguments_text(message: str) -> str:
     return call_text(without_secrets(read_message(message)))
 
 
-def call_text(call: Mapping[str, Any], *, named: bool = True) -> str:
-    """Return the arguments of a `call_for_display`, with the names of positional ones if `named`."""
+def call_text(call: Mapping[str, Any], *, named: bool = True, indent: int | None = None) -> str:
+    """Return the arguments of a `call_for_display`, with the names of positional ones if `named`.
+
+    With `indent`, each argument starts a line, and nested values are indented by that many spaces.
+    """
     args = call.get("args") or []
     kwargs = call.get("kwargs") or {}
     if isinstance(args, str) and args == kwargs:  # For another serializer, both are the same placeholder.
@@ -212,13 +226,16 @@ def call_text(call: Mapping[str, Any], *, named: bool = True) -> str:
     if isinstance(args, list):
         names = parameters_of(call) if named else ()
         prefixes = chain((f"{name}=" for name in names), repeat(""))
-        positional = [prefix + json_text(value) for value, prefix in zip(args, prefixes, strict=False)]
+        positional = [prefix + json_text(value, indent) for value, prefix in zip(args, prefixes, strict=False)]
     else:
         positional = [_unwrapped(str(args))]
     keywords = (
-        [f"{name}={json_text(value)}" for name, value in kwargs.items()] if isinstance(kwargs, dict) else [kwargs]
+        [f"{name}={json_text(value, indent)}" for name, value in kwargs.items()]
+        if isinstance(kwargs, dict)
+        else [kwargs]
     )
-    return ", ".join(map(str, [*positional, *keywords]))
+    separator = ", " if indent is None else ",\n"
+    return separator.join(map(str, [*positional, *keywords]))
 
 
 def _unwrapped(argsrepr: str) -> str:

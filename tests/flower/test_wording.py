@@ -1,0 +1,100 @@
+"""The pages show what a Celery user looks for, in that user's words."""
+
+import html
+import re
+
+import pytest
+
+from outbox_core import DurableTask, Match
+from outbox_core.testing import OutboxTest
+from tests.flower.test_routes import (  # noqa: F401 - fixtures
+    BASIC,
+    LISTS,
+    _generous_page_timeout,
+    app,
+    fail,
+    flower,
+    form_of,
+    loaded,
+    submit,
+)
+from tests.flower.test_tasks import links
+from tests.harness.lifecycle import begun, tell_many
+
+# ruff: noqa: F811 - fixtures
+
+
+def text_of(client, path):
+    return html.unescape(re.sub(r"<[^>]+>", "", loaded(client, f"/outbox{path}")))
+
+
+@pytest.fixture
+def kit(app):
+    with OutboxTest(app=app, bots={}) as test:
+        yield test
+
+
+@pytest.fixture
+def failed_call(app, kit):
+    @app.task(name="confirm", base=DurableTask, on=Match(types=["order.placed"]), shared=False)
+    def confirm(event):
+        raise KeyError(event["type"])
+
+    app.outbox.declare_subscriptions()
+    data = {"order": 17, "note": "long " * 100, "city": "Oslo"}
+    app.outbox.publish("order.placed", data, subject="order-17", event_id="placed")
+    app.outbox.publish("order.plcaed", {}, event_id="misspelt")
+    kit.drain_and_run_all()
+    (call,) = app.outbox.find_tasks(state="failed")
+    return call
+
+
+def test_a_subscribers_data_and_times_can_be_read(failed_call, flower):
+    client = flower(**BASIC)
+    assert '"data": {"order": 17' in text_of(client, "")
+    assert "Oslo" in text_of(client, f"/action?do=retry-tasks&id={failed_call.task_id}")
+    page = text_of(client, f"/task?id={failed_call.task_id}")
+    assert '"data": {\n    "order": 17,\n' in page
+    assert f"{failed_call.created_at:%Y-%m-%d %H:%M:%S} UTC" in page
+
+
+def test_pages_about_subscribers_use_the_words_of_tasks(failed_call, flower):
+    client = flower(**BASIC)
+    events = [f"/event?tenant=default&id={event_id}" for event_id in ("placed", "misspelt")]
+    for path in (*LISTS, *events, f"/task?id={failed_call.task_id}", "/action?do=replay-all", "/action?do=discard-all"):
+        assert re.findall(r"(?i)effect|\bdead\b|replay|discard|append|drained", text_of(client, path)) == [], path
+    assert re.search(r"Status\s+no subscription matched", text_of(client, events[1]))
+    assert "No events are scheduled" in text_of(client, "/schedules")
+
+
+@pytest.mark.parametrize("timeout", [None, 7 * 86_400])
+def test_a_workflow_shows_when_its_wait_began(app, kit, flower, timeout):
+    @app.task(name="ship", base=DurableTask, bind=True, shared=False)
+    def ship(self):
+        self.step.sleep("cool-off", 60)
+        self.step.wait_for("packed", timeout=timeout)
+
+    result = ship.delay()
+    kit.drain_and_run_all()
+    kit.advance(3_600)
+    kit.drain_and_run_all()
+    task = app.outbox.task(result.id).task
+    assert (task.suspended_at - task.created_at).total_seconds() >= 3_600
+    kit.advance(3_600)
+    app.outbox.signal(result.id, "unrelated")
+    kit.drain_and_run_all()
+    page = loaded(flower(), "/outbox/workflows")
+    assert f'began waiting</small> <time datetime="{task.suspended_at.isoformat(timespec="seconds")}"' in page
+
+
+def test_the_second_view_of_errors_leaves_out_the_work_of_the_first(app, flower, fail, mongo_harness):
+    fail("acme")
+    store = mongo_harness.acme
+    store.consumers.dead_letter(begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError")
+    client = flower(**BASIC)
+    page = loaded(client, links(loaded(client, "/outbox/errors"), "Events and consumers")[0])
+    assert "KeyError" in page
+    assert "DefinitiveError" not in page
+    assert "has failed" in text_of(client, "/dead?kind=event,delivery&consumer=other")
+    assert "1 cancelled." in submit(client, form_of(client, links(page, "Cancel matching")[0]))
+    assert [letter.bot_id for letter in app.outbox.dead_letters()] == ["mail"]
