@@ -54,8 +54,9 @@ _DONE = {Settling.REPLAY: "replayed", Settling.DISCARD: "discarded"}
 _HELP = {
     Settling.REPLAY: """Retry dead letters, selected by id or by filter.
 
-    An effect is queued again with its attempts reset. An event is matched against the current subscriptions,
-    except those that were created after it. A delivery is retried on its own at the consumer's next poll.
+    An effect is queued again with its attempts reset. An event is matched against the current subscriptions. One that
+    was created after the event gets it only if it would get an event that no worker has processed yet.
+    A delivery is retried on its own at the consumer's next poll.
     History is kept, and so are a task's finished steps.""",
     Settling.DISCARD: """Discard dead letters, selected by id or by filter.
 

@@ -87,7 +87,7 @@ def pause_subscription(*, tenant: str | None, sub_id: str, why: str, by: str, as
 @click.argument("bot_id", metavar="BOT")
 @pause_options
 def pause_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
-    """Pause all calls of a task, or all effects of a bot. This includes subscriptions added later."""
+    """Pause all calls of a task or bot. This includes subscriptions added later."""
     _pause([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
 
 

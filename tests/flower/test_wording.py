@@ -58,6 +58,16 @@ def test_a_subscribers_data_and_times_can_be_read(failed_call, flower):
     assert f"{failed_call.created_at:%Y-%m-%d %H:%M:%S} UTC" in page
 
 
+@pytest.mark.usefixtures("kit")
+def test_indentation_does_not_hide_the_end_of_long_arguments(app, flower):
+    @app.task(name="total", base=DurableTask, shared=False)
+    def total(numbers, city):
+        return numbers, city
+
+    call = total.delay([0] * 5_000, "Oslo")
+    assert 'city="Oslo"' in text_of(flower(**BASIC), f"/task?id={call.id}")
+
+
 def test_pages_about_subscribers_use_the_words_of_tasks(failed_call, flower):
     client = flower(**BASIC)
     events = [f"/event?tenant=default&id={event_id}" for event_id in ("placed", "misspelt")]

@@ -580,7 +580,7 @@ class TestEffects:
             ("replayed", "ann", "fixed"),
             ("discarded", "ann", "too late"),
         ]
-        assert found.verdict == "call expired; its last run failed: DefinitiveError: no"
+        assert found.verdict == "call is no longer stored; its last run failed: DefinitiveError: no"
 
     def test_expired_effects_are_distinguished_from_missing_ones(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
@@ -591,8 +591,8 @@ class TestEffects:
         assert of_event(harness, "e2").verdict == ("fired: subscription sub: call is missing; run `outbox audit`")
         harness.advance(timedelta(days=8))
         harness.expire_now()
-        assert of_event(harness, "e1").verdict == "fired: subscription sub: call expired; its bot finished"
-        assert "call may have expired" in of_event(harness, "e2").verdict
+        assert of_event(harness, "e1").verdict == "fired: subscription sub: call is no longer stored; its bot finished"
+        assert "call may have been deleted" in of_event(harness, "e2").verdict
         assert of_rule(harness).rows == {"gone": 2}
 
     @pytest.mark.long
@@ -625,7 +625,7 @@ class TestEffects:
         entry = {**cursor["journal"][0], "skips": [{"seq": 1, "reason": "card_gone"}], "rows": 0}
         harness.change("trigger_cursors", "acme", journal=[entry])
         found = of_event(harness, "e1")
-        assert found.verdict == "fired: subscription sub: call expired; its bot finished"
+        assert found.verdict == "fired: subscription sub: call is no longer stored; its bot finished"
         assert [(one.effect_id, one.run is not None) for one in found.left] == [("acme|e1|sub", True)]
 
     def test_effects_of_a_drain_that_died_before_its_cursor_moved(self, harness: Harness) -> None:
@@ -772,7 +772,7 @@ class TestRuns:
         harness.expire_now()
         found = of_effect(harness, "acme|e1|sub")
         assert found.row is None
-        assert found.verdict.startswith("call expired; its bot finished at ")
+        assert found.verdict.startswith("call is no longer stored; its bot finished at ")
         assert found.event is not None
 
     def test_a_dead_event_is_an_effect_too(self, harness: Harness) -> None:

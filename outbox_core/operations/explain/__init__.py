@@ -284,8 +284,8 @@ def _effect_verdict(effect: EffectSummary | None, run: RunSummary | None) -> str
         claims = f"claimed {effect.claims} times" if effect.claims != 1 else "claimed once"
         return f"{effect.state}: {effect.text} ({claims}, attempts used: {effect.attempts})"
     if run is not None and run.error is None:
-        return f"call expired; its bot finished at {moment(run.finished_at)}"
-    return f"call expired; its last run failed: {run.error if run is not None else ''}"
+        return f"call is no longer stored; its bot finished at {moment(run.finished_at)}"
+    return f"call is no longer stored; its last run failed: {run.error if run is not None else ''}"
 
 
 def _explain_subscription(context: ExplainContext, sub_id: str, *, limit: int) -> SubscriptionExplanation:

@@ -210,9 +210,9 @@ class _EventExplainer:
         again = f" (latest of {drained.times} drains)" if drained.times > 1 else ""
         by = "" if drained.rules_known else "; no subscription snapshot was stored, so current versions are shown"
         skip = self._skip_reason(drained)
-        explanation = f"compared with the subscriptions at {moment(drained.at)}{again}{by}" + (
-            f"; {skip}" if skip else ""
-        )
+        explanation = f"compared with the subscriptions at {moment(drained.at)}{again}{by}"
+        if skip:
+            explanation += f"; {skip}"
         return explanation + self._below_cursor()
 
     def _below_cursor(self) -> str:
@@ -357,7 +357,7 @@ class _EventExplainer:
         attributes = event.attributes
         text = "call is missing; run `outbox audit`"
         if self.context.now - event.recorded_at >= DONE_TTL:
-            text = f"call may have expired: finished calls are kept for {DONE_TTL.days} days"
+            text = f"call may have been deleted: finished calls are kept for {DONE_TTL.days} days"
         expected = [
             (LAUNCH, item.sub_id, launch_key(tenant, event.event_id, item.sub_id)) for item in _matched(matches)
         ]
@@ -411,7 +411,9 @@ def _expired_effect(effect_id: str, run: Mapping[str, Any]) -> AbsentEffect:
     summary = describe_run(run)
     text = "its bot finished" if summary.error is None else f"its last run failed: {summary.error}"
     sub_id = split_key(effect_id)[-1]
-    return AbsentEffect(effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"call expired; {text}", run=summary)
+    return AbsentEffect(
+        effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"call is no longer stored; {text}", run=summary
+    )
 
 
 def _changes_since(then: Subscription, now: Subscription | None) -> tuple[str, ...]:

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.store import Store
 
+_MAX_INDENTED_CHARS = 20_000
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskDetail:
@@ -36,7 +38,8 @@ class TaskDetail:
 
     `arguments`, `result` and `traceback` are whole, without secrets. Only the result backend "outbox" stores a
     `result`. `explanation` has the runs, steps, signals and operators' actions. `log` has the last lines of
-    the run that `traceback` belongs to. `indented_arguments` has the same arguments on several lines.
+    the run that `traceback` belongs to. `indented_arguments` has the same arguments on several lines, and is
+    empty if that would take over 20,000 characters.
     """
 
     task: StoredTask
@@ -63,13 +66,15 @@ def task_detail(
     explanation = explain_stored(context, effect.effect_id, effect, data=True)
     task = stored_task(effect, context.now, progress_of(store, [effect]).get(effect.effect_id, ""))
     call = call_for_display(effect)
+    arguments = _printable(call_text(call))
+    indented = _printable(call_text(call, indent=2)) if len(arguments) <= _MAX_INDENTED_CHARS else ""
     return TaskDetail(
         task=task,
         now=context.now,
         status=explanation.status or (explanation.row.text if explanation.row else ""),
         reasons=explanation.reasons,
-        arguments=_printable(call_text(call)),
-        indented_arguments=_printable(call_text(call, indent=2)),
+        arguments=arguments,
+        indented_arguments=indented if len(indented) <= _MAX_INDENTED_CHARS else "",
         result=_printable(_result_text(effect)) if task.state is TaskState.SUCCEEDED else "",
         traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.traceback)),
         log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.log)),
