@@ -143,7 +143,8 @@ def _remove_without_tenant(outbox: Outbox, schedule_id: str) -> None:
     if any(schedule.schedule_id == schedule_id for schedule in outbox.schedules(DEFAULT_TENANT)):
         raise InvalidInputError(
             f"{schedule_id!r} is both a schedule of events in tenant {DEFAULT_TENANT} "
-            f"and a task's schedule in tenant {of_task.tenant_id}; give --tenant"
+            f"and a task's schedule in tenant {of_task.tenant_id}; give --tenant. "
+            "If that tenant has both, the schedule of events is removed first"
         )
     outbox.store.task_schedules.remove(of_task.schedule_id)
 

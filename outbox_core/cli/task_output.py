@@ -157,6 +157,8 @@ def _when(task: StoredTask, now: datetime) -> str:
         return f"for {span(task.run_time or timedelta(0))}"
     if task.due_at is None:
         return "no timeout"
+    if task.state is TaskState.SUSPENDED and task.due_at > now:
+        return f"up to {span(task.due_at - now)} more"
     return f"in {span(task.due_at - now)}" if task.due_at > now else f"for {span(now - task.due_at)}"
 
 

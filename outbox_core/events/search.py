@@ -134,7 +134,7 @@ class EventSearch(Protocol):
     def tasks(self, effect_ids: Collection[str]) -> Sequence[StoredEffect]:
         """Return the tasks with these ids."""
 
-    def subscribed_tasks(self, tenant_id: str, event_ids: Collection[str]) -> Sequence[StoredEffect]:
+    def subscribed_tasks(self, tenant_id: str | None, event_ids: Collection[str]) -> Sequence[StoredEffect]:
         """Return the tasks that have one of these events as their argument."""
 
     def called_tasks(self, sources: Collection[str]) -> Sequence[StoredEffect]:

@@ -58,6 +58,22 @@ def test_a_subscribers_data_and_times_can_be_read(failed_call, flower):
     assert f"{failed_call.created_at:%Y-%m-%d %H:%M:%S} UTC" in page
 
 
+def test_cancelling_a_failed_call_does_not_count_as_a_retry(app, failed_call, flower):
+    client = flower(**BASIC)
+    submit(client, form_of(client, "/outbox/action?do=discard-all"))
+    task = app.outbox.task(failed_call.task_id).task
+    assert (task.state, task.retries) == ("cancelled", 0)
+
+
+@pytest.mark.usefixtures("failed_call")
+def test_a_declared_subscription_is_paused_and_resumed_from_the_list(app, flower):
+    client = flower(**BASIC)
+    for verb, expected in (("Pause", ["confirm"]), ("Resume", [])):
+        (url,) = links(loaded(client, "/outbox/subscriptions"), verb)
+        submit(client, form_of(client, url))
+        assert [pause.scope.name for pause in app.outbox.paused()] == expected
+
+
 @pytest.mark.usefixtures("kit")
 def test_indentation_does_not_hide_the_end_of_long_arguments(app, flower):
     @app.task(name="total", base=DurableTask, shared=False)

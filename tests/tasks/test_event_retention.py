@@ -42,3 +42,18 @@ def test_erasing_an_old_event_reaches_its_failed_call(app, prune, cli):
     assert len(list(app.outbox.find_tasks(name="fails", search="ada@example.com"))) == 1
     cli("events", "erase", "--type=fails", "--why=test", "--yes")
     assert list(app.outbox.find_tasks(name="fails", search="ada@example.com")) == []
+
+
+def test_an_erasure_reports_the_tasks_whose_events_were_deleted(prune, cli):
+    cli("tasks", "cancel", "--name=later", "--why=test", "--yes")
+    prune()
+    erase = ("erase", "--search=email=ada@example.com", "--why=test", "--yes")
+    assert "some tasks still have this data" in cli("events", *erase)
+    cli("tasks", *erase)
+    assert "this data" not in cli("events", *erase)
+
+
+def test_a_call_is_found_by_the_id_of_its_deleted_event(app, prune):
+    assert "succeeds" not in prune()
+    assert [task.name for task in app.outbox.find_tasks(event="succeeds")] == ["succeeds"]
+    assert list(app.outbox.find_tasks(event="succeeds", tenant="other")) == []

@@ -143,8 +143,12 @@ class _EventExplainer:
 
     def _as_pruned(self, explanation: EventExplanation) -> EventExplanation:
         """Complete the explanation of an event whose journal entry has been pruned."""
-        pruned = "its drain record" if self.entry else "the event"
-        text = f"{pruned} was pruned: it is older than OUTBOX_EVENT_RETENTION"
+        text = "the event was pruned: it is older than OUTBOX_EVENT_RETENTION"
+        if self.entry:
+            text = (
+                "it is older than OUTBOX_EVENT_RETENTION, and is kept only while its work is unfinished or failed; "
+                "that includes the tasks that its subscribers have called"
+            )
         verdict = text
         if explanation.rows or explanation.left:
             verdict = _drained_summary(None, (), explanation.rows, explanation.left, "")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import Id, as_id, is_event_id, task_bot_id
 from outbox_core.errors import EventNotFoundError, InvalidInputError
 from outbox_core.operations.api import OperatorMethods
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -88,7 +89,7 @@ class TaskOperatorMethods(OperatorMethods):
             error_at=error_at,
             kinds=kinds,
             subscription=as_id(subscription),
-            among=None if event is None else tuple(self._work_of(as_id(event), tenant_id)),
+            among=None if event is None else tuple(dict.fromkeys(self._work_of(as_id(event), tenant_id))),
         )
         return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)), receipts=self._receipts)
 
@@ -108,6 +109,8 @@ class TaskOperatorMethods(OperatorMethods):
             with suppress(EventNotFoundError):  # It is the id of a task.
                 explanation: Any = self.explain(owner, event=event_id)
                 yield from with_copies(self.store.tenant(owner), [row.effect_id for row in explanation.rows])
+        with UnlessIndexIsPending():  # A call can be stored for longer than its event.
+            yield from [task.effect_id for task in self.store.events.subscribed_tasks(tenant_id, [event_id])]
 
     def task_names(self) -> Sequence[str]:
         """Return the names of the application's tasks that workers know, or that are unfinished or failed."""

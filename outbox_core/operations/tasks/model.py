@@ -10,6 +10,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import LAUNCH, TASK
+from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.masking import call_for_display, without_secrets
 from outbox_core.tasks.display import (
@@ -104,7 +105,8 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "") -> Stor
     times = _times(effect, state, now)
     kind = TASK if effect.is_match else effect.kind or TASK
     # The attempt that made a task fail was not followed by a retry.
-    retried_attempts = effect.attempts - 1 if state is TaskState.FAILED else effect.attempts
+    had_failed = state is TaskState.FAILED or effect.outcome == DISCARDED
+    retried_attempts = effect.attempts - 1 if had_failed else effect.attempts
     call = call_for_display(effect)
     has_error = state in {TaskState.FAILED, TaskState.RAISED, TaskState.RETRYING}
     return StoredTask(

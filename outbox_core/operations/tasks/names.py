@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import is_built_in, task_bot_id
+from outbox_core.common.ids import ALL_TENANTS, is_built_in, task_bot_id
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.workers import default_queue
@@ -90,7 +90,7 @@ def unknown_terms(store: Store, terms: Mapping[str, Any]) -> list[str]:
 
 def unknown_scope(store: Store, scope: Scope, bots: Iterable[str] = ()) -> str:
     """Say why a pause would hold nothing that is known, or return "". `bots` are further names that count as known."""
-    problems = [unknown_tenant(store, scope.tenant_id)] if scope.tenant_id else []
+    problems = [] if scope.tenant_id in {"", ALL_TENANTS} else [unknown_tenant(store, scope.tenant_id)]
     if scope.kind is PauseKind.BOT:
         problems.append(unknown_name(store, scope.name, bots))
     elif scope.kind is PauseKind.QUEUE:

@@ -181,7 +181,7 @@ class MongoEventSearch:
     def tasks(self, effect_ids: Collection[str]) -> Sequence[StoredEffect]:
         return list(map(StoredEffect, self._by_ids(EFFECTS, effect_ids, _WITHOUT_CONTENT)))
 
-    def subscribed_tasks(self, tenant_id: str, event_ids: Collection[str]) -> Sequence[StoredEffect]:
+    def subscribed_tasks(self, tenant_id: str | None, event_ids: Collection[str]) -> Sequence[StoredEffect]:
         return self._effects(_subscribed_to(tenant_id, event_ids), "by_event")
 
     def called_tasks(self, sources: Collection[str]) -> Sequence[StoredEffect]:
@@ -236,8 +236,9 @@ def of_events(event_keys: Collection[str]) -> dict[str, Any]:
     return {"$or": [{"_id": {"$in": dead}}, *ranges]}
 
 
-def _subscribed_to(tenant_id: str, event_ids: Collection[str]) -> dict[str, Any]:
-    return {_SOURCE: None, _ORIGIN: {"$in": list(event_ids), "$exists": True}, "tenant_id": tenant_id}
+def _subscribed_to(tenant_id: str | None, event_ids: Collection[str]) -> dict[str, Any]:
+    tenant = {} if tenant_id is None else {"tenant_id": tenant_id}
+    return {_SOURCE: None, _ORIGIN: {"$in": list(event_ids), "$exists": True}, **tenant}
 
 
 def _called_for(sources: Collection[str]) -> dict[str, Any]:
