@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import Id, as_id, is_event_id, task_bot_id
 from outbox_core.errors import EventNotFoundError, InvalidInputError
 from outbox_core.operations.api import OperatorMethods
-from outbox_core.stores.mongo.features import UnlessIndexIsPending
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -104,6 +103,7 @@ class TaskOperatorMethods(OperatorMethods):
     def _work_of(self, event_id: str, tenant_id: str | None) -> Iterator[str]:
         """Yield the effect ids of an event's work, including a task into which its call was merged, and copies."""
         from outbox_core.operations.tasks.again import with_copies
+        from outbox_core.stores.mongo.features import UnlessIndexIsPending
 
         for owner in self.store.search.locate([tenant_id] if tenant_id else list(self.tenants()), event_id):
             with suppress(EventNotFoundError):  # It is the id of a task.
