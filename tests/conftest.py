@@ -23,6 +23,7 @@ from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError
 from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
 from outbox_core.settings import Settings
 from outbox_core.stores.mongo.client import database_of
+from outbox_core.tasks.sending import uncommitted
 from tests.cluster.replica_set import ReplicaSet
 from tests.harness.on_mongo import (
     MongoDatabases,
@@ -99,10 +100,11 @@ def pytest_report_header():
 
 @pytest.fixture(autouse=True)
 def _restore_process_state():
-    """Undo a test's changes to the environment and to the set of redacted secrets."""
+    """Undo a test's changes to the environment, the set of redacted secrets and the thread's uncommitted calls."""
     environment = dict(os.environ)
     with mock.patch.dict(vars(secrecy._known)):
         yield
+    uncommitted._calls.checks.clear()
     for name in os.environ.keys() - environment.keys():
         del os.environ[name]
     os.environ.update(environment.items() - os.environ.items())
