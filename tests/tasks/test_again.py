@@ -40,6 +40,18 @@ def test_an_interrupted_command_continues_in_order_and_another_reason_runs_each_
     assert runs == list(range(30)) * 2
 
 
+def test_the_copies_of_direct_calls_keep_the_order_of_their_key(app, kit):
+    seen = []
+    bill = app.task(name="bill", ordering_key=lambda _: "ada")(lambda number: seen.append(number))  # noqa: PLW0108 - a task needs a function
+    numbers = [3, 0, 4, 1, 2]
+    for number in numbers:
+        bill.apply_async((number,), task_id=f"bill-{number}")
+    kit.run_to_the_end()
+    kit.outbox.find_tasks(name="bill").change("again", **FIXED)
+    kit.run_to_the_end()
+    assert seen == numbers * 2
+
+
 def test_the_command_counts_asks_and_audits(kit, runs, cli):
     command = ("tasks", "again", "--search=number=17")
     assert "1 task would be called again" in cli(*command, "--dry-run")
