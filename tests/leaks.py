@@ -93,7 +93,9 @@ def pytest_runtest_teardown(item):
 def _require_ended(timeout_s):
     deadline = time.monotonic() + timeout_s
     delay_s = 0.005
-    while (_new_threads() or _new_processes()) and time.monotonic() < deadline:
+    while time.monotonic() < deadline:
+        if not _new_threads() and not _new_processes():
+            return
         time.sleep(delay_s)
         delay_s = min(2 * delay_s, 0.2)
     left = ["\n  from ".join([f"thread {thread.name}", *getattr(thread, "origin", ())]) for thread in _new_threads()]

@@ -114,6 +114,11 @@ def ignored(self):
     raise Ignore
 
 
+def _sleep_until(end, step_s):
+    while (remaining_s := end - time.monotonic()) > 0:
+        time.sleep(min(remaining_s, step_s))
+
+
 @task(**HANDLERS)
 def sleep(self, seconds, catch=None):
     note(self, os.getpid())
@@ -121,8 +126,8 @@ def sleep(self, seconds, catch=None):
     while time.monotonic() < end:
         with suppress(BaseException if catch == "all" else ()):
             try:
-                # An interrupt between two iterations would escape `suppress`.
-                time.sleep(end - time.monotonic() if catch == "all" else 0.01)
+                # One call does all the waiting, because an interrupt between two iterations would not be caught.
+                _sleep_until(end, step_s=seconds if catch == "all" else 0.01)
             except SoftTimeLimitExceeded:
                 if catch == "soft":
                     return "cleaned up"
