@@ -115,7 +115,7 @@ chaos-bystanders: chaos
 chaos-once: override APP = once
 chaos-once: chaos
 
-# The published figures, in one run of about 35 minutes on an idle machine. Peers and results go to .bench.
+# The published figures, in one run of about 30 minutes on an idle machine. Peers and results go to .bench.
 # CASES=fleet,sql selects cases, ALL=1 adds those that are not published, and ROUNDS=3 repeats each measurement.
 BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES)) $(if $(ALL),--all) $(if $(ROUNDS),--pairs $(ROUNDS))
 
