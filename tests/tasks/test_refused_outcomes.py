@@ -6,6 +6,7 @@ from celery.exceptions import ChordError
 from pymongo.errors import BulkWriteError, OperationFailure
 
 from outbox_core import Batch
+from outbox_core.dev.servers import CACHE_GB
 from outbox_core.errors import TooLargeForCacheError, TransientError, UnstorableRowError, WriteConflictError
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.errors import as_outbox_error
@@ -149,6 +150,17 @@ def test_a_chord_whose_body_is_refused_fails(app, mongo_harness):
     assert (result.state, flows.ran("errback"), flows.unfinished()) == ("FAILURE", [result.id], {"failed": 1})
 
 
+@pytest.fixture
+def large_cache(mongo_harness):
+    """With its usual small cache, the server can refuse a write of 15 MB, depending on what earlier tests wrote."""
+    admin = mongo_harness.database.client.admin
+    admin.command("setParameter", wiredTigerEngineRuntimeConfig="cache_size=2G")
+    yield
+    admin.command("fsync")
+    admin.command("setParameter", wiredTigerEngineRuntimeConfig=f"cache_size={int(CACHE_GB * 1024)}M")
+
+
+@pytest.mark.usefixtures("large_cache")
 def test_a_result_that_makes_its_document_too_large_fails_its_task(app, mongo_harness):
     app.conf.result_backend = "outbox"
     flows = Flows(app)
