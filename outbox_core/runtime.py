@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, TypeAlias
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import Clock, Entropy, Interrupt
 from outbox_core.effects.controls import KnownControls
-from outbox_core.effects.flow import NO_FLOW, Flow
+from outbox_core.effects.flow import NO_FLOW, Flow, named_queue
 from outbox_core.effects.quotas import Quota
+from outbox_core.effects.workers import Service
 from outbox_core.handlers import Registry
 from outbox_core.telemetry.context import LogThrottle, Spans
 from outbox_core.telemetry.meters import Meters
@@ -89,6 +90,21 @@ class Runtime:
     controls: KnownControls = field(default_factory=KnownControls)
     drained_types: set[str] = field(default_factory=set)
     """The event types that this process has drained, so that it logs an unmatched one once."""
+
+    @property
+    def service(self) -> Service:
+        """The service of this process's Celery app. Without an app, nothing is known about it."""
+        service: Service = getattr(self.tasks, "service", Service())
+        return service
+
+    @property
+    def default_queue(self) -> str:
+        """The name of that app's default queue, or ""."""
+        return getattr(self.tasks, "default_queue", "")
+
+    def named_queue(self, queue: str) -> str:
+        """Return a stored queue under the name of this process's default queue, if it has none."""
+        return named_queue(queue, self.default_queue)
 
     def flow(self, bot_id: str) -> Flow:
         """Return the flow options of a bot or task, or NO_FLOW if this process does not know it."""

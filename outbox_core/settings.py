@@ -346,6 +346,15 @@ class Settings(BaseSettings):
         return "mongo_url" in self.model_fields_set
 
     @property
+    def url_database(self) -> str:
+        """The database that `mongo_url` names, or else the one in use. It is "" if `mongo_db` was chosen."""
+        if "mongo_db" in self.model_fields_set:
+            return ""
+        address = self.mongo_url.get_secret_value().partition("://")[2].partition("?")[0]
+        name = address.partition("/")[2]
+        return self.mongo_db if name in {"", "admin"} else name
+
+    @property
     def uses_mongo(self) -> bool:
         """False if PostgreSQL is the only configured database. A URL that comes from Django's does not count."""
         return self.postgres_url is None or self.has_mongo_url or self._postgres_is_derived

@@ -14,8 +14,9 @@ spec:
       metadata:
         serverAddress: http://prometheus.monitoring:9090
         # kustomization.yaml replaces the namespace with its own.
-        # The sum includes the default queue, under which waiting events, SQL calls and schedules are counted.
-        query: sum(max by (queue) (outbox_wanted_processes{namespace="outbox"}))
+        # List the queues that these workers consume, such as "|shop|reports". Keep the empty name. It stands for the
+        # default queue of a single service, and waiting events, SQL calls and schedules are counted under it.
+        query: sum(max by (queue) (outbox_wanted_processes{namespace="outbox",queue=~"|celery"}))
         threshold: "4" # The --concurrency of one worker.
         ignoreNullValues: "false" # A missing metric must not look like an empty backlog.
     # Ordinary tasks wait in the broker. To scale on them too, add a trigger for each queue, such as this for Redis:

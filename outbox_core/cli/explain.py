@@ -77,7 +77,8 @@ def explain(
       "drained"|"waiting"|"missing", "text", "event": {"attributes",
       "recorded_at", "occurred_at", "data"}, "drained": {"entry_id", "at",
       "rules_known", "skip", "times"} or null, "rules": [{"sub_id", "bot_id",
-      "verdict": "matched"|"term"|"horizon"|"made_later"|"disabled", "text",
+      "verdict": "matched"|"term"|"horizon"|"other_release"|"made_later"|
+      "disabled", "text",
       "term", "version", "since", "row"}], "rows": [{"effect_id", "kind",
       "sub_id", "bot_id", "state", "outcome", "attempts", "claims", "text",
       "created_at", "due_at", "tries": [{"worker", "claim_id", "claimed_at",

@@ -13,6 +13,7 @@ from outbox_core.effects.flow import BACKFILL_RANK, limited_bot
 from outbox_core.effects.limits import (
     NOT_WAITING,
     TENANT_LIMIT,
+    Limiter,
     Survey,
     WaitingQueue,
 )
@@ -49,6 +50,7 @@ Waiting: TypeAlias = "Mapping[str, Sequence[Row]]"
 
 def is_closed(runtime: Runtime, queue: str, tenant_id: str) -> bool:
     """Return whether a hold, rate, batch or missing task keeps a tenant, or ALL_TENANTS, waiting in this process."""
+    queue = runtime.named_queue(queue)
     quota = runtime.quota(limited_bot(queue))
     controls = runtime.controls
     if controls.is_unknown(queue):
@@ -71,7 +73,8 @@ class Admission:
         self.limits: list[QueueLimit] = []
         self.tenant_slots: list[QueueLimit] = []
         self._runtime = runtime
-        self._queue = queue
+        self._queue = runtime.named_queue(queue)
+        self._default_queue = runtime.default_queue
         self._quota = runtime.quota(limited_bot(queue))
         self._batch = runtime.flow(limited_bot(queue)).batch
         self._slots = Quota(
@@ -108,7 +111,7 @@ class Admission:
         """Return the seconds until the hold, the rate, the batch and the turns of other queues allow a start."""
         _, (limit,) = self._read(self._quota or self._slots, [tenant_id])
         limiter = limit.limiter
-        if self._batch and (due := self.store.limiters.waiting([limiter], self._queue, self._batch.size, [tenant_id])):
+        if self._batch and (due := self._read_waiting([limiter], self._batch.size, [tenant_id])):
             filling_s = self._batch.choose(due, limiter.now).wait_s
             if filling_s > limiter.wait_s:
                 return filling_s
@@ -180,8 +183,13 @@ class Admission:
     def _read(self, quota: Quota, tenant_ids: Sequence[str]) -> tuple[Survey, list[QueueLimit]]:
         owners = tenant_ids if quota.per_tenant else tenant_ids[:1]
         keys = list(map(quota.limiter_key, owners))
-        survey = self.store.limiters.survey(keys, self._queue, owners if quota.per_tenant else None)
+        survey = self.store.limiters.survey(
+            keys, self._queue, owners if quota.per_tenant else None, self._default_queue
+        )
         return survey, [QueueLimit(quota, self._queue, one, survey, self._runtime.controls.stored) for one in owners]
+
+    def _read_waiting(self, limiters: Sequence[Limiter], size: int, tenant_ids: Sequence[str]) -> Sequence[Row]:
+        return self.store.limiters.waiting(limiters, self._queue, size, tenant_ids, self._default_queue)
 
     def _note_waits(self) -> None:
         for limit in self.limits:
@@ -204,7 +212,9 @@ class Admission:
         """
         limiter = self.limits[0].limiter
         if known is None:
-            known = set(() if survey.is_complete else self.store.limiters.due_tenants(self._queue, limiter.now))
+            known = set()
+            if not survey.is_complete:
+                known.update(self.store.limiters.due_tenants(self._queue, limiter.now, self._default_queue))
         elif survey.is_complete:
             known.clear()
         known.update(row["tenant_id"] for row in survey.due)
@@ -216,7 +226,7 @@ class Admission:
         has_backfill = any(rows[0].get("rank") == BACKFILL_RANK for rows in chosen.values())
         if not has_backfill or len(remaining) == 1:
             return chosen
-        live = self.store.limiters.with_live_work(self._queue, remaining)
+        live = self.store.limiters.with_live_work(self._queue, remaining, self._default_queue)
         return self._of_first_tenants(survey, count, [one for one in remaining if one in live], known) or chosen
 
     def _of_first_tenants(self, survey: Survey, count: int, tenant_ids: Sequence[str], known: set[str]) -> Waiting:
@@ -234,9 +244,7 @@ class Admission:
     def _waiting(self, survey: Survey, tenant_ids: Sequence[str], count: int) -> Waiting:
         limiters = [limit.limiter for limit in self.limits]
         size = self._batch.size + 1 if self._batch else 2 + (2 * count + _SPARE_OFFERS) // len(tenant_ids)
-        rows = (
-            survey.due if survey.is_complete else self.store.limiters.waiting(limiters, self._queue, size, tenant_ids)
-        )
+        rows = survey.due if survey.is_complete else self._read_waiting(limiters, size, tenant_ids)
         permitted = {permit.effect_id for limiter in limiters for permit in limiter.permits}
         found = _by_tenant(row for row in rows if row["_id"] not in permitted)
         return {tenant_id: found[tenant_id][:size] for tenant_id in tenant_ids if tenant_id in found}
@@ -314,6 +322,7 @@ class Admission:
                 worker=runtime.worker,
                 lease=runtime.limits.effect_lease,
                 queue=self._queue,
+                default_queue=self._default_queue,
                 reserved=reserved,
             )
             unused -= Counter(self.key(effect.tenant_id) for effect in claim.effects)

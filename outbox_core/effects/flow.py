@@ -93,6 +93,24 @@ def moved_queue(queue: str, to: str) -> str:
     return to + queue.removeprefix(broker_queue(queue))
 
 
+def named_queue(queue: str, default_queue: str) -> str:
+    """Return a stored queue under the default queue's name, if it has none."""
+    return queue if broker_queue(queue) else default_queue + queue
+
+
+def queue_label(queue: str, default_queue: str) -> str:
+    """Return the application's name for a stored queue, or "" if that is `default_queue`."""
+    name = broker_queue(queue)
+    return "" if name == default_queue else name
+
+
+def stored_forms(queue: str, default_queue: str) -> tuple[str, ...]:
+    """Return the stored queues that a worker with this default queue claims as one: with and without that name."""
+    if not default_queue or broker_queue(queue) not in {"", default_queue}:
+        return (queue,)
+    return moved_queue(queue, ""), moved_queue(queue, default_queue)
+
+
 def queue_prefixes(queue: str) -> tuple[str, str]:
     """Return the beginnings of the other stored queues of an application's queue, in order."""
     return queue + _LARGE, queue + _LIMIT
@@ -153,7 +171,7 @@ class Placement:
     """Where an effect waits."""
 
     queue: str = ""
-    """The stored queue, or "" for the default one."""
+    """The stored queue, or "" for the default queue of any service."""
 
     rank: int = 0
     """The stored form of its priority."""

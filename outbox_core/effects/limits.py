@@ -252,17 +252,19 @@ class LimiterStore(Protocol):
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
         """Return the effects that have the limiter's permits, including writes that are not on a majority yet."""
 
-    def survey(self, keys: Collection[str], queue: str, tenant_ids: Collection[str] | None) -> Survey:
+    def survey(
+        self, keys: Collection[str], queue: str, tenant_ids: Collection[str] | None, default_queue: str = ""
+    ) -> Survey:
         """Read what a claim from a stored queue needs, in one command. `tenant_ids` are the limiters', if any."""
 
-    def due_tenants(self, queue: str, now: datetime) -> Sequence[str]:
+    def due_tenants(self, queue: str, now: datetime, default_queue: str = "") -> Sequence[str]:
         """Return the tenants that have due pending effects in a stored queue."""
 
-    def with_live_work(self, queue: str, tenant_ids: Collection[str]) -> frozenset[str]:
+    def with_live_work(self, queue: str, tenant_ids: Collection[str], default_queue: str = "") -> frozenset[str]:
         """Return those of the tenants that have a due effect in a stored queue that is not part of a backfill."""
 
     def waiting(
-        self, limiters: Sequence[Limiter], queue: str, limit: int, tenant_ids: Sequence[str]
+        self, limiters: Sequence[Limiter], queue: str, limit: int, tenant_ids: Sequence[str], default_queue: str = ""
     ) -> Sequence[Mapping[str, Any]]:
         """Return up to `limit` due pending effects of each tenant in claim order, except those that have a permit."""
 

@@ -282,7 +282,9 @@ class Effect:
     call: StoredCall | None = None
     """The call of a task. Other kinds have none."""
     queue: str = ""
-    """Its stored queue, which is "" for the default queue."""
+    """Its stored queue, which is "" for the default queue of any service."""
+    default_queue: str = ""
+    """The default queue of its sender, if that is known."""
     ordering_key: str = ""
     """Its stored ordering key, if it has one."""
     runs_alone: bool = False
@@ -438,7 +440,9 @@ class NewTask:
     message: str
     """Its arguments and options as JSON, which only the task's handler interprets."""
     queue: str = ""
-    """Its stored queue, which is "" for the default queue."""
+    """Its stored queue, which is "" for the default queue of any service."""
+    default_queue: str = ""
+    """The default queue of its sender, if that is known."""
     rank: int = 0
     """Its priority within the tenant and queue. The lowest runs first."""
     retries: int = 0

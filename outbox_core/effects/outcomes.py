@@ -25,6 +25,12 @@ if TYPE_CHECKING:
 DELIVERED = "delivered"
 PROMOTED = "promoted"
 ENQUEUED = "enqueued"
+
+PASSED_OVER = "Unknown"
+"""The error class of work that a worker has postponed, because it lacks the code."""
+
+LONGEST_PASS_OVER = timedelta(minutes=10)
+
 DISCARDED = "discarded"
 CANCELLED = "cancelled"
 REMATCHED = "rematched"
@@ -301,7 +307,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
             return Settlement(edge=states.BLOCK if placement.key else states.REROUTE, placement=placement)
         case PassedOver(error):
             delay = _pass_over_delay(effect, now)
-            return Settlement(edge=states.PASS_OVER, error=bounded(error), error_class="Unknown", delay=delay)
+            return Settlement(edge=states.PASS_OVER, error=bounded(error), error_class=PASSED_OVER, delay=delay)
         case Postponed():
             return replace(_postpone(effect, outcome, now, limits), run=outcome.run)
         case Retried(task, cause):
@@ -345,7 +351,7 @@ def overdue_text(limits: Limits, reason: str) -> str:
 
 def _pass_over_delay(effect: Effect, now: datetime) -> timedelta:
     """Return the effect's age, clamped between 15 seconds and 10 minutes."""
-    return max(timedelta(seconds=15), min(now - effect.created_at, timedelta(minutes=10)))
+    return max(timedelta(seconds=15), min(now - effect.created_at, LONGEST_PASS_OVER))
 
 
 def bounded(text: str) -> str:

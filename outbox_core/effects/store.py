@@ -122,12 +122,15 @@ class EffectWriter(Protocol):
         lease: timedelta,
         crowded: bool = False,
         queue: str = "",
+        default_queue: str = "",
         reserved: Reservation | None = None,
         suspects: bool = True,
         skipped: Collection[Unrunnable] = (),
         slowed: Collection[WorkKind] = (),
     ) -> Claim:
         """Claim up to `limit` due pending effects of a queue, by rank and then in due order, under a new claim_id.
+
+        The effects under the name `default_queue` and those that are stored without a name are one queue.
 
         If the oldest was reclaimed, it is claimed by itself, so that one that kills its worker does not always meet the
         same batch (E28). Otherwise the batch is filled from the others. Without `suspects`, those that have
@@ -438,7 +441,7 @@ class EffectStore(EffectWriter, Protocol):
     def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Revoke a claimed task, and ask its worker, once, to end the run. Otherwise like `rematched`."""
 
-    def next_in_queue(self, queue: str, limit: int) -> Sequence[str]:
+    def next_in_queue(self, queue: str, limit: int, default_queue: str = "") -> Sequence[str]:
         """Return the ids of the first due effects of a stored queue, in the order of their claims."""
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:

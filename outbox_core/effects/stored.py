@@ -265,6 +265,11 @@ class StoredEffect:
         return stored_text(self.document, "queue")
 
     @property
+    def default_queue(self) -> str:
+        """The default queue of its sender, if that is known."""
+        return stored_text(self.document, "default_queue")
+
+    @property
     def rank(self) -> int:
         """Its priority within the tenant and queue. The lowest runs first."""
         return stored_count(self.document, "rank")

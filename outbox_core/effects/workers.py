@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.effects.quotas import Quota
 
-CODE_FIELDS = ("tasks", "limits", "batches", "schedules", "declared")
+CODE_FIELDS = ("tasks", "limits", "batches", "schedules", "declared", "unique", "bots")
 """The fields of a report that grow with the application. They are written only when they change."""
 
 RECORD_INTERVAL = timedelta(seconds=10)
@@ -23,6 +23,26 @@ GONE_AFTER = timedelta(minutes=1)
 """A schedule or subscription from the code ends once no worker has reported it for this long."""
 
 WORKER_TTL = timedelta(days=1)
+
+
+class Service(NamedTuple):
+    """A Celery app with its own name, default queue or broker. A field is "" if it is not known."""
+
+    name: str = ""
+    default_queue: str = ""
+    app: str = ""
+    """A digest of the name and `task_default_queue`."""
+    broker: str = ""
+    """A digest of the broker's address and database. Workers of release 0.5.0 do not report it."""
+
+    def is_same_as(self, other: Service) -> bool:
+        """Return whether both are known to be one service."""
+        return bool(self.broker) and (self.app, self.broker) == (other.app, other.broker)
+
+    def differs_from(self, other: Service) -> bool:
+        """Return whether both are known to be separate services."""
+        pairs = ((self.app, other.app), (self.broker, other.broker))
+        return any(first and second and first != second for first, second in pairs)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +75,21 @@ class WorkerReport:
     batches: Mapping[str, tuple[int, float]] = field(default_factory=dict)
     """The size of each task's or bot's batches, and the seconds for which one waits."""
     declared: Sequence[str] | None = ()
+    app_name: str = ""
+    """The name of its Celery app."""
+    broker: str = ""
+    """A digest of its broker's address and database."""
+    unique: Sequence[str] = ()
+    """Its tasks that merge their calls."""
+    bots: Sequence[str] = ()
+    """The ids of its bots."""
+    url_database: str = ""
+    """The database in its MongoDB URL, or else the one in use. It is "" if OUTBOX_MONGO_DB is set."""
+
+    @property
+    def service(self) -> Service:
+        """The service that the worker belongs to."""
+        return Service(self.app_name, self.default_queue, self.app, self.broker)
 
     def consumes(self, queue: str) -> bool:
         """Return whether the worker takes a queue's tasks. "" is the default queue."""
@@ -89,6 +124,12 @@ class WorkerStore(Protocol):
     def all(self, without: Collection[str] = ()) -> Sequence[Worker]:
         """Return the readable records by name, and those of one name oldest first. Fields in `without` are not read."""
 
+    def recent(self) -> Sequence[Worker]:
+        """Like `all`, with only `tasks` of CODE_FIELDS. It is kept for a few seconds, and is empty without access."""
+
+    def default_queues(self) -> frozenset[str]:
+        """Return the default queues that workers have reported or, without reports, those of the newest calls."""
+
     def may_stage(self) -> bool:
         """Return whether work may be staged, because no worker of release 0.4.0 or earlier is alive.
 
@@ -103,8 +144,22 @@ def current_workers(workers: Sequence[Worker]) -> list[Worker]:
 
 
 def default_queue(workers: Sequence[Worker]) -> str:
-    """Return the name of the queue whose tasks are stored without one, as workers last reported it."""
+    """Return the default queue of the worker that reported last."""
     return max(workers, key=lambda worker: worker.seen_at).default_queue if workers else "celery"
+
+
+def only_default_queue(store: WorkerStore) -> str:
+    """Return the queue that the API, JSON and metrics call "". There is none if services have different ones."""
+    first, *others = store.default_queues() or ["celery"]
+    return "" if others else first
+
+
+def service_has_task(workers: Sequence[Worker], queue: str, name: str) -> bool:
+    """Return whether the workers with this default queue have a task. If none consumes it now, the last one decides."""
+    own = [worker for worker in workers if worker.default_queue == queue]
+    consumers = [worker for worker in own if worker.alive and worker.consumes(queue)]
+    newest = sorted(own, key=lambda worker: worker.started_at)[-1:]
+    return any(name in worker.tasks for worker in consumers or newest)
 
 
 def node_name(workers: Sequence[Worker], worker_id: str) -> str:

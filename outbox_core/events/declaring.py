@@ -23,10 +23,11 @@ from outbox_core.events.retiring import Deployment, Handover
 from outbox_core.events.shared import shared_subscriptions
 from outbox_core.events.store import Declaration, DeclarationState
 from outbox_core.events.subscriptions import CatchUp, Match, with_all_tenants
+from outbox_core.events.succession import Succession, predecessors_of, was_succeeded
 from outbox_core.events.versions import declared_by, reporting, versions_of, without
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.effects.workers import Worker
     from outbox_core.events.subscriptions import Route, Subscription
@@ -82,7 +83,7 @@ class SubscriptionSync:
         self._is_new = True
         self._has_more_to_do = False
         self._synced_state: object = None
-        self._unreported_since: dict[str, float] = {}
+        self._since: dict[str, float] = {}
         self.routes: Mapping[str, Route] = {}
         self.earlier: Sequence[Worker] = ()
 
@@ -93,7 +94,7 @@ class SubscriptionSync:
     def sync(self) -> None:
         """Store declarations and routes. Without any subscription, this is one read. May raise TransientError."""
         # After an outage of MongoDB every report is old, so an error starts the count again.
-        before, self._unreported_since = self._unreported_since, {}
+        before, self._since = self._since, {}
         state = self._state() if self.routes else None
         if state is None or state != self._synced_state:
             self._synced_state = None
@@ -121,28 +122,67 @@ class SubscriptionSync:
             return
         # A starting worker reports, and then writes. With the reads in this order, its version is not dropped.
         stored = declarations.all()
-        deployment = Deployment(self._store, runtime, self._own)
+        deployment = Deployment(self._store, runtime, self._own, stored)
         self.earlier = earlier_workers(deployment.live)
-        default_queues = deployment.default_queues(targets)
-        self.routes = self._own_routes(targets, default_queues)
-        self._has_more_to_do = False
         in_use = [one for one in stored.values() if one.state in IN_USE]
+        foreign = {one.subscription.sub_id for one in in_use if deployment.is_foreign(one)}
+        self.routes = {name: task.route for name in sorted(targets - foreign) if (task := runtime.tasks.get(name))}
+        self._has_more_to_do = False
         # All versions are added before any is dropped, so a type that moves between tasks always matches.
         current = dict(stored)
         for sub_id, own in sorted(self._storable(stored).items()):
             wanted = self._with_own(own, stored.get(sub_id), partial(deployment.catch_up_of, own, in_use))
+            wanted = self._with_predecessors(wanted, deployment, stored)
             # Another worker may be about to drop this version. A write makes it read the reports again.
             may_be_dropped = self._is_new and deployment.is_only_worker_with(own.version)
             if may_be_dropped or wanted != stored.get(sub_id):
                 current[sub_id] = self._put(wanted)
+        lasted = partial(self._lasted, before)
+        self._advance_predecessors(current, deployment, lasted)
         for old in current.values():
             if old.state in IN_USE:
-                wanted = self._without_gone(self._activated(old), deployment, before)
+                wanted = self._without_gone(self._activated(old), deployment, lasted)
                 if wanted != old:
                     self._put(wanted)
         self._is_new = False
         declarations.set_routes(self.routes)
-        declarations.name_default_queues(default_queues)
+
+    def _lasted(self, before: Mapping[str, float], key: str) -> timedelta:
+        """Return for how long every sync has asked about a key. Further syncs follow while any is asked about."""
+        now = self._runtime.clock.monotonic()
+        self._has_more_to_do = True
+        self._since[key] = before.get(key, now)
+        return timedelta(seconds=now - self._since[key])
+
+    def _with_predecessors(
+        self, wanted: Declaration, deployment: Deployment, stored: Mapping[str, Declaration]
+    ) -> Declaration:
+        """Return a declaration with the predecessors of this process's version, if that is the later one."""
+        subscription = wanted.subscription
+        own = self._own[subscription.sub_id]
+        old = stored.get(own.sub_id)
+        is_added = old is None or old.state not in IN_USE or own.match not in old.subscription.matches
+        if wanted.state not in IN_USE or not (is_added or (self._is_new and was_succeeded(own, stored))):
+            return wanted
+        others = [one for one in subscription.predecessors if one.successor != own.match]
+        found = predecessors_of(own, self.routes.get(own.sub_id), deployment, stored)
+        return replace(wanted, subscription=replace(subscription, predecessors=(*others, *found)))
+
+    def _advance_predecessors(
+        self, current: dict[str, Declaration], deployment: Deployment, lasted: Callable[[str], timedelta]
+    ) -> None:
+        """Store the next step of each of this process's versions, and put the result in `current`."""
+        succession = Succession(deployment, current, self._hand_over or (lambda _: False), lasted)
+        for sub_id in sorted(self._own.keys() & current.keys()):
+            declaration = current[sub_id]
+            subscription = declaration.subscription
+            if declaration.state not in IN_USE:
+                continue
+            predecessors = succession.advanced(self._own[sub_id], subscription.predecessors)
+            if predecessors != subscription.predecessors:
+                self._has_more_to_do = True
+                advanced = replace(subscription, predecessors=predecessors)
+                current[sub_id] = self._put(replace(declaration, subscription=advanced))
 
     def _storable(self, stored: Mapping[str, Declaration]) -> dict[str, Subscription]:
         """Return this process's declarations, except those whose id a shared subscription has."""
@@ -153,13 +193,6 @@ class SubscriptionSync:
             if self._runtime.log_throttle.is_time(f"taken {sub_id}", self._runtime.clock.monotonic()):
                 _log.error(_ID_IS_TAKEN, sub_id)
         return {sub_id: own for sub_id, own in self._own.items() if sub_id not in taken}
-
-    def _own_routes(self, targets: Collection[str], default_queues: Mapping[str, str]) -> dict[str, Route]:
-        routes = {}
-        for name in sorted(targets):
-            if task := self._runtime.tasks.get(name):
-                routes[name] = task.route._replace(queue=task.route.queue or default_queues.get(name, ""))
-        return routes
 
     def _put(self, declaration: Declaration) -> Declaration:
         """Return the declaration as it is stored now. Raises ContentionError if another process has changed it."""
@@ -178,12 +211,14 @@ class SubscriptionSync:
         if old is not None and old.state is DeclarationState.REMOVED and not self._is_new:
             return old
         if old is None or old.state not in IN_USE:
-            new = Declaration(replace(own, catch_up=catch_up()), DeclarationState.WAITING, rev=old.rev if old else 0)
-            return self._activated(new)
+            new = replace(own, catch_up=catch_up())
+            rev = old.rev if old else 0
+            return self._activated(Declaration(new, DeclarationState.WAITING, rev=rev, service=self._runtime.service))
         matches = old.subscription.matches
         if own.match not in matches:
             matches = (own.match, *matches)
-        return replace(_with_matches(old, matches), is_task_deleted=False)
+        service = self._runtime.service if self._is_new else old.service
+        return replace(_with_matches(old, matches), is_task_deleted=False, service=service)
 
     def _activated(self, declaration: Declaration) -> Declaration:
         if self.earlier:
@@ -193,21 +228,22 @@ class SubscriptionSync:
             return replace(declaration, subscription=begun, state=DeclarationState.ACTIVE)
         return declaration
 
-    def _without_gone(self, old: Declaration, deployment: Deployment, before: Mapping[str, float]) -> Declaration:
+    def _without_gone(
+        self, old: Declaration, deployment: Deployment, lasted: Callable[[str], timedelta]
+    ) -> Declaration:
         """Return a declaration without the versions whose workers have gone."""
         sub_id = old.subscription.sub_id
         if sub_id not in self.routes:
             return self._noting_deletion(old, deployment)
         versions = versions_of(old.subscription)
         own = self._own.get(sub_id)
-        now = self._runtime.clock.monotonic()
         for token, match in list(versions.items()):
             if (own and own.version == token) or reporting(deployment.live, token):
                 continue
-            self._has_more_to_do = True
-            self._unreported_since[token] = before.get(token, now)
-            unreported_for = timedelta(seconds=now - self._unreported_since[token])
-            if not deployment.is_over(sub_id, token, unreported_for, is_starting=self._is_new):
+            if deployment.is_of_other_service(token):
+                self._has_more_to_do = True
+                continue
+            if not deployment.is_over(sub_id, token, lasted(token), is_starting=self._is_new):
                 continue
             remaining = [other for other in versions.values() if other != match]
             if self._is_done(deployment.handover(sub_id, token, match, remaining)):
@@ -217,7 +253,7 @@ class SubscriptionSync:
     def _noting_deletion(self, old: Declaration, deployment: Deployment) -> Declaration:
         """Hand over the waiting events of a deleted or renamed task, and stop matching what its successors match."""
         subscription = old.subscription
-        if old.is_task_deleted or not deployment.has_deleted(subscription):
+        if old.is_task_deleted or not deployment.has_deleted(old):
             return old
         self._has_more_to_do = True
         kept: list[Match] = []
@@ -262,5 +298,8 @@ def _with_matches(declaration: Declaration, matches: Sequence[Match]) -> Declara
     """Return a declaration with these versions. Without any, it has ended."""
     if not matches:
         return replace(declaration, state=DeclarationState.ENDED)
-    subscription = replace(declaration.subscription, match=matches[0], other_matches=tuple(matches[1:]))
+    predecessors = tuple(one for one in declaration.subscription.predecessors if one.successor in matches)
+    subscription = replace(
+        declaration.subscription, match=matches[0], other_matches=tuple(matches[1:]), predecessors=predecessors
+    )
     return replace(declaration, subscription=subscription)

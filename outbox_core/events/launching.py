@@ -65,7 +65,7 @@ from outbox_core.errors import (
 )
 from outbox_core.events.backfill_launches import awaits_bots_place, move_to_bots_place, next_placement
 from outbox_core.events.bots import Run, event_argument, launch_arguments
-from outbox_core.events.matching import named_default_queue, placement_of
+from outbox_core.events.matching import placement_of
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
@@ -312,7 +312,7 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
     if effect.moved_to is not None:
         wanted = replace(wanted, queue=moved_queue(wanted.queue, effect.moved_to))
     lacks_limit = limited_bot(wanted.queue) not in {"", limited_bot(effect.queue)}
-    lacks_queue = wanted.queue and not effect.queue
+    lacks_queue = wanted.queue not in {"", runtime.default_queue} and not effect.queue
     return Rerouted(wanted) if must_move or wanted.key or lacks_limit or lacks_queue else None
 
 
@@ -534,8 +534,6 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
         return outcome_from_exception(error)
     except Exception as error:  # noqa: BLE001 - routers and key functions are user code
         return replace(failure_from_exception(error), definitive=True)
-    if not broker_queue(task.queue):
-        task = replace(task, queue=named_default_queue(handler, subscription) + task.queue)
     if effect.rank == BACKFILL_RANK:
         task = replace(task, rank=BACKFILL_RANK)
     if effect.moved_to is not None:

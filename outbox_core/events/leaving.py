@@ -1,8 +1,10 @@
-"""Leave an event to the workers whose code subscribes to it.
+"""Leave work to the workers that have its code.
 
 A worker can claim the work for an event that its own `on` does not match, or for a task that it lacks. It moves that
 work to a stored queue which is named after the code that is needed, and ignores that queue for a while. Each time that
 it looks again, it decides anew, so the work still runs if those workers have gone.
+
+A call that names no queue is moved to its sender's default queue, if that service has the task.
 """
 
 from __future__ import annotations
@@ -11,9 +13,10 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.flow import Placement, broker_queue, left_queue
+from outbox_core.effects.flow import Placement, broker_queue, left_queue, limited_bot, moved_queue
 from outbox_core.effects.model import Attributes, Effect, Snapshot
 from outbox_core.effects.outcomes import Rerouted
+from outbox_core.effects.workers import service_has_task
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import failing_term
@@ -39,25 +42,35 @@ class Leaving:
 
     def outcome(self, job: Job) -> Rerouted | None:
         """Return the outcome that leaves a job to other workers, or None if it stays. May raise TransientError."""
+        effect = job.effect
+        if self._belongs_to_sender(effect):
+            return Rerouted(Placement(moved_queue(effect.queue, effect.default_queue), effect.rank))
         with suppress(AccessDeniedError):  # Without their reports, no other workers are known.
             if code := self._needed_code(job):
-                queue = left_queue(job.effect.queue, code)
-                self._runtime.controls.note_unknown(queue, job.claimed_at)
-                return Rerouted(Placement(queue, job.effect.rank))
+                queue = left_queue(effect.queue, code)
+                self._ignore(queue, job)
+                if code == effect.name and limited_bot(effect.queue):  # Its workers move it back there.
+                    self._ignore(effect.queue, job)
+                return Rerouted(Placement(queue, effect.rank))
         return None
+
+    def _ignore(self, queue: str, job: Job) -> None:
+        self._runtime.controls.note_unknown(self._runtime.named_queue(queue), job.claimed_at)
+
+    def _belongs_to_sender(self, effect: Effect) -> bool:
+        if broker_queue(effect.queue) or effect.default_queue in {"", self._runtime.default_queue}:
+            return False
+        return service_has_task(self._store.workers.recent(), effect.default_queue, effect.name)
 
     def _needed_code(self, job: Job) -> str:
         """Return the token of the `on`, or else the name of the task, that the job needs and this worker lacks."""
         effect = job.effect
-        sub_id = _subscription_of(job)
-        if not sub_id or self._runtime.bots.get(effect.name):
+        if self._runtime.bots.get(effect.name) or (effect.call and effect.call.revoked):
             return ""
+        sub_id = _subscription_of(effect)
         task = self._runtime.tasks.get(effect.name)
         if task is None:
-            workers = self._consumers(effect)
-            if effect.call is None:  # Passing a match over would delay it after its workers have restarted.
-                workers += [worker for worker in self._workers if not worker.alive]
-            return effect.name if any(effect.name in worker.tasks for worker in workers) else ""
+            return effect.name if (sub_id or effect.call) and self._others_have(effect) else ""
         if sub_id != effect.name:  # A tenant's own subscription has no version in the code.
             return ""
         attributes = self._event_attributes(job)
@@ -65,7 +78,24 @@ class Leaving:
             return ""
         return self._matching_version(effect, attributes)
 
+    def _others_have(self, effect: Effect) -> bool:
+        if any(effect.name in (*worker.tasks, *worker.bots) for worker in self._consumers(effect)):
+            return True
+        # Passing a match over would delay it after its workers have restarted.
+        return effect.call is None and any(effect.name in one.tasks for one in self._workers if not one.alive)
+
     def _matching_version(self, effect: Effect, attributes: Attributes) -> str:
+        return self._stored_version(effect, attributes) or self._succeeded_version(effect, attributes)
+
+    def _succeeded_version(self, effect: Effect, attributes: Attributes) -> str:
+        """A drain can store work just after its version was dropped. The next handover moves it."""
+        for declaration in self._declarations.values():
+            for predecessor in declaration.subscription.predecessors:
+                if predecessor.sub_id == effect.name and predecessor.moves(attributes):
+                    return predecessor.token
+        return ""
+
+    def _stored_version(self, effect: Effect, attributes: Attributes) -> str:
         declaration = self._declarations.get(effect.name)
         if declaration is None or not declaration.subscription.enabled:
             return ""
@@ -73,7 +103,9 @@ class Leaving:
         tokens = [token for token, match in versions.items() if failing_term(match, attributes) is None]
         served = [token for token in tokens if reporting(self._consumers(effect), token)]
         # A version without a live worker is dropped soon, and its work may then be handed over to another task.
-        ending = [token for token in tokens if not any(worker.alive for worker in reporting(self._workers, token))]
+        service = self._runtime.service
+        live = [worker for worker in self._workers if worker.alive and not worker.service.differs_from(service)]
+        ending = [token for token in tokens if not reporting(live, token)]
         return next(iter(served or ending), "")
 
     def _event_attributes(self, job: Job) -> Attributes | None:
@@ -99,12 +131,11 @@ class Leaving:
         return self._store.declarations.all()
 
 
-def _subscription_of(job: Job) -> str:
-    """Return the subscription that a job runs for, or "" if any worker may end it."""
-    call = job.effect.call
-    if call is None:
-        return job.effect.sub_id
-    return call.origin.sub_id if call.origin and not call.revoked else ""
+def _subscription_of(effect: Effect) -> str:
+    """Return the subscription that an effect runs for, or ""."""
+    if effect.call is None:
+        return effect.sub_id
+    return effect.call.origin.sub_id if effect.call.origin else ""
 
 
 def _attributes_in(event: Mapping[str, Any]) -> Attributes:

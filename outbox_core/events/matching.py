@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
-    from outbox_core.tasks.registry import TaskHandler
 
 OBSERVATIONAL = "observational"
 MACHINE_CAUSED = "machine_caused"
@@ -443,21 +442,12 @@ def placement_of(runtime: Runtime, subscription: Subscription, event: Event, *, 
         task = runtime.tasks.get(subscription.bot_id)
         # Until one of its workers has stored the route, a name like a task's keeps the order that it may need.
         route = task.route if task else subscription.route or Route(ordered="." in subscription.bot_id)
+        if subscription.declared and subscription.route and task and not task.declared:
+            route = subscription.route  # The task may only have the name of another service's subscriber.
         key = OrderingKey(launch_order(subscription), blocks=False) if keyed and route.ordered else None
         rank = _ORDERED_LAUNCH_RANK if route.ordered else route.rank
-        placement = Placement(route.queue or named_default_queue(task, subscription), rank, key, event.seq)
+        placement = Placement(route.queue, rank, key, event.seq)
     return placement if placement.queue or placement.rank or key else None
-
-
-def named_default_queue(task: TaskHandler | None, subscription: Subscription) -> str:
-    """Return the name of a task's default queue if its work must be stored under that name, and otherwise "".
-
-    The workers of every service claim from "". So beside another service, the stored route has the real name.
-    """
-    if task is None or subscription.route is None:
-        return ""
-    _name, default_queue = task.name_and_queue("")
-    return default_queue if subscription.route.queue == default_queue else ""
 
 
 def launch_order(subscription: Subscription) -> str:

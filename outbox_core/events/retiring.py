@@ -6,12 +6,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL, Worker
-from outbox_core.events.subscriptions import CatchUp, Match, Subscription, failing_term
+from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL, Service, Worker
+from outbox_core.events.subscriptions import CatchUp, Match, Route, Subscription, failing_term
 from outbox_core.events.versions import given_up, overlap, reporting, versions_of, without
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import timedelta
 
     from outbox_core.events.model import Event
@@ -42,15 +42,27 @@ class Handover:
         return any(failing_term(match, event.attributes) is None for match in self.remaining)
 
 
+def service_of_declaration(declaration: Declaration, workers: Sequence[Worker]) -> Service:
+    """Return the service that has declared a subscription or, if that is not stored, last reported it."""
+    if declaration.service.app:
+        return declaration.service
+    former = [worker for token in versions_of(declaration.subscription) for worker in reporting(workers, token)]
+    return max(former, key=lambda worker: worker.seen_at).service if former else Service()
+
+
 class Deployment:
     """The workers' reports at one moment, compared with this process's code."""
 
-    def __init__(self, store: Store, runtime: Runtime, own: Mapping[str, Subscription]) -> None:
+    def __init__(
+        self, store: Store, runtime: Runtime, own: Mapping[str, Subscription], stored: Mapping[str, Declaration]
+    ) -> None:
         """Read the reports, including those of the workers that have stopped during the last day."""
         workers = store.workers.all()
         self._store = store
+        self._stored = stored
         self._tasks = runtime.tasks
         self._own = own
+        self._service = runtime.service
         self.workers = workers
         self.live = [worker for worker in workers if worker.alive]
         self._others = [worker for worker in self.live if worker.worker_id != runtime.worker]
@@ -61,11 +73,41 @@ class Deployment:
         for declaration in stored:
             sub_id = declaration.subscription.sub_id
             belongs_to_others = not self._tasks.get(sub_id) and self._others_have(sub_id)
-            if belongs_to_others or declaration.is_task_deleted:
+            if belongs_to_others or declaration.is_task_deleted or self.is_foreign(declaration):
                 continue
-            if any(self._takes_over(new, sub_id, match) for match in declaration.subscription.matches):
+            if any(self.takes_over(new, sub_id, match) for match in declaration.subscription.matches):
                 return CatchUp.ALL
         return CatchUp.UNMATCHED
+
+    def is_foreign(self, declaration: Declaration) -> bool:
+        """Return whether another service has declared a subscription, and this process's code does not."""
+        is_own = declaration.subscription.sub_id in self._own
+        return not is_own and service_of_declaration(declaration, self.workers).differs_from(self._service)
+
+    def is_of_other_service(self, token: str) -> bool:
+        """Return whether only the workers of other services have reported a version."""
+        former = reporting(self.workers, token)
+        return bool(former) and all(worker.service.differs_from(self._service) for worker in former)
+
+    def own_match(self, sub_id: str) -> Match | None:
+        """Return the terms of a task's `on` in this process's code."""
+        return self._own[sub_id].match if sub_id in self._own else None
+
+    def replaces(self, declaration: Declaration, token: str, route: Route | None) -> bool:
+        """Return whether this code is certainly a later release of the workers with a version.
+
+        Workers that lack its task may only be another pool, unless the successor's `route` has the same queue.
+        """
+        former = reporting(self.workers, token)
+        live = reporting(self.live, token)
+        if not self._is_one_service(former) or not all(one.service.is_same_as(self._service) for one in live):
+            return False
+        subscription = declaration.subscription
+        if self._tasks.get(subscription.sub_id):
+            return True
+        if route is None or subscription.route is None:
+            return False
+        return self._shares_task_with(former) and subscription.route.queue == route.queue
 
     def is_only_worker_with(self, token: str) -> bool:
         """Return whether this process is a worker, and no other live one has a version."""
@@ -75,17 +117,21 @@ class Deployment:
         """Return whether a version that no live worker reports is to stop matching."""
         if sub_id not in self._own:  # The subscription would end, so its last worker gets time to restart.
             return unreported_for >= GONE_AFTER
-        former = reporting(self.workers, token)
-        if former:
-            return all(worker.stopped for worker in former) or unreported_for >= _SILENT_GRACE
+        if reporting(self.workers, token):
+            return self.have_gone(token, unreported_for)
         # `outbox schema` may have stored it for workers that have not started yet.
         is_first_to_start = is_starting and not self._others_have(sub_id)
         return is_first_to_start or unreported_for >= GONE_AFTER
 
-    def has_deleted(self, stored: Subscription) -> bool:
+    def have_gone(self, token: str, unreported_for: timedelta) -> bool:
+        """Return whether the workers with a version, none of which is live, are not about to report again."""
+        return all(worker.stopped for worker in reporting(self.workers, token)) or unreported_for >= _SILENT_GRACE
+
+    def has_deleted(self, declaration: Declaration) -> bool:
         """Return whether this worker, which lacks a subscription's task, has replaced all the workers that had it."""
+        stored = declaration.subscription
         this = self._this_worker
-        if this is None or self._others_have(stored.sub_id):
+        if this is None or self._others_have(stored.sub_id) or self.is_foreign(declaration):
             return False
         queue = stored.route.queue if stored.route else ""
         former_apps = {worker.app for worker in self.workers if stored.sub_id in worker.tasks}
@@ -96,46 +142,42 @@ class Deployment:
         former = reporting(self.workers, token)
         if not former or given_up(match, self._own.get(sub_id)) is None:
             return None
-        candidates = [own for own in self._own.values() if self._takes_over(own, sub_id, match)]
-        gains = filter(None, (self._gain(own, former) for own in candidates))
-        successors = [gain for gain in gains if self._takes_over(gain, sub_id, match)]
+        successors = [gain for own in self._own.values() if (gain := self.gain(own, sub_id, token, match))]
         if not successors:
             return None
         cancels = self._tasks.get(sub_id) is not None or self._is_release_of(former)
         return Handover(sub_id=sub_id, token=token, successors=successors, remaining=remaining, cancels=cancels)
 
-    def _gain(self, own: Subscription, former: Sequence[Worker]) -> Subscription | None:
-        """Return a subscription without what it already matched in these workers' code, or None if that is all."""
-        if reporting(former, own.version):
+    def gain(self, own: Subscription, sub_id: str, token: str, match: Match) -> Subscription | None:
+        """Return a subscription with only its new terms, if those take over events from a version of another task."""
+        former = reporting(self.workers, token)
+        if not self.takes_over(own, sub_id, match) or reporting(former, own.version):
             return None
         recorded = self._store.tenant(DEFAULT_TENANT).subscriptions.versions(own.sub_id)
-        versions = {token: match for one in recorded for token, match in versions_of(one).items()}
-        earlier = [replace(own, match=match) for token, match in versions.items() if reporting(former, token)]
+        stored = [self._stored[own.sub_id].subscription] if own.sub_id in self._stored else []
+        versions = {key: terms for one in (*recorded, *stored) for key, terms in versions_of(one).items()}
+        earlier = [replace(own, match=terms) for key, terms in versions.items() if reporting(former, key)]
         gained = without(own.match, earlier)
-        return None if gained is None else replace(own, match=gained)
+        gain = None if gained is None else replace(own, match=gained)
+        return gain if gain and self.takes_over(gain, sub_id, match) else None
 
     def _is_release_of(self, former: Sequence[Worker]) -> bool:
-        """Two services can have the same name and queue. Unlike two releases, they run together and share no task."""
-        own_names = {name for name in self._tasks.keys() if not name.startswith(("outbox.", "celery."))}  # noqa: SIM118 - not a dict
-        if any(own_names.intersection(worker.tasks) for worker in former):
+        """Two apps can have one name, queue and broker. Unlike two releases, they run together and share no task."""
+        if not self._is_one_service(former):
+            return False
+        if self._shares_task_with(former):
             return True
-        alike = [worker for worker in self.workers if own_names.intersection(worker.tasks)]
+        alike = [worker for worker in self.workers if self._shares_task_with([worker])]
         return not any(_ran_together(one, other) for one in alike for other in former)
 
-    def default_queues(self, names: Collection[str]) -> dict[str, str]:
-        """Return the default queue of each of these tasks that another service, with another default queue, lacks."""
-        if len({worker.default_queue for worker in self.workers}) <= 1:
-            return {}
-        queues = {}
-        for name in names:
-            owners = [worker for worker in self.workers if name in worker.tasks]
-            services = {worker.default_queue for worker in owners}
-            if owners and any(worker.default_queue not in services for worker in self.workers):
-                newest = max(owners, key=lambda worker: (worker.alive, worker.started_at))
-                queues[name] = newest.default_queue
-        return queues
+    def _is_one_service(self, workers: Sequence[Worker]) -> bool:
+        return any(worker.service.is_same_as(self._service) for worker in workers)
 
-    def _takes_over(self, new: Subscription, sub_id: str, old: Match) -> bool:
+    def _shares_task_with(self, workers: Sequence[Worker]) -> bool:
+        own_names = {name for name in self._tasks.keys() if not name.startswith(("outbox.", "celery."))}  # noqa: SIM118 - not a dict
+        return any(own_names.intersection(worker.tasks) for worker in workers)
+
+    def takes_over(self, new: Subscription, sub_id: str, old: Match) -> bool:
         """Return whether `new` matches events that another task has matched with `old`, but does not in this code."""
         dropped = given_up(old, self._own.get(sub_id))
         return new.sub_id != sub_id and dropped is not None and overlap(new.match, dropped)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from outbox_core.effects.workers import Service
 from outbox_core.events.model import Poison
 
 if TYPE_CHECKING:
@@ -348,6 +349,8 @@ class Declaration:
     """Whether its service runs without its task, and has handed over the events that were waiting then."""
     rev: int = 0
     """The number of writes, by which `put` detects a concurrent change."""
+    service: Service = field(default_factory=Service)
+    """The service whose task declares it. Release 0.5.0 did not store that."""
 
 
 class DeclarationStore(Protocol):
@@ -370,6 +373,3 @@ class DeclarationStore(Protocol):
 
     def set_routes(self, routes: Mapping[str, Route]) -> None:
         """Store each task's route in all the subscriptions that name it."""
-
-    def name_default_queues(self, queues: Mapping[str, str]) -> None:
-        """Store the name of each task's default queue in those of its routes that name no queue."""

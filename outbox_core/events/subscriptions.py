@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -94,6 +94,31 @@ class CatchUp(StrEnum):
     """All, because it takes their types over from another task."""
 
 
+@dataclass(frozen=True, slots=True)
+class Predecessor:
+    """A version of another task's `on`, from which a deploy moves events to a version of this one's."""
+
+    sub_id: str
+    token: str
+    """The token that the workers with that version report."""
+    match: Match
+    """The terms of that version."""
+    successor: Match
+    """The terms of the version that takes events over."""
+    gained: Match
+    """Those of the successor's terms that its task did not have before."""
+    kept: Match | None
+    """The terms that the other task has in the successor's code, if any."""
+    keeps_events: bool = True
+    """Whether the events still go to the predecessor. Otherwise they go to the successor."""
+
+    def moves(self, attributes: Attributes) -> bool:
+        """Return whether an event is one of those that the deploy moves."""
+        if self.kept is not None and failing_term(self.kept, attributes) is None:
+            return False
+        return all(failing_term(match, attributes) is None for match in (self.match, self.successor, self.gained))
+
+
 class Route(NamedTuple):
     """Where the launches of a task wait. They are `ordered` if the order of its calls matters."""
 
@@ -136,6 +161,8 @@ class Subscription:
     """During a deployment, the earlier versions of its task's `on`. An event may match any version."""
     catch_up: CatchUp = CatchUp.NONE
     """Which earlier events it gets, if a task declares it."""
+    predecessors: tuple[Predecessor, ...] = ()
+    """During a deployment, the versions of other tasks' `on` whose events it takes over."""
     route: Route | None = field(default=None, compare=False)
     version: str = field(init=False, compare=False)
 
@@ -299,6 +326,7 @@ def _version_of(subscription: Subscription) -> str:
     parts += [subscription.created_at] if subscription.for_all_tenants else []
     parts += [subscription.catch_up] if subscription.catch_up else []
     parts += map(_terms, subscription.other_matches)
+    parts += map(astuple, subscription.predecessors)
     terms = _terms(subscription.match)
     try:
         text = json.dumps(
@@ -333,6 +361,42 @@ def mismatch(subscription: Subscription, attributes: Attributes) -> Term | None:
 
 def receivers(event: Event, subscriptions: Iterable[Subscription]) -> list[Subscription]:
     """Return those of a tenant's enabled subscriptions to which a drain gives an event."""
+    subscribed = _subscribed(event, subscriptions)
+    left_out = _left_to_others(subscribed, event.attributes)
+    return [one for one in subscribed if one.sub_id not in left_out]
+
+
+def other_receiver(event: Event, subscriptions: Iterable[Subscription], sub_id: str) -> str:
+    """Return the subscription that gets an event instead of this one during a deploy, or ""."""
+    return _left_to_others(_subscribed(event, subscriptions), event.attributes).get(sub_id, "")
+
+
+def _left_to_others(subscribed: Sequence[Subscription], attributes: Attributes) -> dict[str, str]:
+    """Return, for each subscription that leaves an event to one of another release, that one's id."""
+    if not any(one.predecessors for one in subscribed):
+        return {}
+    declared = {one.sub_id: one for one in subscribed if one.declared}
+    leaving: list[tuple[str, Match, str]] = []
+    for successor in declared.values():
+        for one in successor.predecessors:
+            is_stored = one.sub_id in declared and one.match in declared[one.sub_id].matches
+            if not (is_stored and one.moves(attributes)):
+                continue
+            if one.keeps_events:
+                leaving.append((successor.sub_id, one.successor, one.sub_id))
+            else:
+                leaving.append((one.sub_id, one.match, successor.sub_id))
+    versions = [(sub_id, match) for sub_id, match, _receiver in leaving]
+    keeping = {
+        sub_id
+        for sub_id, one in declared.items()
+        if any(failing_term(match, attributes) is None and (sub_id, match) not in versions for match in one.matches)
+    }
+    # If two subscriptions leave it to each other, both get it.
+    return {sub_id: receiver for sub_id, _match, receiver in leaving if sub_id not in keeping and receiver in keeping}
+
+
+def _subscribed(event: Event, subscriptions: Iterable[Subscription]) -> list[Subscription]:
     matching = [one for one in subscriptions if mismatch(one, event.attributes) is None]
     if event.awaits_subscriber and all(one.began_after(event) for one in matching):
         return [one for one in matching if one.catch_up]

@@ -26,7 +26,9 @@ def declared_by(tasks: Tasks) -> dict[str, Subscription]:
 
 def versions_of(stored: Subscription) -> dict[str, Match]:
     """Return the versions of a declared subscription, the newest first, by the tokens that their workers report."""
-    as_in_code = replace(stored, created_at=None, enabled=True, other_matches=(), catch_up=CatchUp.NONE)
+    as_in_code = replace(
+        stored, created_at=None, enabled=True, other_matches=(), catch_up=CatchUp.NONE, predecessors=()
+    )
     return {replace(as_in_code, match=match).version: match for match in stored.matches}
 
 

@@ -304,8 +304,8 @@ class Page(BaseHandler):
         """Select tasks by a page's parameters, in which the default queue has its name."""
         terms = dict(filters)
         task_ids = [terms.pop("id")] if "id" in terms else terms.pop("row", "").split()
-        # The outbox knows that name only after a worker has reported it.
-        if terms.get("queue") == self.queue_name("") and terms["queue"] != self.outbox.default_queue():
+        # The outbox knows that name only after a worker has reported it, or a call has been stored under it.
+        if terms.get("queue") == self.queue_name("") and not self.outbox.store.workers.default_queues():
             terms["queue"] = ""
         return self.outbox.find_tasks(*task_ids, **terms)
 

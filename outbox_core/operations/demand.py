@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.flow import limited_bot, queue_label
 from outbox_core.effects.quotas import Quota
 from outbox_core.operations.limits.reading import declared_quotas
 from outbox_core.telemetry.task_runs import By, Series
@@ -26,13 +26,13 @@ _ASSUMED_RUN_S = 10.0
 """Stands for the duration of a task with a rate, until one of its runs has ended."""
 
 
-def wanted_processes(store: Store, runtime: Runtime, now: datetime) -> Counter[str]:
+def wanted_processes(store: Store, runtime: Runtime, now: datetime, default_queue: str) -> Counter[str]:
     """Count what runs, and what could start within its limits. A batch needs one process.
 
-    Due schedules need one in the default queue, because the queues of their calls are chosen when they fire.
+    The work of `default_queue` counts under "". So do due schedules, whose calls get their queues when they fire.
     """
     workers = sorted(store.workers.all(), key=lambda worker: worker.started_at)
-    estimate = _Estimate(store, runtime, workers, now)
+    estimate = _Estimate(store, runtime, workers, now, default_queue)
     for demand in store.metrics.demand(now):  # Running work comes first.
         estimate.add(demand)
     wanted = estimate.by_queue
@@ -41,19 +41,12 @@ def wanted_processes(store: Store, runtime: Runtime, now: datetime) -> Counter[s
     return wanted
 
 
-def default_queue_names(workers: Sequence[Worker]) -> set[str]:
-    """Return the queues that metrics label "". Beside another service, subscribed work is stored under these names."""
-    return {worker.default_queue for worker in workers}.difference(_named_queues(workers))
-
-
-def _named_queues(workers: Sequence[Worker]) -> list[str]:
-    return [queue for worker in workers for queue in worker.queues if queue != worker.default_queue]
-
-
 class _Estimate:
     """Adds up the processes of each queue. Work that is added earlier uses up the limits that later work shares."""
 
-    def __init__(self, store: Store, runtime: Runtime, workers: Sequence[Worker], now: datetime) -> None:
+    def __init__(
+        self, store: Store, runtime: Runtime, workers: Sequence[Worker], now: datetime, default_queue: str
+    ) -> None:
         self._now = now
         self._tenant_slots = runtime.limits.tenant_slots
         self._quotas = declared_quotas(runtime.declared_quotas(), workers)
@@ -64,8 +57,9 @@ class _Estimate:
         self._recent_runs: Mapping[Series, RecentRuns] = {}
         if self._controls.overrides or any(quota.rate for quota in self._quotas.values()):
             self._recent_runs = store.metrics.recent_runs(now, _MINUTES)
-        self._default_queues = default_queue_names(workers)
-        self.by_queue = Counter(dict.fromkeys(_named_queues(workers), 0))
+        self._default_queue = default_queue
+        consumed = [queue for worker in workers for queue in worker.queues if queue != default_queue]
+        self.by_queue = Counter(dict.fromkeys(consumed, 0))
         self._by_tenant: Counter[str] = Counter()
         self._by_limiter: Counter[str] = Counter()
         self._starting_by_limiter: Counter[str] = Counter()
@@ -73,9 +67,7 @@ class _Estimate:
     def add(self, demand: QueueDemand) -> None:
         """Count the processes for one tenant's work in one stored queue."""
         name = limited_bot(demand.queue)
-        queue = broker_queue(demand.queue)
-        if queue in self._default_queues:
-            queue = ""
+        queue = queue_label(demand.queue, self._default_queue)
         declared = self._quotas.get(name) or Quota(name)
         quota = self._controls.applied(declared, demand.tenant_id)
         ready = self._ready_runs(demand, name, quota)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.ids import TASKS
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.workers import Service
 from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.events.declaring import IN_USE, earlier_workers, hindrance
 from outbox_core.events.shared import shared_subscriptions
@@ -16,6 +18,7 @@ from outbox_core.events.versions import declared_by
 from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.events.unmatched import unmatched_types
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
+from outbox_core.operations.services import Services
 from outbox_core.stores.mongo.admin import (
     bots_in_use,
     data_members,
@@ -164,6 +167,7 @@ class Doctor:
         else:
             named_queues = self._in_use.queues if mongo else ()
             yield from self._event_types()
+            yield from self._between_services() if mongo else ()
         if checks_relay:
             yield "relay", self._relay()
         yield "queues", self._queues(named_queues)
@@ -186,7 +190,26 @@ class Doctor:
         bots = bots_in_use(driver_database(self._outbox.store))
         queues = {*map(broker_queue, self._outbox.store.maintenance.due_queues())}
         queues |= {bot.flow.queue for bot in registry if bot.bot_id in bots}
+        # Another service's workers may use another broker, and so not answer.
+        queues -= {queue for worker in self._services.others if worker.alive for queue in worker.queues}
         return _InUse(bots, sorted(queues - {""}))
+
+    @cached_property
+    def _services(self) -> Services:
+        workers: Sequence[Worker] = ()
+        with suppress(AccessDeniedError):
+            workers = self._outbox.store.workers.all()
+        is_loaded = self._reported_tasks is None and self._code is not None
+        return Services(self._outbox.store, workers, self._outbox.runtime.service if is_loaded else Service())
+
+    def _between_services(self) -> Iterator[tuple[str, CheckResult]]:
+        """Yield a result only if there is something to report."""
+        try:
+            for problem in self._services.problems():
+                if finding := _finding(problem.items, problem.text, problem.fix, problem.status):
+                    yield problem.check, finding
+        except OutboxError as error:
+            yield "services", CheckResult("warning", f"they cannot be compared: {error}", "check the server")
 
     @cached_property
     def _overview(self) -> Overview:
@@ -218,6 +241,8 @@ class Doctor:
         runtime = self._outbox.runtime
         used = self._in_use.bots
         unknown = [name for name in used if not (runtime.bots.get(name) or runtime.tasks.get(name))]
+        of_others = {name for worker in self._services.others for name in (*worker.tasks, *worker.bots)}
+        unknown = [name for name in unknown if name not in of_others]
         self._has_bots = bool(next(self._outbox.tenants(having="subscriptions"), ""))
         if self._reported_tasks is not None:
             unknown = [name for name in unknown if name not in self._reported_tasks]
@@ -226,6 +251,8 @@ class Doctor:
             if may_be_bots and (unchecked := _finding(unknown, "not known without the app:", LOAD_APP, "warning")):
                 return unchecked
         cancel = "to drop the calls of a removed task, use `outbox tasks cancel --name NAME`"
+        if unknown and not self._outbox.store.declarations.all().keys().isdisjoint(unknown):
+            cancel += ", after ending its subscription with `outbox subscriptions remove NAME`"
         if self._has_bots:
             fix = f"add their modules to OUTBOX_BOTS or to the app, on every worker; {cancel}"
             finding = _finding(unknown, "unknown bots or tasks:", fix)
@@ -365,6 +392,8 @@ class Doctor:
         if missing is None:
             return CheckResult("warning", "workers cannot be asked", "set worker_enable_remote_control")
         fix = f"start a worker with --queues={','.join(missing)}"
+        if stranded := [queue for queue in missing if queue in named and queue != self._outbox.runtime.default_queue]:
+            fix += f", or move the waiting calls with `outbox tasks move --queue {stranded[0]} --to QUEUE`"
         return _finding(missing, "no worker consumes", fix) or CheckResult("ok", "each queue has a worker")
 
 

@@ -72,9 +72,11 @@ class Handovers:
 
     def _hand_over(self, handover: Handover, tenant: TenantStore, rows: Sequence[StoredEffect]) -> bool:
         """Returns False if some work is claimed, as that of a killed worker is until its lease expires."""
-        subscriptions = {one.sub_id: one for one in tenant.subscriptions.enabled() if one.declared}
+        enabled = tenant.subscriptions.enabled()
+        subscriptions = {one.sub_id: one for one in enabled if one.declared}
+        is_replaced = any(one.sub_id == handover.sub_id and not one.declared for one in enabled)
         is_paused = holds(tenant.subscriptions.pauses(), handover.sub_id, handover.sub_id)
-        if is_paused or handover.sub_id not in subscriptions:  # The tenant's own subscription may replace it.
+        if is_paused or is_replaced:
             return True
         unstarted = [row for row in rows if _is_unstarted(row, handover.sub_id)]
         stored = tenant.log.get({row.origin_event_id for row in unstarted}).values()

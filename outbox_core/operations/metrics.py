@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -14,16 +13,15 @@ from prometheus_client.registry import Collector
 
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.workers import CODE_FIELDS, Worker
-from outbox_core.errors import AccessDeniedError, OutboxError
-from outbox_core.operations.demand import default_queue_names
+from outbox_core.effects.workers import only_default_queue
+from outbox_core.errors import OutboxError
 from outbox_core.operations.overview import with_figure
 from outbox_core.operations.task_families import task_families
 from outbox_core.operations.tasks.summary import task_metrics
 from outbox_core.telemetry.meters import REST, Alarm, Count
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping
     from datetime import timedelta
 
     from prometheus_client.core import Metric
@@ -256,11 +254,8 @@ def exported(outbox: OperatorMethods, top: int) -> Overview:
     """Return the overview with the figures of tasks."""
 
     def read_tasks() -> TaskMetrics:
-        workers: Sequence[Worker] = ()
-        if outbox.settings.uses_mongo:
-            with suppress(AccessDeniedError):
-                workers = outbox.store.workers.all(without=CODE_FIELDS)
-        return task_metrics(outbox.main_database.metrics, default_queue_names(workers))
+        default_queue = only_default_queue(outbox.store.workers) if outbox.settings.uses_mongo else ""
+        return task_metrics(outbox.main_database.metrics, default_queue)
 
     return with_figure(outbox.overview(top), "tasks", read_tasks)
 

@@ -5,8 +5,11 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from dataclasses import replace
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.effects.flow import queue_label
+from outbox_core.effects.workers import only_default_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.demand import wanted_for_upkeep, wanted_processes
 from outbox_core.operations.schedules.reading import schedule_health
@@ -14,7 +17,7 @@ from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.telemetry.metrics import CONSUMER_FIGURES, with_consumers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
@@ -45,10 +48,19 @@ def with_postgres_consumers(overview: Overview, metrics: MetricsStore, top: int)
 
 
 def with_tasks_demand(overview: Overview, store: Store, runtime: Runtime) -> Overview:
-    """Add the health of schedules, and the processes that effects and schedules could use."""
+    """Add the health of schedules and the processes that work could use, and label the default queue ""."""
     now = overview.now
-    overview = with_figure(overview, "wanted", lambda: dict(wanted_processes(store, runtime, now)))
+    default_queue = cache(partial(only_default_queue, store.workers))
+    overview = with_figure(overview, "due", partial(_labelled, overview.due, default_queue))
+    overview = with_figure(overview, "wanted", lambda: dict(wanted_processes(store, runtime, now, default_queue())))
     return with_figure(overview, "schedules", lambda: schedule_health(store, now))
+
+
+def _labelled(counts: Mapping[str, int], default_queue: Callable[[], str]) -> dict[str, int]:
+    labelled: Counter[str] = Counter()
+    for queue, count in counts.items():
+        labelled[queue_label(queue, default_queue())] += count
+    return dict(labelled)
 
 
 def with_upkeep_demand(overview: Overview) -> Overview:

@@ -72,11 +72,6 @@ class Canvas:
                     chord.serializer = serializer
                 self.note_call(chord.outer, serializer, fields)
 
-    @property
-    def queue_name(self) -> str:
-        """The queue's name on the broker."""
-        return str(self.queue or self.app.conf.task_default_queue)
-
 
 class CurrentAttempt(Protocol):
     """What the calls that a task makes need from its `Attempt`, where these members are described."""

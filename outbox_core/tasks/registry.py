@@ -34,6 +34,10 @@ class TaskHandler(Protocol):
     def transactional(self) -> bool:
         """Whether the task runs in a transaction."""
 
+    @property
+    def is_unique(self) -> bool:
+        """Whether the task's options merge its calls."""
+
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
 

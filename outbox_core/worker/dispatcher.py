@@ -31,6 +31,7 @@ from outbox_core.worker.dispatch.unblocker import Unblocker
 from outbox_core.worker.dispatch.wakeups import Wakeups
 from outbox_core.worker.upkeep.leases import Leases
 from outbox_core.worker.upkeep.oversight import Oversight
+from outbox_core.worker.upkeep.postponed import PostponedWork
 
 if TYPE_CHECKING:
     from outbox_core.effects.job import Job, Result
@@ -64,7 +65,7 @@ class Dispatcher:
     ) -> None:
         self._runtime = runtime
         self.held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
-        self.peers = peers = Peers(runtime.worker)
+        self.peers = peers = Peers(runtime.worker, runtime.default_queue)
         wakeups = Wakeups(mailbox, runtime.clock, peers)
         standby = Standby(runtime.clock, pool, peers, wakeups)
         self.poller = poller = Poller(store, finder.polling, runtime, pool, peers, standby)
@@ -111,6 +112,8 @@ class Dispatcher:
         self.leases = Leases(store, runtime, self.held, pool, poller.poll_now)
         self.oversight = Oversight(store.workers, finder, runtime, self.held, pool, peers)
         self.oversight.on_topics_left = wakeups.hand_over
+        postponed = PostponedWork(finder, runtime, pool, poller.poll_now)
+        self.oversight.on_offered = postponed.search_soon
         self.held.on_added = self.note_busy
         self.loops: list[Loop | Watcher[Any]] = [
             poller.loop,
@@ -121,6 +124,7 @@ class Dispatcher:
             self.relay.loop,
             self.drainer.loop,
             self.oversight.loop,
+            postponed.loop,
             listener.distributor.loop,
             listener.watcher,
             self.drainer.watcher,

@@ -70,6 +70,7 @@ class WorkerService:
             self.dispatcher = Dispatcher(
                 outbox.store, finder, outbox.runtime, pool, mailbox, watch=settings.hints, drain_in_pool=drain_in_pool
             )
+            self.dispatcher.oversight.url_database = settings.url_database
             self._loops += self.dispatcher.loops
             self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
             if outbox.tasks.keys():

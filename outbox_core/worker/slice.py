@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.system import MAX_WAIT_S, Heartbeat, retry_transient
+from outbox_core.effects.flow import stored_forms
 from outbox_core.effects.held import HeldJobs
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import holds_tenant
@@ -71,7 +72,7 @@ def run_slice(
             report.claimed += len(claim.effects)
             _run_claim(stores, runtime, held, claim, {store.tenant_id: pauses})
             report.more = claim.more or claim.dead_lettered > 0 or admission is not None or held.released > released
-            report.more |= queue in held.writer.unblocked_queues
+            report.more |= not held.writer.unblocked_queues.isdisjoint(stored_forms(queue, runtime.default_queue))
             if runtime.clock.monotonic() >= deadline:
                 break
             if report.more:
@@ -92,7 +93,12 @@ def _claim(
     limits = runtime.limits
     if admission is None:
         return store.effects.claim_due(
-            limits.claim_batch, worker=runtime.worker, lease=limits.effect_lease, crowded=crowded, queue=queue
+            limits.claim_batch,
+            worker=runtime.worker,
+            lease=limits.effect_lease,
+            crowded=crowded,
+            queue=queue,
+            default_queue=runtime.default_queue,
         )
     claim = admission.claim([store.tenant_id], 1)  # Permits are taken only for effects that start at once.
     if claim is None and (wait_s := admission.limits[0].wait_s):

@@ -60,6 +60,9 @@ LONGEST_LEAD_S = 0.25
 SET_ASIDE_DELAY_S = 0.1
 """Time for the outcomes of the claim that has met a paused or unknown task to be stored."""
 
+POSTPONED_SEARCH_S = 0.5
+"""Time for the outcomes of the claims that other workers made before they could read this worker's report."""
+
 SET_ASIDE_COST = 2
 """Setting paused and unknown calls aside takes at most one part in this many of the time for claims."""
 

@@ -6,7 +6,7 @@ import pytest
 from tests.acceptance.stack import ROOT
 from tests.acceptance.test_scaling import extract_release
 
-LAST_RELEASE = "9405222c"
+LAST_RELEASE = "d658bd7"
 
 PUBLIC = {
     "common.limits": ["Limits"],

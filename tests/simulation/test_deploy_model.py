@@ -1,14 +1,15 @@
-"""Two services deploy generated releases while events are published. No event is missed in silence."""
+"""Two services deploy generated releases while they publish events and call tasks."""
 
 import os
 import random
-from itertools import count
+from itertools import combinations, count, pairwise
 from typing import NamedTuple
 
 import pytest
 
 from outbox_core.operations.explain.model import DrainStatus
-from tests.simulation.workers.services import OPTIONS, simulated_site
+from tests.simulation.workers.calls import KINDS, Calls
+from tests.simulation.workers.services import OPTIONS, Release, simulated_site
 
 pytestmark = pytest.mark.promise("E54")
 
@@ -34,17 +35,22 @@ class Service:
         self.before = {}
         self.after = {}
         self.workers = []
+        self.added = ()
         self.unsubscribed_later = set()
         """The ids of the events after which a release without any subscriber of their type has started."""
 
 
 class Model:
+    changes = CHANGES
+
     def __init__(self, site, seed):
         self.site = site
         self.random = random.Random(seed)  # noqa: S311 - a seeded test
         self.services = [Service("shop", "celery"), Service("billing", self.random.choice(["billing", "celery"]))]
         self.events = []
         self.history = []
+        self.releases = []
+        """The service's name and the subscribers of each release."""
         self._numbers = count()
 
     # Releases
@@ -90,7 +96,7 @@ class Model:
 
     def deploy(self):
         service = self.random.choice(self.services)
-        change = self.random.choice(CHANGES)
+        change = self.random.choice(self.changes)
         replace_workers = self.random.choice([self.rolling, self.stop_and_start, self.stop_everything])
         is_rolled_back = self.random.random() < 0.3
         service.after = self.changed(service, change)
@@ -122,11 +128,12 @@ class Model:
             self.start(service, service.after)
 
     def start(self, service, subscribers):
+        self.releases.append((service.name, subscribers))
         service.unsubscribed_later.update(
             one.event_id for one in self.events if not subscribers_of(subscribers, one.type)
         )
         self.events = [self.as_drained_by(service, subscribers, event) for event in self.events]
-        service.workers.append(self.site.start(subscribers, service.name, service.queue))
+        service.workers.append(self.site.start(subscribers, service.name, service.queue, added=service.added))
         self.publish()
 
     def as_drained_by(self, service, subscribers, event):
@@ -184,8 +191,19 @@ class Model:
             if len(completed) != len(set(completed)):
                 yield f"a task has run twice for {event}"
             for task in event.unchanged.difference(run.task for run in runs):
-                if not any(work.name == task for work in self.work_of(event)):
+                # A killed worker's task keeps its events for a while, and a further deploy can move those.
+                has_moved = any(self.is_succession({task, run.task}, event.type) for run in runs)
+                if not has_moved and not any(work.name == task for work in self.work_of(event)):
                     yield f"{task} has missed {event}"
+
+    def is_succession(self, pair, event_type):
+        """Return whether a deploy has moved a type between two tasks, and no release has given it to both."""
+        for service in self.services:
+            subscribed = [pair & subscribers_of(one, event_type) for name, one in self.releases if name == service.name]
+            is_moved = any(before and after and before != after for before, after in pairwise(subscribed))
+            if is_moved and pair not in subscribed:
+                return True
+        return False
 
     def work_of(self, event):
         return list(self.site.outbox.find_tasks(event=event.event_id, tenant=event.tenant))
@@ -194,6 +212,46 @@ class Model:
         """A later release has deleted the event's last subscriber before it ran. Its work must then be listed."""
         waits = any(work.name.startswith(service.name) and not work.finished_at for work in self.work_of(event))
         return waits and event.event_id in service.unsubscribed_later
+
+
+class ModelWithCalls(Model):
+    """The services have separate queues and one common task name. Each release also adds a task."""
+
+    changes = (*CHANGES, *("split", "move", "rename") * 3)
+
+    def __init__(self, site, seed):
+        super().__init__(site, seed)
+        self.services = [Service("shop", self.random.choice(["shop", "celery"])), Service("billing", "billing")]
+        self.calls = site.calls = Calls(site)
+        self.senders = {}
+
+    def changed(self, service, change):
+        """The application is deployed first, so it calls the added task before any worker has that."""
+        service.added += (f"{service.name}.added{len(service.added)}",)
+        self.senders[service.name] = Release(self.site, service.name, service.queue, {}, added=service.added)
+        return super().changed(service, change)
+
+    def first_start(self):
+        super().first_start()
+        for sender in self.senders.values():
+            self.calls.schedule(sender)
+
+    def publish(self):
+        have_started = all(service.before for service in self.services)
+        for sender in self.senders.values() if have_started else ():
+            for kind in self.random.sample(KINDS, 4):
+                self.calls.send(sender, kind, self.random.choice(TENANTS))
+        super().publish()
+
+    def violations(self):
+        yield from super().violations()
+        yield from self.calls.violations()
+        for event in self.events:
+            runs = self.site.runs_of(event.event_id)
+            completed = {run.task for run in runs if run.worker.name not in self.site.simulation.harmed}
+            for pair in combinations(sorted(completed), 2):
+                if self.is_succession(set(pair), event.type):
+                    yield f"{event} has run in both a task and its successor: {pair}"
 
 
 def subscribers_of(release, event_type):
@@ -218,3 +276,18 @@ def test_an_event_that_both_releases_subscribe_to_runs(seed):
         violations = [*model.violations(), *model.misreported()]
         assert not violations, "\n".join(map(str, [*violations, *model.history]))
         assert len(site.runs) > 10
+
+
+@pytest.mark.varied
+@pytest.mark.promise("T28")
+@pytest.mark.parametrize("seed", seeds())
+def test_work_runs_once_on_time_and_in_its_own_service(seed):
+    with simulated_site(seed) as site:
+        model = ModelWithCalls(site, seed)
+        model.first_start()
+        for _ in range(3):
+            model.deploy()
+        site.run_for(120)
+        violations = list(model.violations())
+        assert not violations, "\n".join(map(str, [*violations, *model.history]))
+        assert {call.kind for call, _worker in site.calls.runs} >= {"entry", "schedule", "part"}

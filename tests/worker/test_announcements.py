@@ -23,7 +23,7 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.finding import WorkFinder
-from outbox_core.worker.dispatch.peers import EVENTS, queue_topic
+from outbox_core.worker.dispatch.peers import EVENTS
 from outbox_core.worker.dispatcher import Dispatcher
 from outbox_core.worker.jobs import run_effect
 from outbox_core.worker.pool import Duties
@@ -138,7 +138,7 @@ def test_the_tenant_of_each_event_is_announced(mongo_harness):
     ],
 )
 def test_a_wrong_wakeup_claims_nothing_and_does_not_stop_the_next(mongo_harness, message):
-    mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")]))
+    mongo_harness.store.workers.record(report(worker_id="other", topics=["effects:"]))
     worker = Worker(mongo_harness, 2)
     _worker_id, receive = worker.mailbox.open.call_args.args
     mongo_harness.acme.effects.enqueue([call("t")])
@@ -186,7 +186,7 @@ def test_priority_decides_if_more_is_announced_than_a_worker_can_take(mongo_harn
 
 
 def test_a_poll_finds_what_a_dead_listener_leaves(mongo_harness):
-    mongo_harness.store.workers.record(report(worker_id="dead", topics=[queue_topic(""), EVENTS]))
+    mongo_harness.store.workers.record(report(worker_id="dead", topics=["effects:", EVENTS]))
     worker = Worker(mongo_harness, 2)
     add_subscription(mongo_harness.acme, subscription("s"))
     append(mongo_harness.acme, worker.runtime, "event")
@@ -200,7 +200,7 @@ def test_a_poll_finds_what_a_dead_listener_leaves(mongo_harness):
 
 @pytest.mark.parametrize(("full", "waited", "claimed"), [(False, 0, []), (True, 0, ["t"]), (False, 2, ["t"])])
 def test_a_pool_of_ordinary_tasks_leaves_work_to_a_free_worker_that_takes_it(mongo_harness, full, waited, claimed):
-    mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")], full=full))
+    mongo_harness.store.workers.record(report(worker_id="other", topics=["effects:"], full=full))
     worker = Worker(mongo_harness, 2, ordinary=2)
     worker.send(call("t"))
     if waited:
@@ -212,7 +212,7 @@ def test_a_pool_of_ordinary_tasks_leaves_work_to_a_free_worker_that_takes_it(mon
 def test_a_full_worker_notifies_the_others_a_few_times_and_then_leaves_it_to_their_polls(mongo_harness, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: elapsed_s)
     monkeypatch.setattr("outbox_core.worker.timings.ANSWER_WAIT_S", 600)
-    mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")]))
+    mongo_harness.store.workers.record(report(worker_id="other", topics=["effects:"]))
     worker, announced_at = Worker(mongo_harness, 0), {}
     monkeypatch.setattr(worker.claimer.planner.overflow, "_clock", clock)
     for number in range(40):

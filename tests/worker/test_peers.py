@@ -3,9 +3,9 @@
 import pytest
 
 from outbox_core.effects.workers import Peer
-from outbox_core.worker.dispatch.peers import Peers, isolated_topic, queue_topic
+from outbox_core.worker.dispatch.peers import Peers, isolated_topic
 
-TOPIC = queue_topic("mail")
+TOPIC = "effects:mail"
 
 
 def view(number, count, full=(), topics=(TOPIC,)):

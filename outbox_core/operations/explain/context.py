@@ -11,7 +11,7 @@ from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.quotas import Quota
 from outbox_core.effects.states import State
-from outbox_core.effects.workers import default_queue
+from outbox_core.effects.workers import default_queue, only_default_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.store import Cursor
 from outbox_core.operations.explain.history import moment
@@ -120,6 +120,11 @@ class ExplainContext:
             return None if self.deployment is None else self.deployment.workers.all()
         except AccessDeniedError:
             return None
+
+    @cached_property
+    def only_default_queue(self) -> str:
+        """The queue that operators see as the default one, or "" if there is none."""
+        return "" if self.deployment is None else only_default_queue(self.deployment.workers)
 
     def worker(self, worker_id: str) -> Worker | None:
         """Return the worker that stores this id with its claims, if it has reported."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.common.redaction import redact_value
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import queue_label
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
 from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.states import State
@@ -200,7 +200,7 @@ def _pending_text(effect: StoredEffect, now: datetime, waits: Sequence[str]) -> 
     why = f"; suspended in step {wait.name!r}" if wait else _retry_reason(effect.last_error, effect.error_class)
     if due > now:
         return f"waiting until {moment(due)}{why}" + _because(waits)
-    queue = broker_queue(effect.queue)
+    queue = queue_label(effect.queue, effect.default_queue)
     of_queue = f" of queue {queue}" if queue else ""
     return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from outbox_core.events.subscriptions import Term, mismatch, receivers
+from outbox_core.events.subscriptions import Term, mismatch, other_receiver, receivers
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -43,6 +43,9 @@ class MatchOutcome(StrEnum):
 
     HORIZON = "horizon"
     """The event was already in the log when the subscription was created or enabled."""
+
+    OTHER_RELEASE = "other_release"
+    """A deploy was moving the event's type between two tasks, and the other one got it."""
 
     LATER = "made_later"
     """The subscription was created after the event was drained."""
@@ -347,11 +350,15 @@ def describe_match(
     attributes = event.attributes
     term = mismatch(subscription, attributes)
     term_name = ""
+    together = [subscription, *beside]
     is_too_late = subscription.began_after(event)
     if is_too_late and subscription.catch_up:
-        is_too_late = subscription not in receivers(event, [subscription, *beside])
+        is_too_late = subscription not in receivers(event, together)
+    if receiver := other_receiver(event, together, subscription.sub_id):
+        verdict = MatchOutcome.OTHER_RELEASE
+        text = f"left the event to {receiver} during a deploy"
     # As in the drain, reasons that apply to every subscription take precedence.
-    if term not in {Term.OBSERVATIONAL, Term.MACHINE} and is_too_late:
+    elif term not in {Term.OBSERVATIONAL, Term.MACHINE} and is_too_late:
         verdict = MatchOutcome.HORIZON
         text = "was created or enabled after the event was published"
     elif term is not None:

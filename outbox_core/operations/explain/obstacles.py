@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import split_key
-from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot
+from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot, queue_label
 from outbox_core.effects.limits import TENANT_LIMIT
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import capacity_of
@@ -142,7 +142,7 @@ def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:
     """Describe the lack of a live worker that consumes the task's queue and knows its name."""
     if context.workers is None:
         return ""
-    queue = broker_queue(effect.queue)
+    queue = queue_label(effect.queue, context.only_default_queue)
     live = [worker for worker in context.workers if worker.alive]
     start = f"start one with `celery worker{f' -Q {queue}' if queue else ''}`"
     if not context.workers:
@@ -182,7 +182,7 @@ def _turn(context: ExplainContext, effect: StoredEffect) -> str:
     """Describe the wait of a due task that nothing else holds back."""
     ahead = _ahead_text(_count_ahead(context, effect))
     if context.workers is None:
-        queue = broker_queue(effect.queue)
+        queue = queue_label(effect.queue, context.only_default_queue)
         denied = "; to see the workers, run `outbox schema --roles`" if context.deployment else ""
         return f"waiting for a worker{f' of queue {queue}' if queue else ''}; {ahead}{denied}"
     able = _able(context.workers, effect)
@@ -196,7 +196,7 @@ def _turn(context: ExplainContext, effect: StoredEffect) -> str:
 
 def _count_ahead(context: ExplainContext, effect: StoredEffect) -> int:
     """Count within the tenant, because tenants take turns."""
-    line = context.store.effects.next_in_queue(effect.queue, _MAX_AHEAD)
+    line = context.store.effects.next_in_queue(effect.queue, _MAX_AHEAD, context.only_default_queue)
     return line.index(effect.effect_id) if effect.effect_id in line else len(line)
 
 

@@ -75,7 +75,7 @@ class TaskOperatorMethods(OperatorMethods):
         ids = [find_task(self.store, as_id(task_id), tenant_id).effect_id for task_id in task_ids]
         queues = self._stored_queues(queue)
         scan = TaskScan(
-            now=self.store.maintenance.now(),
+            now=self.store.maintenance.estimated_now(),  # Each read replaces it.
             states=_states(state, with_error=error is not None or error_at is not None),
             blocked=state == "blocked",
             since=times.since,
@@ -93,12 +93,11 @@ class TaskOperatorMethods(OperatorMethods):
         return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)), receipts=self._receipts)
 
     def _stored_queues(self, queue: str | None) -> tuple[str, ...]:
-        """Return the names under which a queue's tasks are stored. Those of the default queue usually have none."""
-        if queue is None:
-            return ()
-        if queue and queue == self.default_queue():
-            return ("", queue)
-        return (queue,)
+        """Return the names under which a queue's tasks are stored. Some of the default queue's have none."""
+        from outbox_core.effects.flow import stored_forms
+        from outbox_core.effects.workers import only_default_queue
+
+        return () if queue is None else stored_forms(queue, only_default_queue(self.store.workers))
 
     def _work_of(self, event_id: str, tenant_id: str | None) -> Iterator[str]:
         """Yield the effect ids of an event's work, including a task into which its call was merged, and copies."""
@@ -119,10 +118,10 @@ class TaskOperatorMethods(OperatorMethods):
         return task_names(self.store)
 
     def default_queue(self) -> str:
-        """Return the name of the queue whose tasks are stored without one, as workers last reported it."""
-        from outbox_core.effects.workers import default_queue
+        """Return the name of the default queue. Of several services, it is that of the worker that reported last."""
+        from outbox_core.effects.workers import default_queue, only_default_queue
 
-        return default_queue(self.store.workers.all())
+        return only_default_queue(self.store.workers) or default_queue(self.store.workers.all())
 
     def task_summary(self, minutes: int = 60, tenant: Id | None = None, *, all_work: bool = False) -> TaskSummary:
         """Return the stored tasks, and the runs of the last `minutes` (at most a day), by name and by queue.
@@ -131,12 +130,12 @@ class TaskOperatorMethods(OperatorMethods):
         `all_work` adds the work that is not a Celery task, such as webhook deliveries, and the counts `by_tenant`.
         Percentiles are within 12%, and counts are lower bounds unless `exact`.
         """
+        from outbox_core.effects.workers import only_default_queue
         from outbox_core.operations.tasks.summary import task_summary
 
         tenant_id = self._tenant_id(tenant)
-        return task_summary(
-            self.store.metrics, minutes, tenant_id, all_work=all_work, default_queue=self.default_queue()
-        )
+        default_queue = only_default_queue(self.store.workers)
+        return task_summary(self.store.metrics, minutes, tenant_id, all_work=all_work, default_queue=default_queue)
 
     def task(self, task_id: Id, tenant: Id | None = None) -> TaskDetail:
         """Describe a task and why it has not run, given its task id or its `effect_id`.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import replace
 from enum import StrEnum
 from functools import cached_property, partial
@@ -161,8 +162,8 @@ class TaskChanger:
         effect_ids = [row.call_key if row.is_match else row.effect_id for row in rows]
         task_ids = [row.task_id for row in rows if row.is_task or row.is_match]
         replaced = [row.effect_id for row in rows if row.is_continued]
-        queue = self._consumed_queue(rows[0])
         entropy = self._runtime.entropy
+        workers = self._workers
 
         def write(opened: OutboxTransaction) -> _Stopped:
             transaction = opened.transaction
@@ -177,14 +178,15 @@ class TaskChanger:
             # Read again, because a task may have made a call since it was listed.
             for task in effects.relatives(task_ids, transaction) if task_ids else ():
                 if task.effect_id in cancelled:
-                    stopped.calls.extend(self._calls_after(task))
+                    stopped.calls.extend(self._calls_after(task, _consumed_queue(task, workers)))
                 elif task.effect_id in terminated:
+                    queue = _consumed_queue(task, workers)
                     stopped.calls.extend(revoking(entropy, tenant.tenant_id, queue, task.dependent_tasks))
                 else:
                     continue
                 stopped.dependents.extend(task.dependent_tasks)
             ended = [row for row in rows if not cancelled.isdisjoint({row.effect_id, row.call_key})]
-            if results := [_result_of(row) for row in ended if _has_result(row)]:
+            for queue, results in _results_by_queue(ended, workers).items():
                 stopped.calls.append(storing_revoked(entropy, tenant.tenant_id, queue, results))
             if stopped.calls:
                 effects.enqueue(stopped.calls, transaction)
@@ -209,26 +211,36 @@ class TaskChanger:
             revoke = partial(revoke_tasks, self._store, self._runtime, task_ids, tenant.tenant_id, terminate=terminate)
             with_retries(self._runtime, revoke)
 
-    def _calls_after(self, row: StoredEffect) -> list[NewTask]:
-        queue = self._consumed_queue(row)
+    def _calls_after(self, row: StoredEffect, queue: str) -> list[NewTask]:
         if large_queue(row.queue) == row.queue:
             queue = large_queue(queue)
         return calls_after_operator(self._runtime.entropy, row, queue, CANCELLED)
 
-    def _consumed_queue(self, row: StoredEffect) -> str:
-        """Return the task's queue, or another if it has no worker, which is a common reason to cancel."""
-        own = broker_queue(row.queue)
-        workers = [worker for worker in self._workers if worker.alive]
-        if any(worker.consumes(own) for worker in workers):
-            return own
-        for worker in workers:
-            for queue in worker.queues:
-                return "" if queue == worker.default_queue else queue
-        return own
-
     @cached_property
     def _workers(self) -> Sequence[Worker]:
         return with_retries(self._runtime, self._store.workers.all)
+
+
+def _consumed_queue(row: StoredEffect, workers: Sequence[Worker]) -> str:
+    """Return the task's queue, or another of its service if that has no worker, a common reason to cancel."""
+    own = broker_queue(row.queue)
+    live = [worker for worker in workers if worker.alive]
+    if own and any(worker.consumes(own) for worker in live):
+        return own
+    with_task = {worker.default_queue for worker in workers if row.name in worker.tasks}
+    services = with_task & {own, row.default_queue} or with_task
+    candidates = [worker for worker in live if worker.default_queue in services or not services]
+    queues = [worker.default_queue for worker in candidates if worker.consumes("")]
+    queues += [queue for worker in candidates for queue in worker.queues]
+    return queues[0] if queues else own
+
+
+def _results_by_queue(rows: Sequence[StoredEffect], workers: Sequence[Worker]) -> dict[str, list[list[str]]]:
+    """Each service has its own result backend."""
+    by_queue = defaultdict(list)
+    for row in filter(_has_result, rows):
+        by_queue[_consumed_queue(row, workers)].append(_result_of(row))
+    return by_queue
 
 
 def _has_result(row: StoredEffect) -> bool:

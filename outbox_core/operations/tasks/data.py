@@ -11,7 +11,6 @@ from outbox_core.effects.dead_letters import SettleReport, operator_request
 from outbox_core.effects.ending import ending_relatives
 from outbox_core.effects.flow import is_queue_name
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.workers import default_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
@@ -37,11 +36,11 @@ _IDLE_S = 60.0
 _NEEDED = "an unfinished or failed workflow needs it; find that with `outbox tasks show`, and retry or cancel it"
 
 
-def stored_queue(store: Store, name: object) -> str:
-    """Return the stored form of a queue's name. Raises InvalidInputError."""
+def require_queue(name: object) -> str:
+    """Return a queue's name. Raises InvalidInputError."""
     if not name or not is_queue_name(name):
         raise InvalidInputError(f"to: {name!r:.80} is not a queue's name")
-    return "" if name == default_queue(store.workers.all()) else str(name)
+    return str(name)
 
 
 class DataChanger:
@@ -72,7 +71,7 @@ class DataChanger:
 
     def _move(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
         def write(opened: OutboxTransaction) -> int:
-            tenant.audit.note("tasks:moved", self._to or "the default queue", self._request, opened.transaction)
+            tenant.audit.note("tasks:moved", self._to or "", self._request, opened.transaction)
             return tenant.task_data.move(rows, self._to or "", opened.transaction)
 
         moved = retry_transaction(tenant, self._runtime, write)

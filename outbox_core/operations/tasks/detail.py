@@ -64,7 +64,8 @@ def task_detail(
     if effect.state == State.CLAIMED:
         effect = effect.with_started(store.search.started(context.now))
     explanation = explain_stored(context, effect.effect_id, effect, data=True)
-    task = stored_task(effect, context.now, progress_of(store, [effect]).get(effect.effect_id, ""))
+    progress = progress_of(store, [effect]).get(effect.effect_id, "")
+    task = stored_task(effect, context.now, progress, context.only_default_queue)
     call = call_for_display(effect)
     arguments = _printable(call_text(call))
     indented = _printable(call_text(call, indent=2)) if len(arguments) <= _MAX_INDENTED_CHARS else ""

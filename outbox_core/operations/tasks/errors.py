@@ -6,6 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.workers import only_default_queue
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import stored_task
@@ -60,7 +61,10 @@ def error_groups(store: Store, scan: TaskScan, limit: int) -> ErrorGroups:
         cause: max(by_cause[cause], key=lambda count: (count.failed, count.last_at)).example for cause in causes
     }
     rows = [row.with_subscribed(scan.subscribed) for row in rows_by_id(store, examples.values())]
-    tasks = {row.effect_id: stored_task(row, scan.now) for row in with_arguments(store, rows)}
+    default_queue = only_default_queue(store.workers) if rows else ""
+    tasks = {
+        row.effect_id: stored_task(row, scan.now, default_queue=default_queue) for row in with_arguments(store, rows)
+    }
     groups = [_group(by_cause[cause], tasks.get(examples[cause])) for cause in causes]
     return ErrorGroups(groups, len(by_cause) - len(groups), scan.now)
 

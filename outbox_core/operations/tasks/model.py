@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import queue_label
 from outbox_core.effects.model import LAUNCH, TASK
 from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.steps import StepKind
@@ -41,9 +41,11 @@ _WAITS: Mapping[str, str] = {
 class StoredTask:
     """A call, or other stored work. `arguments`, `error` and `progress` are short lines without secrets.
 
-    `queue` is "" for the default queue. `retries` counts the runs that failed or asked for a retry. `worker` and
-    `started_at` belong to the latest run, and `run_time` is how long that run took or has taken so far. `due_at` is
-    set while the task waits for a time. `progress` is what a running task last passed to `update_state`, or its steps.
+    `queue` is "" for the default queue, unless several services have different ones.
+
+    `retries` counts the runs that failed or asked for a retry. `worker` and `started_at` belong to the latest run, and
+    `run_time` is how long that run took or has taken so far. `due_at` is set while the task waits for a time.
+    `progress` is what a running task last passed to `update_state`, or its steps.
 
     `error_class` and `error_at` are the cause of `error`. `waits_for` describes the wait of a suspended task, and
     `root_id` is shared by the tasks of one workflow. `batch_id` and `batch_size` describe the batch of its latest run.
@@ -99,8 +101,8 @@ class TaskPage:
     now: datetime
 
 
-def stored_task(effect: StoredEffect, now: datetime, progress: str = "") -> StoredTask:
-    """Describe a task from its stored effect, which may be malformed."""
+def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default_queue: str = "") -> StoredTask:
+    """Describe a task from its stored effect, which may be malformed. The queue `default_queue` is shown as ""."""
     state = task_state(effect, now)
     times = _times(effect, state, now)
     kind = TASK if effect.is_match else effect.kind or TASK
@@ -114,7 +116,7 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "") -> Stor
         tenant_id=effect.tenant_id,
         effect_id=effect.effect_id,
         name=effect.name or kind,
-        queue=broker_queue(effect.queue),
+        queue=queue_label(effect.queue, default_queue),
         state=state,
         arguments=one_line(call_text(call)),
         retries=effect.retries + max(0, retried_attempts),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import ALL_TENANTS, is_built_in, task_bot_id
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.pauses import PauseKind
-from outbox_core.effects.workers import default_queue
+from outbox_core.effects.workers import only_default_queue
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskScan
 
@@ -48,7 +48,8 @@ def unknown_queue(store: Store, queue: str) -> str:
     """Say that no worker or unfinished task has this queue, or return ""."""
     workers = store.workers.all()
     stored = {broker_queue(one.queue) for one in store.metrics.task_counts(None, _BUDGET, all_work=True).counts}
-    queues = {default_queue(workers), *stored, *(name for worker in workers for name in worker.queues)} - {""}
+    reported = {name for worker in workers for name in (worker.default_queue, *worker.queues)}
+    queues = {*(reported or [only_default_queue(store.workers)]), *stored} - {""}
     return "" if queue in queues | {""} else f"no queue named {queue!r} is known{_near(queue, queues)}"
 
 

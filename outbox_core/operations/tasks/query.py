@@ -16,13 +16,14 @@ from outbox_core.effects.model import TASK
 from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import require_name
+from outbox_core.effects.workers import only_default_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
 from outbox_core.operations.replay import RateLimiter, with_retries
 from outbox_core.operations.tasks.again import Repeater
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, count_with_step, require_action, states_for
-from outbox_core.operations.tasks.data import DataChanger, stored_queue
+from outbox_core.operations.tasks.data import DataChanger, require_queue
 from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments, with_calls
@@ -120,7 +121,8 @@ class TaskQuery:
         rows = [row.with_started(scan.started) for row in (*self._with_searched_id(scan), *rows)]
         rows = with_arguments(self._store, rows)
         progress = progress_of(self._store, rows)
-        tasks = [stored_task(row, scan.now, progress.get(row.effect_id, "")) for row in rows]
+        default_queue = only_default_queue(self._store.workers) if rows else ""
+        tasks = [stored_task(row, scan.now, progress.get(row.effect_id, ""), default_queue) for row in rows]
         cursor = "" if position is None else f"{in_ms(position.at)}@{position.effect_id}"
         return TaskPage(tasks, cursor, looked, bool(cursor) and not full, scan.now)
 
@@ -221,7 +223,7 @@ class TaskQuery:
         self, action: TaskAction, runtime: Runtime, request: OperatorRequest, to: str | None
     ) -> TaskChanger | DataChanger:
         if action is TaskAction.MOVE:
-            return DataChanger(self._store, runtime, request, stored_queue(self._store, to))
+            return DataChanger(self._store, runtime, request, require_queue(to))
         if action is TaskAction.ERASE:
             return DataChanger(self._store, runtime, request, None, receipts=self._receipts)
         return TaskChanger(self._store, runtime, action, request)

@@ -18,7 +18,7 @@ from outbox_core.telemetry.metrics import ACTIVITY_TTL
 from outbox_core.telemetry.task_runs import MAX_SERIES, OF_BOTS, By, Histogram, Runs, Series, TaskMetrics
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.telemetry.metrics import MetricsStore
@@ -147,22 +147,25 @@ def _total(
     return _figures("", all_stored, all_runs, minutes, exact=exact)
 
 
-def task_metrics(store: MetricsStore, default_queues: Collection[str] = ()) -> TaskMetrics:
+def task_metrics(store: MetricsStore, default_queue: str = "") -> TaskMetrics:
     """Read the counts of stored tasks and the totals of all runs, with bounded labels.
 
     Runs keep the names and queues that were recorded first, so that no counter decreases. Stored tasks keep the largest
     ones, and then those that have only runs, so that a gauge falls to zero instead of disappearing.
-    The stored tasks of `default_queues` are counted under "".
+    The tasks and runs of `default_queue` are counted under "".
     """
-    totals = store.total_runs()
+    named = Series(By.QUEUE, default_queue)
+    unnamed = Series(By.QUEUE, "")
+    totals: dict[Series, Runs] = defaultdict(Runs)
+    for series, total in store.total_runs().items():
+        totals[unnamed if series == named else series].add(total)
     runs: dict[Series, Runs] = defaultdict(Runs)
     for series, label in _labels(totals).items():
         runs[label].add(totals[series])
     found = store.task_counts(None, EXPORT_BUDGET)
     counts = _by_series(found.counts)
-    for name in default_queues:
-        if named := counts.pop(Series(By.QUEUE, name), None):
-            counts[Series(By.QUEUE, "")] += named
+    if states := counts.pop(named, None):
+        counts[unnamed] += states
     largest = sorted(counts, key=lambda series: (-counts[series].total(), series))
     stored: dict[Series, Counter[str]] = defaultdict(Counter)
     for series, label in _labels(dict.fromkeys([*largest, *runs])).items():

@@ -60,6 +60,7 @@ class EffectDocument(StoredDocument):
     trace: dict[str, str] | None = None
     rank: int = 0
     queue: Text = ""
+    default_queue: Text = ""
     ordering_key: Text = ""
     message: str = ""
     retries: int = Field(default=0, ge=0)
@@ -202,6 +203,8 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         "updated_at": now,
         **call_fields(task),
     }
+    if task.default_queue:
+        document["default_queue"] = task.default_queue
     if task.key:
         document |= task.key.fields(position, task.rank)
     if task.unique:

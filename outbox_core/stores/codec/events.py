@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import asdict, fields
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +24,7 @@ from outbox_core.events.model import (
     tombstone_id,
 )
 from outbox_core.events.store import Allocation, Cursor, JournalEntry
-from outbox_core.events.subscriptions import DIRECT, CatchUp, Match, Route, Subscription
+from outbox_core.events.subscriptions import DIRECT, CatchUp, Match, Predecessor, Route, Subscription
 from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, Whole, document_id, why_invalid
 
 if TYPE_CHECKING:
@@ -252,6 +252,22 @@ class StoredMatch(StoredDocument):
         return Match(**{name: tuple(terms) for name, terms in self})
 
 
+class StoredPredecessor(StoredDocument):
+    """One of the `predecessors` of a declared subscription."""
+
+    sub_id: str
+    token: str
+    match: StoredMatch
+    successor: StoredMatch
+    gained: StoredMatch
+    kept: StoredMatch | None = None
+    keeps_events: bool = True
+
+    def to_domain(self) -> Predecessor:
+        values = {name: value.to_domain() if isinstance(value, StoredMatch) else value for name, value in self}
+        return Predecessor(**values)  # type: ignore[arg-type]  # The fields have the same names.
+
+
 class StoredRoute(StoredDocument):
     """`route` of a subscription."""
 
@@ -284,6 +300,7 @@ class SubscriptionDocument(StoredDocument):
     delay: float = 0
     other_matches: list[StoredMatch] = []
     catch_up: Text = ""
+    predecessors: list[StoredPredecessor] = []
     route: StoredRoute | None = None
     paused: bool = False
     paused_at: datetime | None = None
@@ -303,6 +320,7 @@ def encode_subscription(subscription: Subscription) -> dict[str, Any]:
         "match": _values(subscription.match, StoredMatch.model_fields),
         "other_matches": [_values(match, StoredMatch.model_fields) for match in subscription.other_matches],
         "catch_up": subscription.catch_up.value,
+        "predecessors": list(map(asdict, subscription.predecessors)),
         "vars": dict(subscription.vars),
         "delay": subscription.delay.total_seconds(),
         "route": subscription.route and subscription.route._asdict(),
@@ -310,7 +328,7 @@ def encode_subscription(subscription: Subscription) -> dict[str, Any]:
     if not subscription.paused:
         del document["paused"]
     if not subscription.declared:
-        del document["other_matches"], document["catch_up"]
+        del document["other_matches"], document["catch_up"], document["predecessors"]
     return document
 
 
@@ -327,6 +345,7 @@ def subscription_or_error(document: dict[str, Any]) -> Subscription | str:
         values["match"] = stored.match.to_domain()
         values["other_matches"] = tuple(match.to_domain() for match in stored.other_matches)
         values["catch_up"] = CatchUp(stored.catch_up)
+        values["predecessors"] = tuple(one.to_domain() for one in stored.predecessors)
         values["consume_labels"] = tuple(stored.consume_labels)
         values["horizon"] = Horizon(stored.from_seq, tuple((first, last) for first, last in stored.holes))
         values["paused"] = any((stored.paused, stored.paused_at, stored.bot_paused_at, stored.everywhere_paused_at))

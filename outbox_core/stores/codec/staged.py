@@ -63,6 +63,7 @@ def decode_staged_call(document: Mapping[str, Any]) -> NewTask:
         bot_id=document["bot_id"],
         message=document["message"],
         queue=document.get("queue") or "",
+        default_queue=document.get("default_queue") or "",
         rank=document.get("rank", 0),
         due=document["merge"]["due"],
         trace=document.get("trace") or {},

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
-from outbox_core.effects.flow import queue_prefixes
+from outbox_core.effects.flow import queue_prefixes, stored_forms
 from outbox_core.effects.model import ACCUMULATE, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
 from outbox_core.effects.states import State
@@ -212,6 +212,12 @@ def _in_state(state: TaskState, scan: TaskScan) -> dict[str, Any]:
 def of_subscription(sub_id: str) -> dict[str, Any]:
     """Return the filter for a subscription's launches and tasks."""
     return {"sub_id": {"$in": [sub_id, TASKS]}, "$or": [{"sub_id": sub_id}, {"origin.sub_id": sub_id}]}
+
+
+def one_queue(queue: str, default_queue: str) -> dict[str, Any] | str | None:
+    """Return the condition for a stored queue, as a worker with this default queue claims it."""
+    names = [name or None for name in stored_forms(queue, default_queue)]
+    return {"$in": names} if len(names) > 1 else names[0]
 
 
 def in_queue(queue: str) -> list[dict[str, Any]]:

@@ -22,7 +22,7 @@ WORKERS = "workers"
 
 def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list[dict[str, Any]]:
     """Return the update that stores a report in the document with its `worker_id`."""
-    lists = {name: list(getattr(report, name)) for name in ("queues", "tasks", "topics", "schedules")}
+    lists = {name: list(getattr(report, name)) for name in ("queues", "tasks", "topics", "schedules", "unique", "bots")}
     lists["limits"] = [{"task": bot_id, **asdict(quota)} for bot_id, quota in report.limits.items()]
     lists["batches"] = [[bot_id, *batch] for bot_id, batch in report.batches.items()]
     values = asdict(report) | lists
@@ -58,6 +58,11 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         limits=_limits(document.get("limits")),
         batches=_batches(document.get("batches")),
         declared=None if document.get("declared") is None else _names(document["declared"]),
+        app_name=stored_text(document, "app_name"),
+        broker=stored_text(document, "broker"),
+        unique=_names(document.get("unique")),
+        bots=_names(document.get("bots")),
+        url_database=stored_text(document, "url_database"),
         started_at=document["started_at"],
         seen_at=document["seen_at"],
         alive=not stopped and now - document["seen_at"] < SILENT_AFTER,

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import ALL_TENANTS, is_id
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.workers import Service
 from outbox_core.events.store import Declaration, DeclarationState
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.versions import versions_of
@@ -17,7 +19,7 @@ from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.inserts import write_unless_duplicate
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
     from pymongo.database import Database
 
@@ -39,13 +41,17 @@ class MongoDeclarations:
                 with suppress(KeyError, TypeError, ValueError):
                     state = DeclarationState(one["state"])
                     is_task_deleted = one.get("is_task_deleted") is True
-                    found[subscription.sub_id] = Declaration(subscription, state, is_task_deleted, int(one["rev"]))
+                    stored_service = dict(one.get("service") or {})
+                    service = Service(*(stored_text(stored_service, name) for name in Service._fields))
+                    declaration = Declaration(subscription, state, is_task_deleted, int(one["rev"]), service)
+                    found[subscription.sub_id] = declaration
         return found
 
     def put(self, declaration: Declaration) -> bool:
         fields = encode_subscription(declaration.subscription)
         fields["enabled"] = declaration.state is DeclarationState.ACTIVE
         fields |= {"state": declaration.state.value, "is_task_deleted": declaration.is_task_deleted}
+        fields["service"] = declaration.service._asdict()
         fields["rev"] = declaration.rev + 1
         # A worker of release 0.4.0 that starts with one of these versions leaves the newest in place.
         fields["former"] = list(versions_of(declaration.subscription))[1:]
@@ -76,15 +82,6 @@ class MongoDeclarations:
         for bot_id, route in routes.items():
             stored = route._asdict()
             writes.append(UpdateMany({"bot_id": bot_id, "route": {"$ne": stored}}, {"$set": {"route": stored}}))
-        self._write(writes)
-
-    def name_default_queues(self, queues: Mapping[str, str]) -> None:
-        writes = []
-        for bot_id, queue in queues.items():
-            writes.append(UpdateMany({"bot_id": bot_id, "route.queue": ""}, {"$set": {"route.queue": queue}}))
-        self._write(writes)
-
-    def _write(self, writes: Sequence[UpdateMany]) -> None:
         if writes:
             with translated():
                 self._subscriptions.bulk_write(writes, ordered=False)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import split_key
 from outbox_core.effects.flow import limited_queue, unlimited_queue
 from outbox_core.effects.model import TASK
-from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.outcomes import LONGEST_PASS_OVER, PASSED_OVER, TransitionValues
 from outbox_core.effects.states import PAUSE_DUE, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.transitions import DUE, LAST_DATE, edge_update
@@ -18,10 +18,10 @@ from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.locks import locked_ids
 from outbox_core.stores.mongo.maintenance import distinct_values
-from outbox_core.stores.mongo.polling import Polling
+from outbox_core.stores.mongo.polling import Polling, in_queues
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from pymongo.database import Database
@@ -69,6 +69,21 @@ class WorkFinder:
             "was_unknown": "$$REMOVE",
         }
         return self._update_some(query, [{"$set": fields}], "queued", limit)
+
+    def resume_passed_over(self, queues: Collection[str], names: Collection[str], limit: int) -> int:
+        """Make the work of these tasks and bots due, if a worker without them has postponed it. Returns the count."""
+        now = estimated_now(self._database)
+        query = {
+            "state": _PENDING,
+            "queue": in_queues(queues),
+            "not_before": {"$gt": now, "$lte": now + LONGEST_PASS_OVER},
+            "tenant_id": {"$gt": ""},
+            "bot_id": {"$in": list(names)},
+            "error_class": PASSED_OVER,
+            "waits_for": None,  # A suspension keeps the error of an earlier claim.
+        }
+        fields = {"not_before": "$due_at", **dict.fromkeys(("error_class", "last_error"), "$$REMOVE")}
+        return self._update_some(query, [{"$set": fields}], "due", limit)
 
     def _update_some(self, query: dict[str, Any], update: Sequence[Mapping[str, Any]], index: str, limit: int) -> int:
         with translated():

@@ -14,6 +14,7 @@ from outbox_core.effects.flow import BACKFILL_RANK, limited_bot, unlimited_queue
 from outbox_core.effects.limits import MAX_COUNTED, ROW_FIELDS, Limiter, QueueUse, Survey
 from outbox_core.effects.states import State
 from outbox_core.stores.codec import limiters as codec
+from outbox_core.stores.codec.tasks import one_queue
 from outbox_core.stores.codec.transitions import DUE, NOW
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import translated
@@ -69,7 +70,9 @@ class MongoLimiters:
         with translated():
             return list(self._effects.find(query, ROW_FIELDS).hint(BY_ID).batch_size(len(ids) + 1)) if ids else []
 
-    def survey(self, keys: Collection[str], queue: str, tenant_ids: Collection[str] | None) -> Survey:
+    def survey(
+        self, keys: Collection[str], queue: str, tenant_ids: Collection[str] | None, default_queue: str = ""
+    ) -> Survey:
         own = {"tenant_id": {"$in": list(tenant_ids)} if tenant_ids else {"$gt": ""}}
         fields = dict.fromkeys(ROW_FIELDS, 1)
         join = {"from": self._effects.name, "localField": "permits.effect_id", "foreignField": "_id", "as": "permitted"}
@@ -78,7 +81,7 @@ class MongoLimiters:
             {"$lookup": {**join, "pipeline": [{"$match": own}, {"$project": fields}]}},
         ]
         pipeline: list[dict[str, Any]] = [
-            {"$match": {"queue": queue or None, "state": State.PENDING.value, **own, **DUE}},
+            {"$match": {"queue": one_queue(queue, default_queue), "state": State.PENDING.value, **own, **DUE}},
             {"$limit": _FEW_DUE + 1},
             {"$sort": dict(CLAIM_ORDER)},
             {"$project": {**_WAITING_FIELDS, "unique_key": 1}},
@@ -101,12 +104,12 @@ class MongoLimiters:
             is_complete=len(due) <= _FEW_DUE and not any(effect.get("unique_key") for effect in due),
         )
 
-    def due_tenants(self, queue: str, now: datetime) -> Sequence[str]:
-        return [one.tenant_id for one in Polling(self._effects.database).due_tenants(queue, now)]
+    def due_tenants(self, queue: str, now: datetime, default_queue: str = "") -> Sequence[str]:
+        return [one.tenant_id for one in Polling(self._effects.database).due_tenants(queue, now, default_queue)]
 
-    def with_live_work(self, queue: str, tenant_ids: Collection[str]) -> frozenset[str]:
+    def with_live_work(self, queue: str, tenant_ids: Collection[str], default_queue: str = "") -> frozenset[str]:
         query = {
-            "queue": queue or None,
+            "queue": one_queue(queue, default_queue),
             "tenant_id": {"$in": list(tenant_ids)},
             "state": State.PENDING.value,
             "rank": {"$lt": BACKFILL_RANK},
@@ -117,10 +120,10 @@ class MongoLimiters:
             return frozenset(effect["tenant_id"] for effect in found.batch_size(_LIVE_SAMPLE))
 
     def waiting(
-        self, limiters: Sequence[Limiter], queue: str, limit: int, tenant_ids: Sequence[str]
+        self, limiters: Sequence[Limiter], queue: str, limit: int, tenant_ids: Sequence[str], default_queue: str = ""
     ) -> Sequence[Mapping[str, Any]]:
         query = {
-            "queue": queue or None,
+            "queue": one_queue(queue, default_queue),
             "state": State.PENDING.value,
             "not_before": {"$lte": limiters[0].now},
             "_id": {"$nin": [permit.effect_id for limiter in limiters for permit in limiter.permits]},

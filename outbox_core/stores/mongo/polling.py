@@ -21,6 +21,7 @@ from outbox_core.effects.workers import PEER_FOR
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.limiters import LIMITERS, version_stages
 from outbox_core.stores.codec.pauses import IS_OVER, PAUSES, scopes_of
+from outbox_core.stores.codec.tasks import one_queue
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 from outbox_core.stores.codec.workers import WORKERS, decode_peer
 from outbox_core.stores.mongo.client import estimated_now
@@ -197,17 +198,17 @@ class Polling:
             queue = following if following and following > queue else None  # A damaged name does not sort later.
         return rest
 
-    def due_tenants(self, queue: str, now: datetime) -> list[Waiting]:
+    def due_tenants(self, queue: str, now: datetime, default_queue: str = "") -> list[Waiting]:
         """Read one index key for each tenant that has pending effects in the queue."""
+        query = {**_due_at(now), "queue": one_queue(queue, default_queue) or _DEFAULT_QUEUE}
         with translated():
             # For the default queue, only `distinct` skips over a tenant's keys; a $group reads them all.
-            tenant_ids = self._effects.distinct("tenant_id", _due_in(queue, now))
+            tenant_ids = self._effects.distinct("tenant_id", query)
         return [Waiting(queue, tenant_id, now, -math.inf) for tenant_id in filter(is_id, tenant_ids)]
 
 
-def _due_in(queue: str, now: datetime) -> dict[str, Any]:
+def _due_at(now: datetime) -> dict[str, Any]:
     return {
-        "queue": queue or _DEFAULT_QUEUE,
         "tenant_id": {"$gt": ""},
         "state": _PENDING,
         "not_before": {"$gte": FIRST_DATE, "$lte": now},
@@ -246,11 +247,10 @@ def _poll_stages(
 
 def _tenants_of_each(queues: Collection[str], now: datetime) -> Stages:
     """Hosted servers limit the stages of a pipeline, so their number must not depend on the queues."""
-    due = {name: condition for name, condition in _due_in("", now).items() if name != "queue"}
     join = {"from": _EFFECTS, "localField": "queue", "foreignField": "queue", "as": "tenants"}
     return [
         {"$documents": {"$literal": [{"queue": queue, "source": "searched"} for queue in queues]}},
-        {"$lookup": {**join, "pipeline": [{"$match": due}, {"$group": {"_id": "$tenant_id"}}]}},
+        {"$lookup": {**join, "pipeline": [{"$match": _due_at(now)}, {"$group": {"_id": "$tenant_id"}}]}},
     ]
 
 

@@ -6,10 +6,14 @@ import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.workers import CODE_FIELDS, SILENT_AFTER
-from outbox_core.errors import TransientError
+from outbox_core.errors import AccessDeniedError, TransientError
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.codec.workers import WORKERS, decode_workers, report_update
-from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
@@ -21,6 +25,12 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import Worker, WorkerReport
 
 _ANSWER_KEPT_S = 5.0
+_NEWEST_CALLS: list[dict[str, Any]] = [
+    {"$limit": 10_000},
+    {"$match": {"default_queue": {"$gt": ""}}},
+    {"$limit": 100},
+    {"$project": {"queue": 1, "default_queue": 1}},
+]
 
 
 class MongoWorkers:
@@ -33,6 +43,8 @@ class MongoWorkers:
         self._database = database
         self._workers = database.get_collection(WORKERS, codec_options=TOLERANT)
         self._last: WorkerReport | None = None
+        self._recent: Sequence[Worker] = ()
+        self._recent_at = -math.inf
 
     def record(self, report: WorkerReport) -> None:
         own = {"_id": report.worker_id}
@@ -44,9 +56,32 @@ class MongoWorkers:
         self._last = report
 
     def all(self, without: Collection[str] = ()) -> Sequence[Worker]:
+        stages: list[dict[str, Any]] = [{"$unset": list(without)}] if without else []
         with translated():
-            documents = list(self._workers.find({}, dict.fromkeys(without, 0) or None))
-        return decode_workers(documents, server_now(self._database))
+            documents = list(self._workers.aggregate([*stages, {"$set": {"now": NOW}}]))
+        return decode_workers(documents, documents[0]["now"]) if documents else []
+
+    def recent(self) -> Sequence[Worker]:
+        if self._clock.monotonic() - self._recent_at >= _ANSWER_KEPT_S:
+            with suppress(AccessDeniedError):
+                self._recent = self.all(without={*CODE_FIELDS} - {"tasks"})
+            self._recent_at = self._clock.monotonic()
+        return self._recent
+
+    def default_queues(self) -> frozenset[str]:
+        reported = []
+        with suppress(AccessDeniedError), translated():
+            reported = self._workers.distinct("default_queue", {})
+        names = frozenset(name for name in reported if name and isinstance(name, str))
+        return names or self._default_queues_of_senders()
+
+    def _default_queues_of_senders(self) -> frozenset[str]:
+        """A sender counts only if it has used its default queue."""
+        effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)
+        with translated():
+            calls = list(effects.aggregate(_NEWEST_CALLS, hint={"$natural": -1}))
+        used = {(broker_queue(stored_text(call, "queue")), stored_text(call, "default_queue")) for call in calls}
+        return frozenset(queue for queue, default in used if queue and queue == default)
 
     def may_stage(self) -> bool:
         if self._clock.monotonic() - self._checked_at >= _ANSWER_KEPT_S:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import cache, lru_cache
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from celery import states
@@ -16,7 +16,7 @@ from kombu.exceptions import EncodeError
 from outbox_core.common.ids import as_id, require_event_id, require_id
 from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
 from outbox_core.effects.chunks import is_large
-from outbox_core.effects.flow import broker_queue, large_queue
+from outbox_core.effects.flow import broker_queue, large_queue, moved_queue
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.api import current_batch
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import ChordWrite, Shape
     from outbox_core.effects.chunks import Encoded
     from outbox_core.effects.model import NewTask
-    from outbox_core.effects.workers import Worker
 
 EXACT_ERROR = "outbox_error"
 """The key of a failed part that keeps the exception's class and attributes, which Celery's form can lose."""
@@ -55,7 +54,6 @@ EXACT_ERROR = "outbox_error"
 SHARED_HEADERS = "outbox_shared_headers"
 """The field of a stored body with the headers in which all members agree."""
 
-_WORKERS_CACHED_S = 5
 _logger = logging.getLogger("outbox.run")
 
 
@@ -237,24 +235,23 @@ class DurableBackend(FailureHooks):
         return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, self._queue(mark), write, headers)
 
     def _queue(self, mark: ChordMark) -> str:
-        """Return the chord's queue or, if a deploy has left that without workers, the member's."""
+        """Return the chord's queue or, if that has no name or a deploy has left it without workers, the member's."""
         attempt = current_attempt.get()
-        if attempt is None or (own := broker_queue(attempt.run.effect.queue)) == broker_queue(mark.queue):
+        if attempt is None:
+            return mark.queue
+        own = broker_queue(attempt.run.runtime.named_queue(attempt.run.effect.queue))
+        if own == broker_queue(mark.queue):
             return mark.queue
         body = attempt.task.request.chord
         if not body or None in (task_of(self.app, one) for one in walk(body)):  # This worker could not call it.
             return mark.queue
-        workers = _live_workers(self.app.outbox, attempt.run.runtime.clock.monotonic() // _WORKERS_CACHED_S)
-        return own if workers and not any(one.consumes(broker_queue(mark.queue)) for one in workers) else mark.queue
-
-
-@lru_cache(maxsize=1)
-def _live_workers(outbox: Any, _interval: float) -> list[Worker]:
-    from outbox_core.effects.workers import CODE_FIELDS  # noqa: PLC0415 - only a worker needs it
-
-    with suppress(TransientError):
-        return [worker for worker in outbox.store.workers.all(without=CODE_FIELDS) if worker.alive]
-    return []
+        if not broker_queue(mark.queue):  # Another service must not call the body.
+            return moved_queue(mark.queue, own)
+        with suppress(TransientError):
+            live = [worker for worker in self.app.outbox.store.workers.recent() if worker.alive]
+            if live and not any(worker.consumes(broker_queue(mark.queue)) for worker in live):
+                return own
+        return mark.queue
 
 
 def _require_stored(result: Any) -> None:

@@ -58,7 +58,7 @@ def _relayed(canvas: Canvas, message: Message) -> NewTask:
     for name in {"queue", "exchange"} & options.keys():
         options[name] = getattr(options[name], "name", options[name])
     kwargs = {"name": message.name, "kwargs": message.kwargs, "options": options}
-    own_options = {"queue": canvas.queue_name, "serializer": _serializer(canvas, message), "ignore_result": True}
+    own_options = {"queue": canvas.queue, "serializer": _serializer(canvas, message), "ignore_result": True}
     if "argsrepr" in options or "kwargsrepr" in options:
         own_options |= {"argsrepr": "(...)", "kwargsrepr": repr({"name": message.name})}
     call = build_call(canvas.app.tasks[PUBLISH], current_tenant.get(), message.args, kwargs, own_options)

@@ -25,6 +25,7 @@ from outbox_core.tasks.periodic.stored import ENTRIES, Definition, digest
 from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
 from outbox_core.tasks.periodic.timing import Timing, timing_of
 from outbox_core.tasks.sending.selection import can_run_stored
+from outbox_core.tasks.service import app_id
 from outbox_core.tasks.sql.rows import encode_row
 from outbox_core.tasks.task import is_durable
 
@@ -37,11 +38,6 @@ LEFT_TO_BEAT = 'its options have "periodic": False'
 _MAX_NAME_CHARS = 200
 _SOLAR_GAP = timedelta(seconds=3)
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
-
-
-def app_id(app: Any) -> str:
-    """Return what tells an app from others that share its database."""
-    return digest(str(app.main), str(app.conf.task_default_queue))
 
 
 def entry_name(app: Any, name: object) -> str:

@@ -181,7 +181,7 @@ class Firing:
                 schedule = replace(schedule, definition=entry.definition)
                 build = entry.build
             definition = schedule.definition
-            build = build or partial(routed_call, definition, self._runtime.tasks)
+            build = build or partial(routed_call, definition, self._runtime, self._store.workers)
             records, next_at = due_records(schedule, now, up_since)
             calls = [call_for(definition, build(), one, now) for one in records if one.task_id]
         except UnreachableError:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID, uuid5
 
 from outbox_core.common.cron import time_zone
-from outbox_core.errors import DefinitiveError
+from outbox_core.effects.workers import service_has_task
+from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.tasks.periodic.stored import MAX_RECENT, Outcome, Record
 from outbox_core.tasks.sql.rows import decode_row
 
@@ -19,9 +20,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.model import NewTask
+    from outbox_core.effects.workers import WorkerStore
+    from outbox_core.runtime import Runtime
     from outbox_core.tasks.periodic.stored import Definition, StoredSchedule
     from outbox_core.tasks.periodic.timing import Timing
-    from outbox_core.tasks.registry import Tasks
 
 FOLLOWS_ROUTES = "follows_routes"
 """The field of a schedule's call whose signature names no queue."""
@@ -104,13 +106,20 @@ def stored_call(definition: Definition) -> NewTask:
     return calls[0]
 
 
-def routed_call(definition: Definition, tasks: Tasks) -> NewTask:
-    """Like `stored_call`, in the queue that this process's routes give to the task."""
+def routed_call(definition: Definition, runtime: Runtime, workers: WorkerStore) -> NewTask:
+    """Like `stored_call`, in the queue that this process's routes give to the task, unless it is another service's."""
     call = stored_call(definition)
-    handler = tasks.get(call.bot_id)
+    handler = runtime.tasks.get(call.bot_id)
     if handler is None or handler.usual_queue is None or not json.loads(definition.call).get(FOLLOWS_ROUTES):
         return call
-    return replace(call, queue=handler.flow.stored_queue(handler.usual_queue, call.bot_id))
+    try:
+        is_from_elsewhere = call.default_queue not in {"", runtime.default_queue}
+        if is_from_elsewhere and service_has_task(workers.recent(), call.default_queue, call.bot_id):
+            return call
+    except TransientError:
+        return call
+    queue = handler.flow.stored_queue(handler.usual_queue, call.bot_id)
+    return replace(call, queue=queue, default_queue=runtime.default_queue)
 
 
 def call_for(definition: Definition, call: NewTask, record: Record, now: datetime) -> NewTask:

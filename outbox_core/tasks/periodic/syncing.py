@@ -53,10 +53,12 @@ class EntrySync:
         self._unreported = set()
         stored = self._stored()
         now = self._store.maintenance.now()
+        service = self._runtime.service
+        # A service with another broker can have the same app. Its entries stay while it is stopped.
         workers = [
             worker
             for worker in self._store.workers.all(without={*CODE_FIELDS} - {"schedules"})
-            if now - worker.seen_at < GONE_AFTER
+            if now - worker.seen_at < GONE_AFTER or worker.service.differs_from(service)
         ]
         tokens = {token for worker in workers for token in worker.schedules}
         key_digests = {split_key(token)[0] for token in tokens}  # Each matches any version of its entry.

@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import task_bot_id
 from outbox_core.tasks.running.handler import Handler
 from outbox_core.tasks.running.worker_state import WorkerState
+from outbox_core.tasks.sending.routing import default_queue_of
 from outbox_core.tasks.sending.selection import can_run_stored, patterns_of, stored_names
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
+    from outbox_core.effects.workers import Service
     from outbox_core.tasks.periodic.stored import Definition
 
 
@@ -37,6 +39,18 @@ class AppTasks(WorkerState):
         if self._keys[0] != counts:
             self._keys = (counts, list(map(task_bot_id, stored_names(self.app))))
         return self._keys[1]
+
+    @property
+    def default_queue(self) -> str:
+        """The name of the app's default queue."""
+        return default_queue_of(self.app)
+
+    @property
+    def service(self) -> Service:
+        """The app's service."""
+        from outbox_core.tasks.service import service_of  # noqa: PLC0415 - a sender does not need it
+
+        return service_of(self.app)
 
     @property
     def ordinary(self) -> set[str]:

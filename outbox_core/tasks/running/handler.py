@@ -36,7 +36,7 @@ from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.sending.calls import build_call, rank_of
 from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
-from outbox_core.tasks.sending.routing import usual_route
+from outbox_core.tasks.sending.routing import default_queue_of, usual_route
 from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
 from outbox_core.tasks.task import overrides
@@ -93,7 +93,7 @@ class Handler:
 
     def name_and_queue(self, queue: str) -> tuple[str, str]:
         """Return Celery's names for the task and for a stored queue."""
-        return self.task.name, broker_queue(queue) or self.task.app.conf.task_default_queue
+        return self.task.name, broker_queue(queue) or self._default_queue
 
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
@@ -111,7 +111,8 @@ class Handler:
 
         options = usual_route(self.task, default_options(self.task))
         ordered = bool(self.flow.ordering_key) or self.task.debounce is not None
-        return Route(options.get("queue", ""), rank_of(self.task.app, options.get("priority", 0)), ordered)
+        queue = options.get("queue") or default_queue_of(self.task.app)
+        return Route(queue, rank_of(self.task.app, options.get("priority", 0)), ordered)
 
     @cached_property
     def usual_queue(self) -> str | None:
@@ -150,6 +151,11 @@ class Handler:
     def transactional(self) -> bool:
         """Whether the task runs in a transaction."""
         return bool(self.task.transactional)
+
+    @property
+    def is_unique(self) -> bool:
+        """Whether the task's options merge its calls."""
+        return self.task.outbox_unique.unique_key is not None or self.task.debounce is not None
 
     def run(self, run: ClaimedTask) -> Outcome:
         """Run the task through Celery's tracer, and return its outcome."""

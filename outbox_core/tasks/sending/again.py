@@ -44,6 +44,7 @@ def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
         bot_id=effect.name,
         message=_message(effect),
         queue=effect.queue if has_own_limit else broker_queue(effect.queue),
+        default_queue=effect.default_queue,
         rank=0 if effect.rank == BACKFILL_RANK else effect.rank,
         key=OrderingKey(effect.ordering_key, effect.blocks_when_failed) if effect.ordering_key else None,
         # An operator has asked for this call, so it runs even if its subscription is gone.

@@ -23,7 +23,7 @@ from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HEADERS, RESULTS_OF
 from outbox_core.tasks.sending.misspelt import warn_of_call_options
 from outbox_core.tasks.sending.publishing import Publication
-from outbox_core.tasks.sending.routing import SeveralQueuesError, expected_route, routed
+from outbox_core.tasks.sending.routing import SeveralQueuesError, default_queue_of, expected_route, routed
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, refuse_unique
 from outbox_core.tasks.serialization import encode_call, require_shallow
 from outbox_core.tasks.task import is_durable, outbox_of
@@ -151,6 +151,7 @@ def _build(
             bot_id=bot_id,
             message=message,
             queue=task.outbox_flow.stored_queue(options["queue"], bot_id),
+            default_queue=default_queue_of(task.app),
             key=key,
             unique=unique,
             rank=options.get(RANK) or rank_of(task.app, options.get("priority", 0)),

@@ -28,8 +28,18 @@ def own_router(app: Any) -> Any:
     return Router([], app.amqp.queues, create_missing=True, app=app)
 
 
+def default_queue_of(app: Any) -> str:
+    """Return the name under which the calls of an app's default queue are stored."""
+    installation = getattr(app, "outbox_installation", None)
+    return str(installation.duty_queues.effects if installation else app.conf.task_default_queue)
+
+
 def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that are set, after `task_routes`. `queue` is the queue's name, or "" for the default one."""
+    """Return the options that are set, after `task_routes`. `queue` is the queue's name.
+
+    It is "" if nothing names a queue for a task that this process has not imported, which may be another service's.
+    The outbox's own tasks ask for "" to follow such a call.
+    """
     router = own_router(task.app) if is_built_in(task.name) else given.get("router") or task.app.amqp.router
     default = task.app.conf.task_default_queue
     options = {name: value for name, value in given.items() if value is not None}
@@ -43,8 +53,23 @@ def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[
         raise SeveralQueuesError(f"queue {queue.name!r:.80} is a broadcast queue; use another")
     if not is_queue_name(queue.name):
         raise InvalidInputError(f"queue {queue.name!r:.80} has an invalid name; use another")
-    options["queue"] = "" if queue.name == default else queue.name
+    if queue.name != default:
+        options["queue"] = queue.name
+        return options
+    if task.outbox_remote:
+        has_queue = _names_queue(given, router.routes and router.lookup_route(route_name, args, kwargs, dict(given)))
+    else:
+        has_queue = not (is_built_in(task.name) and given.get("queue") == "")
+    options["queue"] = default_queue_of(task.app) if has_queue else ""
     return options
+
+
+def _names_queue(given: Mapping[str, Any], route: Mapping[str, Any] | str | None) -> bool:
+    """A router returns either options or a queue's name."""
+    if isinstance(route, str):
+        return True
+    options = {**(route or {}), **{name: value for name, value in given.items() if value}}
+    return any(map(options.get, ("queue", "exchange", "routing_key")))
 
 
 def expected_route(task: Any, signature: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

@@ -131,7 +131,7 @@ def _retries_a_message(task: DurableTask, options: dict[str, Any]) -> bool:
 def _builtin(app: Any, name: str, kwargs: Any, options: dict[str, Any], canvas: Canvas | None) -> Any:
     """Return the durable task that stands in for one of Celery's built-in tasks, or None. Adjusts the options."""
     if name == "celery.accumulate" and canvas is not None:
-        options["queue"] = canvas.queue_name
+        options["queue"] = canvas.queue
         return app.tasks[ACCUMULATE]
     if name not in _MAPS:
         return None

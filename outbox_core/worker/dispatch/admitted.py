@@ -9,7 +9,6 @@ from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import Claim, DueEffect
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.messages import Expected
-from outbox_core.worker.dispatch.peers import Peers, queue_topic
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -20,6 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.work_kind import WorkKind
     from outbox_core.runtime import Runtime
     from outbox_core.worker.dispatch.due import Turn
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.planner import Planner
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.pool import Pool
@@ -52,7 +52,7 @@ class AdmittedClaims:
             tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
         if not tenant_ids:
             return None
-        others = len(self._peers.others(queue_topic(turn.queue)))
+        others = len(self._peers.others(self._peers.queue_topic(turn.queue)))
         takes_only_announced = others > 0 and bool(turn.announced) and not turn.has_freed_permit
         if takes_only_announced:
             wanted = min(wanted, len(turn.announced))
@@ -101,6 +101,8 @@ class AdmittedClaims:
 
     def _pass_turn(self, limit: QueueLimit, turn: NextTurn) -> None:
         """Claim for another queue of the limit or, if this worker does not consume it, tell those that do."""
+        if self._runtime.named_queue(turn.queue) == limit.queue:  # A worker of release 0.5.0 serves that form itself.
+            return
         if broker_queue(turn.queue) in self._pool.duties().queues:
             effect = DueEffect(limit.tenant_id, turn.queue, turn.wait_s)
             message = Expected(effect, cause="turn") if turn.wait_s else Expected(effect)

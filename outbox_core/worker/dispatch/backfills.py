@@ -20,7 +20,8 @@ _CHECKED_CLAIMS = 4
 class BackfillTurns:
     """A rank orders only the effects of one claim, so a live effect would otherwise wait for every tenant's turn."""
 
-    def __init__(self, store: Store, planner: Planner) -> None:
+    def __init__(self, store: Store, planner: Planner, default_queue: str) -> None:
+        self._default_queue = default_queue
         self._store = store
         self._planner = planner
         self._checks_left = planner.backfills
@@ -48,7 +49,7 @@ class BackfillTurns:
         tenant_ids = [*turn.tenant_ids, *due.tenants(queue)]
         if len(tenant_ids) == 1:
             return turn
-        live = self._store.limiters.with_live_work(queue, tenant_ids)
+        live = self._store.limiters.with_live_work(queue, tenant_ids, self._default_queue)
         if not live:
             return turn
         due.add(queue, turn.tenant_ids, this_round=True)

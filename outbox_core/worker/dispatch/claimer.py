@@ -21,7 +21,6 @@ from outbox_core.worker.dispatch.admitted import AdmittedClaims
 from outbox_core.worker.dispatch.backfills import BackfillTurns
 from outbox_core.worker.dispatch.endpoints import Endpoints, endpoint_of
 from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
-from outbox_core.worker.dispatch.peers import queue_topic
 from outbox_core.worker.dispatch.planner import NextClaim, Planner
 from outbox_core.worker.dispatch.slowed import SlowedSearches
 from outbox_core.worker.dispatch.unrunnable import UnrunnableTasks
@@ -69,6 +68,7 @@ class Claimer:
         self._runtime = runtime
         self._held = held
         self._pool = pool
+        self._peers = peers
         self._wakeups = wakeups
         self._poller = poller
         self._settler = settler
@@ -76,7 +76,7 @@ class Claimer:
         self.endpoints = Endpoints(runtime, held, pool)
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
         self._slowed = SlowedSearches(runtime.clock, self.planner)
-        self._backfills = BackfillTurns(store, self.planner)
+        self._backfills = BackfillTurns(store, self.planner, runtime.default_queue)
         self._inbox: deque[Notice | Claimed] = deque()
         self._offer: deque[None] = deque()
         """One item for each effect that other threads may claim. Unlike a counter, a deque needs no lock."""
@@ -152,7 +152,7 @@ class Claimer:
     def _announce_overflow(self) -> None:
         notices = self.planner.overflow.notices
         while notices:
-            self._wakeups.ask_some_to_poll(queue_topic(notices.pop()))
+            self._wakeups.ask_some_to_poll(self._peers.queue_topic(notices.pop()))
 
     def _claim(self, decision: NextClaim) -> None:
         _planned, wanted, admission, starts_first = decision
@@ -169,7 +169,7 @@ class Claimer:
         active = [tenant_id for tenant_id in turn.tenant_ids if not holds_tenant(pauses.get(tenant_id, ()))]
         if not active:
             return
-        slowed = [work for work in self._held.slowdown().kinds if work.queue == turn.queue]
+        slowed = [work for work in self._held.slowdown().kinds if self._runtime.named_queue(work.queue) == turn.queue]
         has_slowed = any(work.tenant_id in active for work in slowed)
         if admission is not None:
             claim = self._admitted.claim(admission, turn, active, wanted, slowed)
@@ -192,6 +192,7 @@ class Claimer:
             worker=runtime.worker,
             lease=runtime.limits.effect_lease,
             queue=queue,
+            default_queue=runtime.default_queue,
             reserved=Reservation(runtime.entropy.token(), rows, self._finder.now()),
         )
         planner.capacity.backlog = queue in planner.due or (planner.capacity.backlog and bool(planner.due))
@@ -215,8 +216,9 @@ class Claimer:
                 lease=runtime.limits.effect_lease,
                 crowded=runtime.clock.monotonic() < self._crowded_until,
                 queue=queue,
+                default_queue=runtime.default_queue,
                 suspects=not self._held.has_suspect(),
-                skipped=[one for one in self._unrunnable.skipped if one.queue == queue],
+                skipped=[one for one in self._unrunnable.skipped if runtime.named_queue(one.queue) == queue],
                 slowed=slowed,
             )
         if claim.effects:

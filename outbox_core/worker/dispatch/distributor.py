@@ -13,7 +13,7 @@ from outbox_core.common.limits import MAX_CLAIM_BATCH
 from outbox_core.stores.mongo.announcing import Inserted
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.due import Timers
-from outbox_core.worker.dispatch.peers import MAX_RECIPIENTS, Peers, queue_topic
+from outbox_core.worker.dispatch.peers import MAX_RECIPIENTS, Peers
 from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
 from outbox_core.worker.loop import Loop
 from outbox_core.worker.pacing import Rate
@@ -89,8 +89,8 @@ class Distributor:
         return wait_s
 
     def _divide(self, queue: str, inserts: list[Inserted]) -> None:
-        topic = queue_topic(queue)
-        room = self._room() if all(map(self._is_known, inserts)) else 0
+        topic = self._peers.queue_topic(queue)
+        room = self._room() if all(map(self.is_known, inserts)) else 0
         own = replace(self._peers.own, concurrency=room)
         self._arrivals.note(len(inserts))
         recipients = self._recipients(topic, own)
@@ -108,8 +108,8 @@ class Distributor:
             if not inserts:
                 return
 
-    def _is_known(self, inserted: Inserted) -> bool:
-        """During a deploy, another worker may have a task that this one lacks."""
+    def is_known(self, inserted: Inserted) -> bool:
+        """Return whether this worker has an effect's task or bot. During a deploy, only another one may have it."""
         name = inserted.bot_id
         return not name or bool(self._runtime.tasks.get(name) or self._runtime.bots.get(name))
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 
 from outbox_core.effects.controls import Hold
 from outbox_core.effects.endpoints import ENDPOINT, endpoint_key
-from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue
+from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue, moved_queue
 from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import Rerouted
 from outbox_core.events.launching import EventJob, bot_of
@@ -88,7 +88,7 @@ class Endpoints:
         if bot is None or not bot.sends_webhooks:
             return ""
         url = cast("EventJob", job).subscription.vars.get("url")
-        return limited_queue(broker_queue(job.effect.queue), endpoint_key(url))
+        return limited_queue(broker_queue(self._runtime.named_queue(job.effect.queue)), endpoint_key(url))
 
     def room(self, queue: str) -> int:
         """Return how many more deliveries of a stored queue may start."""
@@ -128,7 +128,7 @@ class Endpoints:
     def _deferral(self, job: Job) -> Outcome:
         queue = job.effect.queue
         if endpoint_of(queue) or not self._runtime.quota(limited_bot(queue)):
-            return Rerouted(Placement(self.queue_of(job), job.effect.rank))
+            return Rerouted(Placement(moved_queue(self.queue_of(job), broker_queue(queue)), job.effect.rank))
         # It must stay in the stored queue of its bot's limit.
         if remaining := self._remaining_hold(job):
             return postpone_delivery(job, remaining, "its endpoint has asked for a pause")

@@ -12,7 +12,7 @@ from outbox_core.worker import timings
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.dispatch.distributor import Distributor
 from outbox_core.worker.dispatch.messages import Expected, Found, Notice, OthersPolled
-from outbox_core.worker.dispatch.peers import EVENTS, isolated_topic, queue_topic
+from outbox_core.worker.dispatch.peers import EVENTS, isolated_topic
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import POLL_S
 from outbox_core.worker.pacing import Spacing
@@ -86,6 +86,7 @@ class QueueListener:
         *,
         watch: bool,
     ) -> None:
+        self._runtime = runtime
         self._pool = pool
         self._peers = peers
         self._wakeups = wakeups
@@ -115,40 +116,46 @@ class QueueListener:
         return [queue for queue in queues if not queue.endswith(TICKS_SUFFIX)]
 
     def _topics(self) -> list[str]:
-        topics = list(map(queue_topic, self._queues())) if self._watch and not self.watcher.refused else []
+        topics = list(map(self._peers.queue_topic, self._queues())) if self._watch and not self.watcher.refused else []
         return [*topics, *map(isolated_topic, filter(self._wakeups.is_isolated, topics))]
 
     def _listened_queues(self) -> list[str]:
-        return [queue for queue in sorted(self._queues()) if self._peers.listens(queue_topic(queue))]
+        return [queue for queue in sorted(self._queues()) if self._peers.listens(self._peers.queue_topic(queue))]
 
     def _selection(self) -> _Selection | None:
         selection = _Selection(self._listened_queues(), self._peers.listens(EVENTS))
         return selection if any(selection) else None
 
     def _is_watched(self, queue: str) -> bool:
-        return bool(self._peers.members(queue_topic(queue)))
+        return bool(self._peers.members(self._peers.queue_topic(queue)))
 
     def _note_inserts(self, inserts: Sequence[Inserted]) -> None:
         effects = []
         for inserted in filter(self._owns, inserts):
             if inserted.staged:
                 self._relay.announce(inserted.staged)
-            else:
+            elif not self._is_for_another_service(inserted):
                 effects.append(inserted)
         self.distributor.distribute(effects)
 
+    def _is_for_another_service(self, inserted: Inserted) -> bool:
+        """Every service hears of the work that names no queue. If this guess is wrong, a poll finds the work."""
+        if broker_queue(inserted.queue) or self.distributor.is_known(inserted):
+            return False
+        return len(self._peers.others(self._peers.queue_topic(""))) < len(self._peers.other_ids)
+
     def _owns(self, inserted: Inserted) -> bool:
         is_event = inserted.staged is not None and not inserted.staged.unique_key
-        return is_event or self._peers.owns(queue_topic(inserted.queue), inserted.effect_id)
+        return is_event or self._peers.owns(self._peers.queue_topic(inserted.queue), inserted.effect_id)
 
     def _sets_timer(self, waiting: Waiting) -> bool:
-        topic = queue_topic(waiting.queue)
+        topic = self._peers.queue_topic(waiting.queue)
         return self._peers.listens(topic) and self._peers.owns(topic, f"{waiting.tenant_id}{waiting.not_before}")
 
     def _note_missed(self) -> None:
         self._poller.poll_now()
         for queue in self._listened_queues():
-            self._wakeups.ask_some_to_poll(queue_topic(queue))
+            self._wakeups.ask_some_to_poll(self._peers.queue_topic(queue))
 
     def _note_wakeup(self, wakeup: Wakeup) -> None:
         planner = self._claimer.planner
@@ -204,10 +211,10 @@ class QueueListener:
             return
         earlier, self._controls_version = self._controls_version, polled.controls
         if earlier not in {None, polled.controls}:
-            self._wakeups.ask_to_poll(map(queue_topic, self._listened_queues()))
+            self._wakeups.ask_to_poll(map(self._peers.queue_topic, self._listened_queues()))
 
     def _has_free_worker(self, queue: str) -> bool:
-        return not all(peer.full for peer in self._peers.others(queue_topic(queue)))
+        return not all(peer.full for peer in self._peers.others(self._peers.queue_topic(queue)))
 
 
 def _overdue_s(waiting: Waiting) -> float:

@@ -26,11 +26,6 @@ EVENTS = "log"
 RELAY = "relay"
 
 
-def queue_topic(queue: str) -> str:
-    """Return the topic of a queue's effects, which its stored queues share."""
-    return f"effects:{broker_queue(queue)}"
-
-
 def isolated_topic(topic: str) -> str:
     """Return what a topic's listener reports while it cannot wake the other workers."""
     return f"isolated:{topic}"
@@ -39,8 +34,9 @@ def isolated_topic(topic: str) -> str:
 class Peers:
     """This worker's view of the live workers, as of its last poll. Thread-safe; calls `on_update` under its lock."""
 
-    def __init__(self, worker_id: str) -> None:
+    def __init__(self, worker_id: str, default_queue: str = "") -> None:
         self._worker_id = worker_id
+        self._default_queue = default_queue
         self._others: Sequence[Peer] = ()
         self._sources: list[Callable[[], Iterable[str]]] = []
         self._own = Peer(worker_id, frozenset(), full=False)
@@ -62,6 +58,10 @@ class Peers:
     def other_ids(self) -> list[str]:
         """The ids of the other workers."""
         return [peer.worker_id for peer in self._others]
+
+    def queue_topic(self, queue: str) -> str:
+        """Return the topic of a stored queue's effects. Each service's listener hears of those without a queue."""
+        return f"effects:{broker_queue(queue) or self._default_queue}"
 
     def offer(self, topics: Callable[[], Iterable[str]]) -> None:
         """Add a function that returns topics for which this worker can listen at the moment."""

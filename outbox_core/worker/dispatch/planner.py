@@ -3,6 +3,8 @@
 Stored queues take turns, as do the tenants of each. A permit is taken only for a free process, so a queue that needs
 permits keeps its turn until there is one. Otherwise the jobs that other queues claim ahead would leave it none.
 
+The effects that are stored without a queue's name count as those of the worker's default queue.
+
 A few new effects beside a backlog of quick jobs are claimed at once, and start first. Otherwise each task of an
 ordering key would wait for the backlog's next claim, and then for the jobs that were claimed ahead.
 """
@@ -14,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, assert_never
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.admission import Admission, is_closed
-from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.flow import broker_queue, limited_bot, stored_forms
 from outbox_core.effects.model import DueEffect
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.capacity import Capacity
@@ -82,20 +84,21 @@ class Planner:
 
     def receive(self, message: Notice) -> None:
         """Apply a message."""
+        named = self._runtime.named_queue
         match message:
             case DueEffect():
-                self._announce(message)
+                self._announce(message._replace(queue=named(message.queue)))
             case Expected(effect, cause):
                 if effect.delay_s <= timings.HORIZON_S:  # A poll reports a later one in time.
-                    self._timers.add(effect.queue, effect.tenant_id, effect.delay_s, cause)
+                    self._timers.add(named(effect.queue), effect.tenant_id, effect.delay_s, cause)
             case Found(queue, tenant_ids):
                 self.found_by_poll = True
-                self._note_newcomers(queue, tenant_ids)
-                self.due.add(queue, tenant_ids)
+                self._note_newcomers(named(queue), tenant_ids)
+                self.due.add(named(queue), tenant_ids)
             case OthersPolled(free_queues, needed):
                 self.capacity.note_others(free_queues, needed=needed)
             case PermitFreed(queue, tenant_id):
-                self.due.add_freed_permit(queue, tenant_id)
+                self.due.add_freed_permit(named(queue), tenant_id)
             case RunEnded():
                 self._note_ended(message)
             case _:
@@ -168,7 +171,8 @@ class Planner:
             queue, tenant_ids = self._newcomers.popitem()
             if not 0 < len(tenant_ids) <= _FIRST_PER_CLAIM or not self._may_start_first(queue):
                 continue
-            tenant_ids -= {job.effect.tenant_id for job in self._held.waiting() if job.effect.queue == queue}
+            forms = stored_forms(queue, self._runtime.default_queue)
+            tenant_ids -= {job.effect.tenant_id for job in self._held.waiting() if job.effect.queue in forms}
             if tenant_ids:
                 return self.due.take_tenants(queue, sorted(tenant_ids))
         return None

@@ -6,13 +6,13 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from outbox_core.worker import timings
-from outbox_core.worker.dispatch.peers import Peers, queue_topic
 from outbox_core.worker.pool import Duties, Pool
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.common.system import Clock
+    from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.wakeups import Wakeups
 
 
@@ -76,5 +76,5 @@ class Standby:
         if self._clock.monotonic() - self._worked_at < timings.STANDBY_AFTER_S or not self._wakeups.is_connected:
             return False
         topics = self._peers.own.topics
-        can_listen = any(queue_topic(queue) in topics for queue in self._duties.queues)
+        can_listen = any(self._peers.queue_topic(queue) in topics for queue in self._duties.queues)
         return can_listen and not any(map(self._peers.is_responsible, topics))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.hints import unblock
-from outbox_core.worker.dispatch.peers import queue_topic
 from outbox_core.worker.loop import IDLE, POLL_S, Loop
 from outbox_core.worker.pacing import TenantQueue
 
@@ -36,7 +35,9 @@ class Unblocker:
     def note_polled(self, polled: Polled) -> None:
         """Take the result of a poll."""
         for tenant_id, neglected in polled.blocked.items():
-            if neglected or not any(self._peers.members(queue_topic(one)) for one in self._pool.duties().queues):
+            if neglected or not any(
+                self._peers.members(self._peers.queue_topic(one)) for one in self._pool.duties().queues
+            ):
                 self.add(tenant_id)
 
     def _step(self) -> float:

@@ -65,7 +65,7 @@ class UnrunnableTasks:
 
     def _note_unknown(self, effect: Effect, now: datetime) -> None:
         own_queue = limited_queue(unlimited_queue(effect.queue), effect.name)
-        self._close(own_queue, now)
+        self._close(self._runtime.named_queue(own_queue), now)
         if not limited_bot(effect.queue):
             self._skip(effect, pause=None)
 

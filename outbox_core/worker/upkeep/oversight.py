@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.workers import RECORD_INTERVAL
+from outbox_core.effects.workers import RECORD_INTERVAL, SILENT_AFTER
 from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.events.versions import declared_by
 from outbox_core.worker.loop import REST_S, Loop
@@ -47,6 +47,9 @@ class Oversight:
         pool: Pool,
         peers: Peers,
     ) -> None:
+        self.url_database = ""
+        self.on_offered: Callable[[], object] = lambda: None
+        """Called after a report from which other workers may learn that this one can run more."""
         self._workers = workers
         self._finder = finder
         self._runtime = runtime
@@ -57,6 +60,7 @@ class Oversight:
         self._checked_at = -math.inf
         self._recorded: WorkerReport | None = None
         self._recorded_at = -math.inf
+        self._code: dict[str, Any] = {}
         self._running = (0, 0)
         self._running_since = 0.0
         self._denied = False
@@ -98,18 +102,11 @@ class Oversight:
         now = self._runtime.clock.monotonic()
         own = self._peers.own
         topics = () if self._pool.is_stopping() else tuple(sorted(own.topics))
-        report = replace(self._pool.describe(self._runtime.worker), topics=topics, full=own.full)
+        report = self._pool.describe(self._runtime.worker)
         recorded = self._recorded
-        if recorded and recorded.tasks == report.tasks:
-            report = replace(report, limits=recorded.limits, batches=recorded.batches, declared=recorded.declared)
-        else:
-            declared = tuple(one.version for one in declared_by(self._runtime.tasks).values())
-            report = replace(
-                report,
-                limits=self._runtime.declared_quotas(),
-                batches=self._runtime.declared_batches(),
-                declared=declared,
-            )
+        if not (recorded and recorded.tasks == report.tasks):
+            self._code = self._describe_code()
+        report = replace(report, topics=topics, full=own.full, **self._code)
         if (report.running, report.ordinary) != self._running:
             self._running = (report.running, report.ordinary)
             self._running_since = now
@@ -117,8 +114,26 @@ class Oversight:
             recorded = replace(recorded, running=report.running, ordinary=report.ordinary)
         if report != recorded or now - self._recorded_at >= RECORD_INTERVAL.total_seconds():
             self._record(report)
+            was_silent = now - self._recorded_at >= SILENT_AFTER.total_seconds()
+            if was_silent or (recorded and _offers_more(report, recorded)):
+                self.on_offered()
             self._recorded = report
             self._recorded_at = now
+
+    def _describe_code(self) -> dict[str, Any]:
+        """Return the fields of the report that do not come from the pool, and change only with its tasks."""
+        runtime = self._runtime
+        handlers = {name: runtime.tasks.get(name) for name in runtime.tasks.keys()}  # noqa: SIM118 - not a dict
+        return {
+            "limits": runtime.declared_quotas(),
+            "batches": runtime.declared_batches(),
+            "declared": tuple(one.version for one in declared_by(runtime.tasks).values()),
+            "unique": tuple(name for name, handler in handlers.items() if handler and handler.is_unique),
+            "bots": tuple(sorted(runtime.bots.ids())),
+            "app_name": runtime.service.name,
+            "broker": runtime.service.broker,
+            "url_database": self.url_database,
+        }
 
     def _record(self, report: WorkerReport) -> None:
         try:
@@ -148,3 +163,7 @@ class Oversight:
         last = Loop("recording the shutdown", write)
         last.start()
         last.join(_LAST_REPORT_S)
+
+
+def _offers_more(report: WorkerReport, earlier: WorkerReport) -> bool:
+    return not set(report.queues) <= set(earlier.queues) or report.tasks != earlier.tasks

@@ -17,7 +17,7 @@ from outbox_core.tasks.sending.staged import unblock_and_relay
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
@@ -81,7 +81,7 @@ def _dispatch_due(store: Store, runtime: Runtime) -> int:
     queues = store.maintenance.due_queues(with_default=True)
     announced = queues if hasattr(runtime.hints, "tasks") else _as_default_queue(runtime, queues)
     accepted = [hint_queue(runtime.hints, tenant_id, queue) for queue, due in announced.items() for tenant_id in due]
-    if any(map(broker_queue, queues)):
+    if _other_queues(runtime, queues):
         _check_consumers(store, runtime)
     return sum(accepted)
 
@@ -94,11 +94,16 @@ def _as_default_queue(runtime: Runtime, queues: Mapping[str, Sequence[str]]) -> 
     return {"": list(dict.fromkeys(tenant_ids))}
 
 
+def _other_queues(runtime: Runtime, stored: Iterable[str]) -> list[str]:
+    """Return the names of these stored queues, apart from this process's default queue."""
+    return sorted(set(map(broker_queue, stored)) - {"", runtime.default_queue})
+
+
 def _check_consumers(store: Store, runtime: Runtime) -> None:
     """Raise an alarm for each named queue that has overdue effects and no worker. A process asks once a minute."""
     unconsumed = getattr(runtime.hints, "unconsumed", None)
     now = runtime.clock.monotonic()
-    overdue = sorted(set(map(broker_queue, store.maintenance.due_queues(_QUEUE_CHECK_S))) - {""})
+    overdue = _other_queues(runtime, store.maintenance.due_queues(_QUEUE_CHECK_S))
     if not (unconsumed and overdue and runtime.log_throttle.is_time(f"queue check {now // _QUEUE_CHECK_S}", now)):
         return
     unlisted = _without_listed_worker(store, overdue)

@@ -31,18 +31,30 @@ class Run(NamedTuple):
 class Release:
     """One worker's code. It stands in for the simulation, whose application it replaces."""
 
-    def __init__(self, site, service, queue, subscribers):
+    def __init__(self, site, service, queue, subscribers, *, added=(), broker="memory://"):
         self._site = site
         self.service = service
         self.queue = queue
         self.subscribers = subscribers
         """The types in each task's `on`. A task without any has no `on`."""
-        self.app = Celery(service, broker="memory://", task_cls=DurableTask, set_as_current=False)
-        self.app.conf.update(task_default_queue=queue, accept_content=["json", "pickle"])
-        install(self.app, Settings.model_construct())
+        self.added = added
+        """The names of the tasks that this and earlier releases have added for `site.calls`."""
+        self.app = self._new_app(broker)
+        self.sender = self._new_app(broker)
+        """The app of a process that has imported no task."""
         for name, types in subscribers.items():
             self._define(name, types)
+        if site.calls:
+            site.calls.define(self)
         self.outbox = SimulatedOutbox(self, "pool")
+        for app in (self.app, self.sender):
+            site.cleanup.enter_context(app.outbox.redirected(self.outbox))
+
+    def _new_app(self, broker):
+        app = Celery(self.service, broker=broker, task_cls=DurableTask, set_as_current=False)
+        app.conf.update(task_default_queue=self.queue, accept_content=["json", "pickle"])
+        install(app, Settings.model_construct(), periodic=self._site.calls is not None)
+        return app
 
     def __getattr__(self, name):
         return getattr(self._site.simulation, name)
@@ -60,7 +72,8 @@ class ServiceWorker(Worker):
     def __init__(self, release, name):
         self.release = release
         release.worker = self
-        super().__init__(release, name)
+        self.entries = release.app.outbox_installation.entries
+        super().__init__(release, name, entries=self.entries if self.entries.is_periodic else None)
 
     def duties(self):
         return Duties(["", self.release.queue], drains=True)
@@ -68,7 +81,14 @@ class ServiceWorker(Worker):
     def describe(self, worker_id):
         release = self.release
         queues = () if self.stopping else (release.queue,)
-        return replace(super().describe(worker_id), app=release.service, default_queue=release.queue, queues=queues)
+        return replace(
+            super().describe(worker_id),
+            app=self.entries.app,
+            default_queue=release.queue,
+            queues=queues,
+            periodic=self.entries.is_periodic,
+            schedules=self.entries.tokens,
+        )
 
 
 class Site:
@@ -79,16 +99,17 @@ class Site:
         self.outbox = simulation.outbox
         self.run_for = simulation.scheduler.run_for
         self.runs = []
-        self._cleanup = cleanup
+        self.calls = None
+        """A `Calls`, if the releases are to have its tasks."""
+        self.cleanup = cleanup
 
     @property
     def now(self):
         return self.simulation.scheduler.monotonic()
 
-    def start(self, subscribers, service="shop", queue="celery"):
+    def start(self, subscribers, service="shop", queue="celery", **options):
         """Start a worker. Like a real one, it declares its subscriptions before its threads start."""
-        release = Release(self, service, queue, subscribers)
-        self._cleanup.enter_context(release.app.outbox.redirected(release.outbox))
+        release = Release(self, service, queue, subscribers, **options)
         self.run_for(0.01)
         release.outbox.declare_subscriptions()
         worker = ServiceWorker(release, f"{service}-{len(self.simulation.workers)}")

@@ -64,7 +64,7 @@ class Worker:
 
     has_limits = True
 
-    def __init__(self, simulation, name, concurrency=2, *, drain_in_pool=False):
+    def __init__(self, simulation, name, concurrency=2, *, drain_in_pool=False, entries=None):
         self.name = name
         self.process = Process(name)
         self.running = {}
@@ -75,7 +75,8 @@ class Worker:
         self._queued = deque()
         create_outbox = partial(SimulatedOutbox, simulation, name, stopping=self.is_stopping)
         mailbox = SimulatedMailbox(simulation.broker, self.process)
-        self.service = WorkerService(create_outbox, self, mailbox, drain_in_pool=drain_in_pool, entries=Entries())
+        entries = entries or Entries()
+        self.service = WorkerService(create_outbox, self, mailbox, drain_in_pool=drain_in_pool, entries=entries)
         self.dispatcher = self.service.dispatcher
         self._scheduler.spawn(self.process, self.service.start)
 

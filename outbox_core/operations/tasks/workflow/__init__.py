@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.states import State
+from outbox_core.effects.workers import only_default_queue
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.explain.obstacles import Fault
 from outbox_core.operations.tasks.detail import task_detail
@@ -36,7 +37,7 @@ def view_workflow(store: Store, limits: Limits, any_id: str, tenant_id: str | No
     items = outline(build_graph(records, now), records)
     if len(items) <= 1:
         return None
-    view = show(items, records, now)
+    view = show(items, records, now, only_default_queue(store.workers))
     explained = [node.id for node in view.nodes if node.stuck and node.task][:_MAX_EXPLAINED]
     nodes = tuple(_with_reason(store, limits, node) if node.id in explained else node for node in view.nodes)
     return replace(view, nodes=nodes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.operations.tasks.model import stored_task
+from outbox_core.operations.tasks.model import StoredTask, stored_task
 from outbox_core.operations.tasks.workflow.model import MAX_NODES, NEVER, NOT_STORED, ORDINARY, Node, WorkflowView
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.states import TaskState
@@ -42,7 +42,7 @@ class _Links(NamedTuple):
     """How many steps after `before` are left out for lack of room."""
 
 
-def show(items: list[Item], records: Records, now: datetime) -> WorkflowView:
+def show(items: list[Item], records: Records, now: datetime, default_queue: str) -> WorkflowView:
     """Return the view of items that are in display order."""
     visible = [item for item in items if not _is_hidden(item) or item.id == records.asked_id]
     chosen = set(visible) if len(visible) <= MAX_NODES else _choose(visible, records.asked_id)
@@ -51,7 +51,8 @@ def show(items: list[Item], records: Records, now: datetime) -> WorkflowView:
     records.read_details(item.id for item in stuck_first if item.stored)
     nodes: dict[Item, Node] = {}
     for item, links in _link(items, chosen).items():
-        nodes[item] = _node(item, links, nodes, records, now)
+        task = stored_task(records.tasks[item.id], now, default_queue=default_queue) if item.stored else None
+        nodes[item] = _node(item, links, nodes, task)
     return WorkflowView(
         tenant_id=records.tenant_id,
         root_id=nodes[shown[0]].id,
@@ -86,7 +87,7 @@ def _link(items: list[Item], chosen: set[Item]) -> dict[Item, _Links]:
     return shown
 
 
-def _node(item: Item, links: _Links, earlier: dict[Item, Node], records: Records, now: datetime) -> Node:
+def _node(item: Item, links: _Links, earlier: dict[Item, Node], task: StoredTask | None) -> Node:
     parent = earlier[links.above] if links.above else None
     name = one_line(_MAPS.get(item.name, item.name))
     if not name and item.kind != "task":
@@ -98,7 +99,7 @@ def _node(item: Item, links: _Links, earlier: dict[Item, Node], records: Records
         state=str(item.state),
         depth=parent.depth + 1 if parent else 0,
         after=(earlier[links.before].id,) if links.before else (),
-        task=stored_task(records.tasks[item.id], now) if item.stored else None,
+        task=task,
         note=_note(item, links.skipped),
         stuck=item.stuck,
         needs_operator=item.stuck and item.state in _WILL_NOT_CONTINUE,

@@ -21,6 +21,7 @@ from outbox_core.effects.states import State
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_effect
+from outbox_core.stores.codec.tasks import one_queue
 from outbox_core.stores.codec.transitions import DUE, MALFORMED, NOW, edge_filter, edge_update, own_entry
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import decode, decode_leniently, ids_of, raw
@@ -73,6 +74,7 @@ class Claiming(EffectCollections):
         lease: timedelta,
         crowded: bool = False,
         queue: str = "",
+        default_queue: str = "",
         reserved: Reservation | None = None,
         suspects: bool = True,
         skipped: Collection[Unrunnable] = (),
@@ -80,10 +82,11 @@ class Claiming(EffectCollections):
     ) -> Claim:
         claim_id = reserved.claim_id if reserved else self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
+        in_queue = one_queue(queue, default_queue)
         candidates = (
             self._unlocked(reserved)
             if reserved
-            else self._candidates(window, queue, skipped, slowed, suspects=suspects)
+            else self._candidates(window, in_queue, skipped, slowed, suspects=suspects)
         )
         read_at = self._clock.monotonic()
         if not candidates:
@@ -114,7 +117,7 @@ class Claiming(EffectCollections):
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
                 for ids in _split_at_tie(chosen, candidates) if wanted == 1 else [chosen]:
                     # A retry may have moved a candidate to another queue.
-                    query = {**self._claim_filter(ids, now), "queue": queue or None}
+                    query = {**self._claim_filter(ids, now), "queue": in_queue}
                     returned = self._write_claim(query, update, single=wanted == 1)
                     if returned:
                         break
@@ -164,10 +167,16 @@ class Claiming(EffectCollections):
         return [row for row in reserved.rows if row["_id"] not in locked]
 
     def _candidates(
-        self, limit: int, queue: str, skipped: Collection[Unrunnable], slowed: Collection[WorkKind], *, suspects: bool
+        self,
+        limit: int,
+        in_queue: object,
+        skipped: Collection[Unrunnable],
+        slowed: Collection[WorkKind],
+        *,
+        suspects: bool,
     ) -> list[dict[str, Any]]:
         """Return a queue's due pending effects in order, with the server time."""
-        query = self._due_filter(queue, suspects=suspects)
+        query = self._due_filter(in_queue, suspects=suspects)
         if slowed:  # These calls are not set aside, so the search must not stop at the ends of the queue.
             names = [{"tenant_id": work.tenant_id, "bot_id": work.bot_id} for work in slowed]
             query["$nor"] = [*query.get("$nor", ()), *names]
@@ -260,13 +269,13 @@ class Claiming(EffectCollections):
         query = {"_id": {"$in": ids}, "tenant_id": self._tenant, "finished_at": {"$type": "date"}, "error": None}
         return frozenset(run["_id"] for run in self._find(RUNS, query, ["_id"], hint=BY_ID, batch_size=len(ids) + 1))
 
-    def next_in_queue(self, queue: str, limit: int) -> Sequence[str]:
-        query = self._due_filter(queue, suspects=True)
+    def next_in_queue(self, queue: str, limit: int, default_queue: str = "") -> Sequence[str]:
+        query = self._due_filter(one_queue(queue, default_queue), suspects=True)
         found = self._find(EFFECTS, query, ["_id"], hint="queued", sort=CLAIM_ORDER, limit=limit, batch_size=limit + 1)
         return ids_of(found)
 
-    def _due_filter(self, queue: str, *, suspects: bool) -> dict[str, Any]:
-        query = {"queue": queue or None, "tenant_id": self._tenants, "state": State.PENDING.value, **DUE}
+    def _due_filter(self, in_queue: object, *, suspects: bool) -> dict[str, Any]:
+        query = {"queue": in_queue, "tenant_id": self._tenants, "state": State.PENDING.value, **DUE}
         if not suspects:
             return {**query, "$nor": [{"runs_alone": True, "attempts": {"$gte": SUSPECT_ATTEMPTS}}]}
         return query

@@ -29,6 +29,7 @@ _FIELDS = [
     "outcome",
     "done_at",
     "queue",
+    "default_queue",
     "revoked",
     "members",
     "place",

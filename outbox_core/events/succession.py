@@ -1,0 +1,108 @@
+"""Give an event to one release's subscriber while a deploy moves its type from one task to another.
+
+A new version of `on` is stored together with its predecessors: the versions of other tasks whose types it takes over.
+A predecessor keeps those events while a live worker has it. Then its waiting work is handed over, and one write gives
+later events to the successor. A drain that began before that write can still store work for the predecessor, so the
+record stays for a while, and the handover is repeated.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
+from outbox_core.events.retiring import Handover
+from outbox_core.events.subscriptions import Predecessor
+from outbox_core.events.versions import reporting, versions_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from datetime import timedelta
+
+    from outbox_core.events.retiring import Deployment
+    from outbox_core.events.store import Declaration
+    from outbox_core.events.subscriptions import Route, Subscription
+
+_REPEATED_FOR = GONE_AFTER + 3 * RECORD_INTERVAL
+"""By then the predecessor's version has been dropped, even if it was its task's last."""
+
+
+def predecessors_of(
+    own: Subscription, route: Route | None, deployment: Deployment, stored: Mapping[str, Declaration]
+) -> list[Predecessor]:
+    """Return the stored versions from which a version in this code takes events over. `route` is that of its task."""
+    found = []
+    for declaration in stored.values():
+        earlier = declaration.subscription
+        if not earlier.enabled or declaration.is_task_deleted:
+            continue
+        for token, match in versions_of(earlier).items():
+            if not deployment.replaces(declaration, token, route):
+                continue
+            if gain := deployment.gain(own, earlier.sub_id, token, match):
+                kept = deployment.own_match(earlier.sub_id)
+                found.append(Predecessor(earlier.sub_id, token, match, own.match, gain.match, kept))
+    return found
+
+
+def was_succeeded(own: Subscription, stored: Mapping[str, Declaration]) -> bool:
+    """Return whether a successor has just taken events from this version, as before a rollback."""
+    predecessors = [one for declaration in stored.values() for one in declaration.subscription.predecessors]
+    return any(one.token == own.version and not one.keeps_events for one in predecessors)
+
+
+class Succession:
+    """The next step for the predecessors of this code's versions. Every call may raise TransientError."""
+
+    def __init__(
+        self,
+        deployment: Deployment,
+        stored: Mapping[str, Declaration],
+        hand_over: Callable[[Handover], bool],
+        lasted: Callable[[str], timedelta],
+    ) -> None:
+        """`hand_over` returns whether it has finished, and `lasted` how long consecutive syncs have passed it a key."""
+        self._deployment = deployment
+        self._stored = stored
+        self._hand_over = hand_over
+        self._lasted = lasted
+
+    def advanced(self, own: Subscription, predecessors: Sequence[Predecessor]) -> tuple[Predecessor, ...]:
+        """Return the predecessors to store. Those of other versions are left to the workers that have them."""
+        changed = (self._next(own, one) if one.successor == own.match else one for one in predecessors)
+        return tuple(filter(None, changed))
+
+    def _next(self, own: Subscription, predecessor: Predecessor) -> Predecessor | None:
+        deployment = self._deployment
+        token = predecessor.token
+        if not deployment.takes_over(own, predecessor.sub_id, predecessor.match):  # This code subscribes both tasks.
+            return None
+        if reporting(deployment.live, token):
+            is_rolled_back = not predecessor.keeps_events and self._follows(predecessor.sub_id, own.version)
+            return None if is_rolled_back else predecessor
+        if predecessor.keeps_events:
+            has_ended = deployment.have_gone(token, self._lasted(token)) and self._is_handed_over(predecessor)
+            return replace(predecessor, keeps_events=not has_ended)
+        is_last_time = self._lasted(f"{own.sub_id} after {token}") >= _REPEATED_FOR
+        return None if self._is_handed_over(predecessor) and is_last_time else predecessor
+
+    def _follows(self, sub_id: str, token: str) -> bool:
+        declaration = self._stored.get(sub_id)
+        return declaration is not None and any(one.token == token for one in declaration.subscription.predecessors)
+
+    def _is_handed_over(self, predecessor: Predecessor) -> bool:
+        """Its waiting work goes to all of its successors, before it is cancelled."""
+        successors = [
+            replace(declaration.subscription, match=one.gained, other_matches=())
+            for declaration in self._stored.values()
+            for one in declaration.subscription.predecessors
+            if one.token == predecessor.token
+        ]
+        earlier = self._stored.get(predecessor.sub_id)
+        versions = earlier.subscription.matches if earlier and earlier.subscription.enabled else ()
+        remaining = [match for match in (*versions, predecessor.kept) if match and match != predecessor.match]
+        handover = Handover(
+            sub_id=predecessor.sub_id, token=predecessor.token, successors=successors, remaining=remaining, cancels=True
+        )
+        return self._hand_over(handover)
