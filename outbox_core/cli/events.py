@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.dead_letters import SettleReport
     from outbox_core.operations.events.model import EventDetail, StoredEvent
-    from outbox_core.outbox import Outbox
 
 _tenant_option = click.option("--tenant", metavar="TENANT", help="Only this tenant's events.")
 _filter_options = stacked(
@@ -146,8 +145,6 @@ def erase(
                 confirm("erase", counted(counts.settled, "event"), "erased")
             with progress_bar("erase", lambda: counts.seen, hidden=as_json) as progress, ctrl_c() as stopping:
                 report = run(as_of=counts.until, progress=progress, stopping=stopping)
-        if terms["search"] and not dry_run:
-            _warn_about_other_tasks(outbox, terms["search"], terms["tenant"])
     if report.settled:
         say(OTHER_BACKEND_WARNING)
         say(
@@ -155,15 +152,9 @@ def erase(
             "put in an event's optional `reason` field"
         )
     _print_erasure(report, dry_run=dry_run, as_json=as_json)
+    for warning in report.warnings:
+        say(f"warning: {warning}")
     click.get_current_context().exit(Exit.REFUSED if report.failed or not report.ended else Exit.OK)
-
-
-def _warn_about_other_tasks(outbox: Outbox, search: str, tenant: str | None) -> None:
-    """A task can be stored for longer than its event, or than the batch that connects it to its event."""
-    page = outbox.find_tasks(search=search, tenant=tenant).page(limit=1)
-    if page.tasks or page.stopped_early:
-        finding = "still have" if page.tasks else "may still have"
-        say(f"warning: some tasks {finding} this data; give the same --search to `outbox tasks list` and `erase`")
 
 
 def _document(event: StoredEvent) -> dict[str, Any]:

@@ -260,7 +260,8 @@ class SettleReport:
     `settled` counts the items that were changed, `taken` those that another operation changed first, and
     `failed` those that remain. `failures` gives the first 1,000 reasons by id. `rows` counts the calls that were stored
     for retried events. Failures from `until` onwards were skipped. `ended` is False if the process was interrupted;
-    repeat the call to continue.
+    repeat the call to continue. `warnings` describes what else needs attention, such as tasks that still have the data
+    of erased events.
     """
 
     settled: int = 0
@@ -270,6 +271,7 @@ class SettleReport:
     failures: Mapping[str, str] = field(default_factory=dict)
     until: datetime | None = None
     ended: bool = True
+    warnings: tuple[str, ...] = ()
 
     @property
     def seen(self) -> int:
@@ -286,6 +288,7 @@ class SettleReport:
             failures=failures,
             until=self.until or other.until,
             ended=self.ended and other.ended,
+            warnings=self.warnings + other.warnings,
         )
 
 

@@ -3,8 +3,9 @@
 import html
 import re
 
+from outbox_core.effects.model import NewTask
 from outbox_core.operations.events import query
-from tests.flower.test_routes import app, flower, loaded  # noqa: F401 - fixtures
+from tests.flower.test_routes import BASIC, app, flower, form_of, loaded, submit  # noqa: F401 - fixtures
 from tests.operations.test_find_events import WAITING, stage
 
 # ruff: noqa: F811 - fixtures
@@ -16,6 +17,19 @@ def test_a_staged_event_is_shown_and_cannot_be_erased_yet(app, flower):
     assert WAITING in loaded(client, "/outbox/events")
     assert WAITING in loaded(client, "/outbox/event?tenant=acme&id=e")
     assert "no worker has matched it yet" in loaded(client, "/outbox/action?do=erase-events&event=e")
+
+
+def test_an_erasure_warns_about_the_tasks_that_still_have_the_data(app, flower):
+    app.outbox.enqueue(NewTask(tenant_id="acme", task_id="t", bot_id="task", message='{"args": ["Oslo"]}'))
+    app.outbox.append("acme", type="moved", data={"city": "Oslo"})
+    app.outbox.drain_tenant("acme")
+    client, url = flower(**BASIC), "/outbox/action?do=erase-events&search=Oslo"
+    warning = "Warning: some tasks still have this data"
+    assert warning not in loaded(client, url)
+    page = submit(client, form_of(client, url))
+    assert "1 erased." in page
+    assert warning in page
+    assert warning in loaded(client, f"{url}&tenant=acme")  # No event matches now, so there is only a preview.
 
 
 def test_an_unused_number_has_a_page(app, flower):

@@ -4,7 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core import Match
+from outbox_core import DefinitiveError, Match, TransientError
+from outbox_core.operations.tasks.query import TaskQuery
 
 pytestmark = pytest.mark.promise("O15", "E63")
 
@@ -51,6 +52,71 @@ def test_an_erasure_reports_the_tasks_whose_events_were_deleted(prune, cli):
     assert "some tasks still have this data" in cli("events", *erase)
     cli("tasks", *erase)
     assert "this data" not in cli("events", *erase)
+
+
+def erase_by_search(app, tenant=None, **options):
+    return app.outbox.find_events(search="email=ada@example.com", tenant=tenant).erase(by="ann", why="test", **options)
+
+
+def test_a_dry_run_warns_about_tasks_only_if_it_finds_no_event_to_erase(app, prune):
+    prune()
+    counts = erase_by_search(app, dry_run=True)
+    assert (counts.settled, counts.warnings) == (1, ())
+    report = erase_by_search(app)
+    assert report.settled == 1
+    assert "some tasks still have this data" in report.warnings[0]
+    assert erase_by_search(app, dry_run=True).warnings == report.warnings
+
+
+@pytest.mark.usefixtures("prune")
+def test_an_erasure_does_not_warn_about_the_tasks_that_it_has_erased(app, cli):
+    cli("tasks", "cancel", "--name=later", "--why=test", "--yes")
+    report = erase_by_search(app)
+    assert (report.settled, report.warnings) == (3, ())
+
+
+def test_an_erasure_does_not_warn_about_other_tenants_or_without_a_search(app, prune):
+    prune()
+    assert erase_by_search(app, tenant="other").warnings == ()
+    assert app.outbox.find_events(type="fails").erase(by="ann", why="test").warnings == ()
+
+
+@pytest.mark.usefixtures("prune")
+def test_a_stopped_erasure_warns_about_tasks(app):
+    report = erase_by_search(app, stopping=lambda: True)
+    assert not report.ended
+    assert "some tasks still have this data" in report.warnings[0]
+
+
+@pytest.mark.usefixtures("prune")
+def test_an_erasure_warns_if_its_search_for_tasks_stops_early(app, monkeypatch):
+    monkeypatch.setattr("outbox_core.operations.tasks.query.SEARCH_S", 0)
+    monkeypatch.setattr("outbox_core.operations.tasks.query.FIRST_STRETCH", 1)
+    report = app.outbox.find_events(search="absent").erase(by="ann", why="test")
+    assert "some tasks may still have this data" in report.warnings[0]
+
+
+@pytest.mark.parametrize("error", [TransientError, DefinitiveError])
+@pytest.mark.usefixtures("prune")
+def test_a_failed_search_for_tasks_does_not_hide_the_report(cli, monkeypatch, error):
+    def page(*_, **__):
+        raise error("no answer from mongodb://user:hunter2@host")
+
+    cli("tasks", "cancel", "--name=later", "--why=test", "--yes")
+    monkeypatch.setattr(TaskQuery, "page", page)
+    output = cli("events", "erase", "--search=email=ada@example.com", "--why=test", "--yes")
+    assert "3 events erased" in output
+    assert "warning: could not check whether any task still has this data (no answer from" in output
+    assert "hunter2" not in output
+
+
+def test_a_warning_about_tasks_does_not_change_the_json_report(prune, cli):
+    cli("tasks", "cancel", "--name=later", "--why=test", "--yes")
+    cli("tasks", "cancel", "--name=fails", "--state=failed", "--why=test", "--yes")
+    prune()
+    document = cli("events", "erase", "--search=email=ada@example.com", "--why=test", "--yes", "--json")
+    counts = {"changed": 0, "unchanged": 0, "failed": 0}
+    assert document == {"action": "erase", "dry_run": False, **counts, "failures": {}, "ended": True}
 
 
 def test_a_call_is_found_by_the_id_of_its_deleted_event(app, prune):

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import Id, as_id, is_text, require_event_id
 from outbox_core.errors import InvalidInputError
-from outbox_core.operations.api import OperatorMethods
+from outbox_core.operations.tasks.api import TaskOperatorMethods
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.events.query import EventQuery
 
 
-class EventOperatorMethods(OperatorMethods):
+class EventOperatorMethods(TaskOperatorMethods):
     """They need only the database: no broker, and no Celery app."""
 
     def find_events(

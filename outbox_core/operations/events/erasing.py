@@ -20,12 +20,13 @@ from outbox_core.common.ids import effect_label, is_built_in, join_key, task_key
 from outbox_core.effects.causes import batch_source, is_batch_source
 from outbox_core.effects.dead_letters import SettleReport
 from outbox_core.effects.states import State
-from outbox_core.errors import TransientError
+from outbox_core.errors import OutboxError, TransientError
 from outbox_core.events.staged import relay_tenant
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.relay import backlog_text
 from outbox_core.operations.tasks.data import DataChanger
 from outbox_core.operations.tasks.lookup import by_tenant
+from outbox_core.tasks.display import one_line
 from outbox_core.telemetry.stored_meters import FLUSH_S
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from outbox_core.events.search import EventSearch
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.api import OperatorMethods
+    from outbox_core.operations.tasks.api import TaskOperatorMethods
     from outbox_core.store import TenantStore
     from outbox_core.tasks.sql.receipts import Receipts
 
@@ -51,6 +53,7 @@ _REPORTING = timedelta(seconds=FLUSH_S + 2)
 _UNDRAINED = "no worker has matched it yet; start a worker, or resume its tenant"
 _CHANGING = "its work is still changing; run the command again"
 _NEW_CHUNK = "a large argument may be a copy of it, but is too new to delete; run the command again in five minutes"
+_ERASE_TASKS = "give the same --search to `outbox tasks list` and `erase`"
 
 
 class EventEraser:
@@ -182,6 +185,22 @@ class EventEraser:
                 return _NEW_CHUNK
         retry_transaction(tenant, self._runtime, lambda opened: tenant.event_data.erase(events, opened.transaction))
         return ""
+
+
+def remaining_task_warnings(outbox: TaskOperatorMethods, search: str, tenant_id: str | None) -> tuple[str, ...]:
+    """Return a warning if any task has the data that was searched for, or may have it.
+
+    A task can be stored for longer than its event, or than the batch that connects it to its event. A store error
+    becomes a warning too, so that the caller still gets the report of what was erased.
+    """
+    try:
+        page = outbox.find_tasks(search=search, tenant=tenant_id).page(limit=1)
+    except OutboxError as error:
+        return (f"could not check whether any task still has this data ({one_line(str(error))}); {_ERASE_TASKS}",)
+    if not page.tasks and not page.stopped_early:
+        return ()
+    finding = "still have" if page.tasks else "may still have"
+    return (f"some tasks {finding} this data; {_ERASE_TASKS}",)
 
 
 def _refused(event: Event, reason: str) -> SettleReport:

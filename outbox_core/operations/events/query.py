@@ -12,7 +12,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.search import EventFilter, LogPosition
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import dead_filter, require_limit
-from outbox_core.operations.events.erasing import EventEraser
+from outbox_core.operations.events.erasing import EventEraser, remaining_task_warnings
 from outbox_core.operations.events.lookup import find_event
 from outbox_core.operations.events.model import EventPage
 from outbox_core.operations.events.reading import cursor_of, parse_cursor
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.events.search import FoundEvent
-    from outbox_core.operations.api import OperatorMethods
     from outbox_core.operations.events.model import StoredEvent
     from outbox_core.operations.events.reading import EventReader
+    from outbox_core.operations.tasks.api import TaskOperatorMethods
 
 SEARCH_S = 0.4
 """A page ends early once it has looked for matches for this long."""
@@ -39,7 +39,7 @@ class EventQuery:
     Any call may raise TransientError and is safe to retry.
     """
 
-    def __init__(self, outbox: OperatorMethods, reader: EventReader) -> None:
+    def __init__(self, outbox: TaskOperatorMethods, reader: EventReader) -> None:
         self._outbox = outbox
         self._reader = reader
 
@@ -94,6 +94,9 @@ class EventQuery:
         The report counts the erased events in `settled`, and those that were erased before in `taken`. An event with
         unfinished work is kept, and explained in `failures`. Failed work is cancelled.
 
+        With a `search`, the report's `warnings` say if any task still has the data, or if that could not be checked.
+        A dry run checks this only if it finds no event to erase.
+
         `dry_run` only counts. Pass its report's `until` as `as_of` to leave later events alone. Raises
         InvalidInputError without ids or a filter, and EventNotFoundError for an unknown id.
         """
@@ -114,8 +117,12 @@ class EventQuery:
         report = SettleReport(until=until)
         while batch := list(islice(reads, _BATCH)):
             if stopping and stopping():
-                return replace(report, ended=False)
+                report = replace(report, ended=False)
+                break
             report += eraser.erase([one.found.event for one in batch if one.found])
             if progress:
                 progress(report)
-        return report
+        # After a dry run, the search would also find the tasks that the erasure is going to erase.
+        if reader.search is None or (dry_run and report.settled):
+            return report
+        return replace(report, warnings=remaining_task_warnings(outbox, reader.search.text, terms.tenant_id))

@@ -55,6 +55,7 @@ class ArgumentSearch:
         if not isinstance(text, str) or not text.strip() or len(text) > _MAX_CHARS:
             raise InvalidInputError(f"search: give from 1 to {_MAX_CHARS} characters")
         terms = [_with_dashes(term) for term in _TERM.findall(text)]
+        self.text = text
         self.task_id = text.strip() if is_event_id(text.strip()) else ""
         pairs = [pair for term in terms if (pair := _PAIR.fullmatch(term))]
         self._pairs = [re.compile(_pair_pattern(pair[1], pair[2]), re.IGNORECASE) for pair in pairs]
