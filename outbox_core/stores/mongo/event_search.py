@@ -188,7 +188,11 @@ class MongoEventSearch:
         return self._effects(_called_for(sources), "by_event") if sources else []
 
     def with_open_tasks(self, tenant_id: str, event_keys: Collection[str]) -> set[str]:
-        """Return the keys of the events that have led to a task which is unfinished or has failed."""
+        """Return the keys of the events that have led to a task which is unfinished or has failed.
+
+        Retention needs only these keys, so the server groups the open tasks. An erasure uses the same two filters, but
+        reads every task, including finished ones, and follows batches and workflows without noting each task's event.
+        """
         keys_by_id = {split_key(key)[-1]: key for key in event_keys}
         # Subscribers first, because each stores its calls before it is done.
         subscribed = self._values_of_open_tasks(_ORIGIN, _subscribed_to(tenant_id, keys_by_id))
