@@ -16,6 +16,7 @@ from outbox_core.operations.deliveries import endpoint_of as endpoint_of  # noqa
 from outbox_core.operations.explain.history import run_end as run_end  # noqa: PLC0414 - for the templates
 from outbox_core.operations.explain.history import span
 from outbox_core.operations.explain.history import task_action as task_action  # noqa: PLC0414 - for the templates
+from outbox_core.tasks.display import MAX_PAYLOAD_CHARS
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -26,7 +27,6 @@ COUNTED = ("waiting", "scheduled", "running", "retrying", "suspended", "paused",
 OTHER_FAILURES = "event,delivery"
 """The kinds of dead letters that the page of errors by cause does not list."""
 
-_MAX_PAYLOAD_CHARS = 20_000
 _PRECISE_BELOW = 10
 _COLORS = {
     **dict.fromkeys(("active", "succeeded"), "success"),
@@ -49,7 +49,7 @@ def short(value: object, limit: int = 160) -> str:
 
 def payload(value: object) -> str:
     """Return indented JSON without secrets."""
-    return short(json.dumps(redact_value(value), indent=2, ensure_ascii=False, default=str), _MAX_PAYLOAD_CHARS)
+    return short(json.dumps(redact_value(value), indent=2, ensure_ascii=False, default=str), MAX_PAYLOAD_CHARS)
 
 
 def time(value: object) -> str:

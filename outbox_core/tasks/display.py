@@ -31,6 +31,9 @@ WITHOUT_CANVAS = "outbox_without_canvas"
 PARAMETERS = "outbox_parameters"
 """The field of a stored call that names the parameters of its positional arguments."""
 
+MAX_PAYLOAD_CHARS = 20_000
+"""A page cuts arguments, results and event data at this length. Arguments are indented only if they still fit."""
+
 _REPRS = frozenset({"argsrepr", "kwargsrepr"})
 _MAX_LINE_CHARS = 200
 

@@ -15,7 +15,7 @@ from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import call_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
-from outbox_core.tasks.display import hidden_in_task, hides_arguments, json_text, read_message
+from outbox_core.tasks.display import MAX_PAYLOAD_CHARS, hidden_in_task, hides_arguments, json_text, read_message
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.store import Store
 
-_MAX_INDENTED_CHARS = 20_000
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskDetail:
@@ -39,7 +37,7 @@ class TaskDetail:
     `arguments`, `result` and `traceback` are whole, without secrets. Only the result backend "outbox" stores a
     `result`. `explanation` has the runs, steps, signals and operators' actions. `log` has the last lines of
     the run that `traceback` belongs to. `indented_arguments` has the same arguments on several lines, and is
-    empty if that would take over 20,000 characters.
+    empty if that would be too long for Flower to show in full.
     """
 
     task: StoredTask
@@ -67,14 +65,14 @@ def task_detail(
     task = stored_task(effect, context.now, progress_of(store, [effect]).get(effect.effect_id, ""))
     call = call_for_display(effect)
     arguments = _printable(call_text(call))
-    indented = _printable(call_text(call, indent=2)) if len(arguments) <= _MAX_INDENTED_CHARS else ""
+    indented = _printable(call_text(call, indent=2)) if len(arguments) <= MAX_PAYLOAD_CHARS else ""
     return TaskDetail(
         task=task,
         now=context.now,
         status=explanation.status or (explanation.row.text if explanation.row else ""),
         reasons=explanation.reasons,
         arguments=arguments,
-        indented_arguments=indented if len(indented) <= _MAX_INDENTED_CHARS else "",
+        indented_arguments=indented if len(indented) <= MAX_PAYLOAD_CHARS else "",
         result=_printable(_result_text(effect)) if task.state is TaskState.SUCCEEDED else "",
         traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.traceback)),
         log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.log)),
