@@ -17,10 +17,11 @@ from flower.options import default_options
 from flower.urls import settings
 from tornado.web import create_signed_value
 
-from outbox_core import DefinitiveError, install
+from outbox_core import DefinitiveError, DurableTask, Match, install
 from outbox_core.common.limits import Limits
 from outbox_core.effects.model import NewTask
 from outbox_core.settings import Settings
+from outbox_core.testing import OutboxTest
 from tests.harness.lifecycle import begun, tell_many
 from tests.simulation.play import run_whole
 from tests.tasks.deployment import free_ports
@@ -114,6 +115,27 @@ def fail(app, mongo_harness):
     return make
 
 
+@pytest.fixture
+def kit(app):
+    with OutboxTest(app=app, bots={}) as test:
+        yield test
+
+
+@pytest.fixture
+def failed_call(app, kit):
+    @app.task(name="confirm", base=DurableTask, on=Match(types=["order.placed"]), shared=False)
+    def confirm(event):
+        raise KeyError(event["type"])
+
+    app.outbox.declare_subscriptions()
+    data = {"order": 17, "note": "long " * 100, "city": "Oslo"}
+    app.outbox.publish("order.placed", data, subject="order-17", event_id="placed")
+    app.outbox.publish("order.plcaed", {}, event_id="misspelt")
+    kit.drain_and_run_all()
+    (call,) = app.outbox.find_tasks(state="failed")
+    return call
+
+
 def final_response(client, url):
     """Return the response once the page has stopped counting or working."""
     pages = []
@@ -125,6 +147,10 @@ def loaded(client, url):
     response = final_response(client, url)
     assert response.status_code == 200, (url, response.text[-900:])
     return response.text
+
+
+def links(page, text):
+    return [html.unescape(url) for url in re.findall(rf'href="([^"]+)"[^>]*>{text}<', page)]
 
 
 def shape(url):
@@ -260,6 +286,15 @@ def test_subscriptions_are_paged_across_tenants(flower, app):
     first = loaded(client, "/outbox/subscriptions")
     second = loaded(client, re.search(r'rel="next" href="([^"]+)', first)[1])
     assert sorted(map(int, re.findall(r">sub(\d+)</a>", first + second))) == list(range(60))
+
+
+@pytest.mark.usefixtures("failed_call")
+def test_a_declared_subscription_is_paused_and_resumed_from_the_list(app, flower):
+    client = flower(**BASIC)
+    for verb, expected in (("Pause", ["confirm"]), ("Resume", [])):
+        (url,) = links(loaded(client, "/outbox/subscriptions"), verb)
+        submit(client, form_of(client, url))
+        assert [pause.scope.name for pause in app.outbox.paused()] == expected
 
 
 def test_bad_input_gets_an_error_page(flower):

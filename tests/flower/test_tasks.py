@@ -21,8 +21,11 @@ from tests.flower.test_routes import (  # noqa: F401 - fixtures
     MARKUP,
     _generous_page_timeout,
     app,
+    failed_call,
     flower,
     form_of,
+    kit,
+    links,
     loaded,
     post,
     submit,
@@ -58,10 +61,6 @@ def send(outbox):
 
 def listed(page):
     return sorted(re.findall(r'class="outbox-id">([^<]+)', page))
-
-
-def links(page, text):
-    return [html.unescape(url) for url in re.findall(rf'href="([^"]+)"[^>]*>{text}<', page)]
 
 
 def states(outbox):
@@ -205,6 +204,12 @@ def test_a_retry_keeps_steps_unless_it_is_from_the_start(client, outbox, send, m
         client, form_of(client, *links(loaded(client, "/outbox/task?id=a"), "Retry")) | option
     )
     assert (states(outbox), len(outbox.task("a").explanation.steps)) == ({"a": "waiting"}, steps)
+
+
+def test_cancelling_a_failed_call_does_not_count_as_a_retry(client, outbox, failed_call):  # noqa: F811
+    submit(client, form_of(client, "/outbox/action?do=discard-all"))
+    task = outbox.task(failed_call.task_id).task
+    assert (task.state, task.retries) == ("cancelled", 0)
 
 
 def test_the_timeline_of_a_failed_task_ends_with_its_failure(client, send, mongo_harness):

@@ -5,20 +5,21 @@ import re
 
 import pytest
 
-from outbox_core import DurableTask, Match
-from outbox_core.testing import OutboxTest
+from outbox_core import DurableTask
 from tests.flower.test_routes import (  # noqa: F401 - fixtures
     BASIC,
     LISTS,
     _generous_page_timeout,
     app,
     fail,
+    failed_call,
     flower,
     form_of,
+    kit,
+    links,
     loaded,
     submit,
 )
-from tests.flower.test_tasks import links
 from tests.harness.lifecycle import begun, tell_many
 
 # ruff: noqa: F811 - fixtures
@@ -28,27 +29,6 @@ def text_of(client, path):
     return html.unescape(re.sub(r"<[^>]+>", "", loaded(client, f"/outbox{path}")))
 
 
-@pytest.fixture
-def kit(app):
-    with OutboxTest(app=app, bots={}) as test:
-        yield test
-
-
-@pytest.fixture
-def failed_call(app, kit):
-    @app.task(name="confirm", base=DurableTask, on=Match(types=["order.placed"]), shared=False)
-    def confirm(event):
-        raise KeyError(event["type"])
-
-    app.outbox.declare_subscriptions()
-    data = {"order": 17, "note": "long " * 100, "city": "Oslo"}
-    app.outbox.publish("order.placed", data, subject="order-17", event_id="placed")
-    app.outbox.publish("order.plcaed", {}, event_id="misspelt")
-    kit.drain_and_run_all()
-    (call,) = app.outbox.find_tasks(state="failed")
-    return call
-
-
 def test_a_subscribers_data_and_times_can_be_read(failed_call, flower):
     client = flower(**BASIC)
     assert '"data": {"order": 17' in text_of(client, "")
@@ -56,22 +36,6 @@ def test_a_subscribers_data_and_times_can_be_read(failed_call, flower):
     page = text_of(client, f"/task?id={failed_call.task_id}")
     assert '"data": {\n    "order": 17,\n' in page
     assert f"{failed_call.created_at:%Y-%m-%d %H:%M:%S} UTC" in page
-
-
-def test_cancelling_a_failed_call_does_not_count_as_a_retry(app, failed_call, flower):
-    client = flower(**BASIC)
-    submit(client, form_of(client, "/outbox/action?do=discard-all"))
-    task = app.outbox.task(failed_call.task_id).task
-    assert (task.state, task.retries) == ("cancelled", 0)
-
-
-@pytest.mark.usefixtures("failed_call")
-def test_a_declared_subscription_is_paused_and_resumed_from_the_list(app, flower):
-    client = flower(**BASIC)
-    for verb, expected in (("Pause", ["confirm"]), ("Resume", [])):
-        (url,) = links(loaded(client, "/outbox/subscriptions"), verb)
-        submit(client, form_of(client, url))
-        assert [pause.scope.name for pause in app.outbox.paused()] == expected
 
 
 @pytest.mark.usefixtures("kit")
