@@ -25,7 +25,7 @@ class Cause:
     """Who changes a card, why, and under which event id. All fields are optional.
 
     `reason` is free text, except that reasons reserved for automated changes are rejected. A change with a
-    `run_id` reports on a run and launches no bots. An `event_id` makes the change idempotent; without one,
+    `run_id` starts no tasks or bots. An `event_id` makes the change idempotent; without one,
     each call is a new change. It joins the transaction of a MongoDB `session`. Raises InvalidInputError.
     """
 

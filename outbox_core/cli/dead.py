@@ -54,10 +54,12 @@ _DONE = {Settling.REPLAY: "replayed", Settling.DISCARD: "discarded"}
 _HELP = {
     Settling.REPLAY: """Retry dead letters, selected by id or by filter.
 
-    An effect is queued again with its attempts reset. An event is matched against the current subscriptions. One that
-    was created after the event gets it only if it would get an event that no worker has processed yet.
-    A delivery is retried on its own at the consumer's next poll.
-    History is kept, and so are a task's finished steps.""",
+    An effect is queued again with its attempts reset. A delivery is retried on its own at the consumer's next poll.
+    History is kept, and so are a task's finished steps.
+
+    An event is matched against the current subscriptions. Subscriptions that were created after the event was published
+    do not receive it, with two exceptions for tasks that subscribe with `on=`: no older subscription matches the event,
+    or the task has taken over the event's type from another task.""",
     Settling.DISCARD: """Discard dead letters, selected by id or by filter.
 
     They are closed permanently without being run.""",

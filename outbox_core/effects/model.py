@@ -132,7 +132,7 @@ class Attributes:
 
     @property
     def observational(self) -> bool:
-        """Whether the event reports on a run, and so launches nothing."""
+        """Whether the event was published with a `run_id`, and so launches nothing."""
         return bool(self.run_id)
 
     @property

@@ -300,7 +300,8 @@ def _reasons(subscription: Subscription) -> Iterator[str]:
     unknown = [source for source in match.sources if source not in _SOURCES]
     for source in unknown:
         problem = f"unknown source {source!r}{_suggestion(source, _SOURCES)}"
-        yield f"{problem}, unless you publish events with it; built-in sources: {', '.join(_SOURCES)}"
+        built_in = ", ".join(_SOURCES)
+        yield f"{problem}: use a built-in source ({built_in}), or publish your events with source={source!r}"
     if not unknown:
         yield from _outside_of_sources(match)
     if subscription.repo and match.repos and subscription.repo.casefold() not in map(str.casefold, match.repos):

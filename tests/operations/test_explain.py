@@ -155,7 +155,7 @@ class TestMismatches:
     @pytest.mark.parametrize(
         ("event", "skip", "text"),
         [
-            ({"run_id": "r1"}, "observational", "it reports on a run, so it starts nothing"),
+            ({"run_id": "r1"}, "observational", "it was published with a run_id, so it starts no tasks"),
             (
                 {"source": "board", "reason": "watchdog"},
                 "machine_caused",

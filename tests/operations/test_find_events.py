@@ -87,7 +87,7 @@ def test_cancelled_skipped_damaged_and_paused_events_say_so(outbox):
     outbox.publish("order.placed", event_id="paused")
     assert statuses(outbox) == {
         "cancelled": "mail (cancelled)",
-        "report": "it reports on a run, so it starts nothing",
+        "report": "it was published with a run_id, so it starts no tasks",
         "damaged": "it cannot be read: data: Input should be a valid dictionary",
         "paused": "not matched yet, because its tenant is paused",
     }

@@ -23,15 +23,17 @@ def rule(**given: Any) -> Subscription:
         (
             rule(sources=("github",)),
             (
-                "unknown source 'github', unless you publish events with it; "
-                "built-in sources: board, forge, app, cloudevents, schedule"
+                "unknown source 'github': "
+                "use a built-in source (board, forge, app, cloudevents, schedule), "
+                "or publish your events with source='github'"
             ),
         ),
         (
             rule(sources=("bord",)),
             (
-                "unknown source 'bord' (did you mean board?), unless you publish events with it; "
-                "built-in sources: board, forge, app, cloudevents, schedule"
+                "unknown source 'bord' (did you mean board?): "
+                "use a built-in source (board, forge, app, cloudevents, schedule), "
+                "or publish your events with source='bord'"
             ),
         ),
         (rule(sources=("board",), types=("isues",)), "no type 'isues' comes from board (did you mean issues?)"),

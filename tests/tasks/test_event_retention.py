@@ -49,7 +49,9 @@ def test_an_erasure_reports_the_tasks_whose_events_were_deleted(prune, cli):
     cli("tasks", "cancel", "--name=later", "--why=test", "--yes")
     prune()
     erase = ("erase", "--search=email=ada@example.com", "--why=test", "--yes")
-    assert "some tasks still have this data" in cli("events", *erase)
+    output = cli("events", *erase)
+    assert "some tasks still have this data" in output
+    assert "`outbox tasks erase`" in output
     cli("tasks", *erase)
     assert "this data" not in cli("events", *erase)
 

@@ -53,7 +53,7 @@ _REPORTING = timedelta(seconds=FLUSH_S + 2)
 _UNDRAINED = "no worker has matched it yet; start a worker, or resume its tenant"
 _CHANGING = "its work is still changing; run the command again"
 _NEW_CHUNK = "a large argument may be a copy of it, but is too new to delete; run the command again in five minutes"
-_ERASE_TASKS = "give the same --search to `outbox tasks list` and `erase`"
+_ERASE_TASKS = "use the same --search with `outbox tasks list` to see the tasks, and `outbox tasks erase` to erase them"
 
 
 class EventEraser:

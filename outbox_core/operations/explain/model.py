@@ -327,7 +327,7 @@ _SKIPS = {
     "undecodable": "its stored document cannot be read, so it has failed",
     "poison": "no worker could match it, so it has failed",
     "card_gone": "its card was gone when it was drained",
-    "observational": "it reports on a run, so it starts nothing",
+    "observational": "it was published with a run_id, so it starts no tasks",
     "machine_caused": "it reports an automatic change, so it starts nothing",
 }
 
@@ -387,7 +387,7 @@ def _term_text(subscription: Subscription, attributes: Attributes, term: Term) -
         Term.LABELS: (match.labels, snapshot.labels),
     }
     if term is Term.OBSERVATIONAL:
-        return f"starts nothing for an event that reports on a run (run_id {attributes.run_id!r})"
+        return f"starts no tasks for an event that was published with a run_id ({attributes.run_id!r})"
     if term is Term.MACHINE:
         return f"starts nothing for an automatic change ({attributes.reason})"
     expected, actual = comparisons[term]
