@@ -12,7 +12,6 @@ from outbox_core.common.system import Clock, Entropy, Interrupt
 from outbox_core.effects.controls import KnownControls
 from outbox_core.effects.flow import NO_FLOW, Flow, named_queue
 from outbox_core.effects.quotas import Quota
-from outbox_core.effects.workers import Service
 from outbox_core.handlers import Registry
 from outbox_core.telemetry.context import LogThrottle, Spans
 from outbox_core.telemetry.meters import Meters
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.projectors import Projector
     from outbox_core.effects.hints import Hints
+    from outbox_core.effects.workers import Service
     from outbox_core.events.bots import Bot
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.events import LifecycleEvent
@@ -94,6 +94,8 @@ class Runtime:
     @property
     def service(self) -> Service:
         """The service of this process's Celery app. Without an app, nothing is known about it."""
+        from outbox_core.effects.workers import Service  # noqa: PLC0415 - a sender does not need it
+
         service: Service = getattr(self.tasks, "service", Service())
         return service
 

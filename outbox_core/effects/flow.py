@@ -67,6 +67,11 @@ def left_queue(queue: str, code: str) -> str:
     return limited_queue(unlimited_queue(queue), _LEFT + code)
 
 
+def needed_code(queue: str) -> str:
+    """Return the task, bot or version of `on` that a stored queue is for, or ""."""
+    return limited_bot(queue).removeprefix(_LEFT)
+
+
 def is_left_queue(queue: str) -> bool:
     """Return whether a stored queue is a `left_queue`."""
     return limited_bot(queue).startswith(_LEFT)

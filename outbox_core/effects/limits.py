@@ -277,6 +277,9 @@ class LimiterStore(Protocol):
     def refund(self, key: str, count: int, since: datetime) -> None:
         """Atomically set `owed` to `Limiter.refunded`. It must not be repeated after an error."""
 
+    def end_permits(self, key: str, claim_id: str, effect_ids: Collection[str]) -> None:
+        """Remove the permits of effects that a claim has taken, and will not run."""
+
     def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
         """Move those of the effects that are pending in a limit's stored queue out of that limit."""
 

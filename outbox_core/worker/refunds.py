@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.admission import Admission
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import broker_queue, is_left_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.errors import TransientError
@@ -31,12 +31,21 @@ def refund(store: Store, runtime: Runtime, jobs: Sequence[Job]) -> None:
     for group in groups.values():
         effect = group[0].effect
         admission = Admission(store, runtime, effect.queue)
+        if left_ids := [job.effect.effect_id for job in group if _was_left(job)]:
+            # Once another claim has taken the effect, its permit would look reserved for several seconds.
+            with suppress(TransientError):
+                store.limiters.end_permits(admission.key(effect.tenant_id), group[0].claim_id, left_ids)
         if not admission.refund(effect.tenant_id, len(group), group[0].claimed_at):
             continue
         hint_queue(runtime.hints, effect.tenant_id, effect.queue)  # The next claim need not wait for the rate.
         if any(map(_has_expired, group)):
             with suppress(TransientError):
                 _exempt_expired(admission, runtime, effect.queue, effect.tenant_id)
+
+
+def _was_left(job: Job) -> bool:
+    placement = job.settlement and job.settlement.placement
+    return bool(placement and is_left_queue(placement.queue)) and not is_left_queue(job.effect.queue)
 
 
 def _has_expired(job: Job) -> bool:

@@ -251,6 +251,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "terminated_claims",  # Only of the effects that the worker holds.
         "return_known",  # Undoes `set_aside`.
         "set_aside",  # A task that is unknown, or paused for all tenants. Returns a count.
+        "resume_passed_over",  # A task that was unknown to all workers. Returns a count.
         "queues",  # Queue names only.
         "now",  # The server's clock belongs to no tenant.
         "scheduled",  # Waiting calls, for operators who run `celery inspect`.

@@ -18,6 +18,7 @@ PLAIN = NewTask(tenant_id="acme", task_id="t", bot_id="add", message="{}", relay
 FULL = replace(
     PLAIN,
     queue="slow",
+    default_queue="shop",
     rank=-3,
     retries=2,
     due=datetime(2030, 1, 1, tzinfo=UTC),
@@ -78,7 +79,14 @@ CALL = '"tenant_id":"acme","task_id":"t","bot_id":"add","message":"{}"'
             '"replaces":true,"members":[["c","t"]],"key":["#task|k",false],"place":{"root":"r"},"trace":{"a":"b"},'
             '"chord":{"id":"c","body":"body","shape":["t",["u"]],"place":{"root":"r"}},'
             '"unique":{"key":"u","until_finished":true,"debounce":1.0,"debounce_max":2.0,"copies_result":true}}]}',
-            [replace(FULL, chord_write=replace(FULL.chord_write, outer=()), unique=replace(FULL.unique, caller=""))],
+            [
+                replace(
+                    FULL,
+                    default_queue="",
+                    chord_write=replace(FULL.chord_write, outer=()),
+                    unique=replace(FULL.unique, caller=""),
+                )
+            ],
         ),
         (
             '{"format":1,"signal":["t","s","note","1",null,"acme"]}',

@@ -232,7 +232,7 @@ FEEDS = Exchange("feeds", "topic")
         ({"exchange": "feeds", "routing_key": "feed.import.rss"}, "imports"),
         ({"exchange": FEEDS, "routing_key": "feed.import"}, "imports"),
         ({"exchange": "media", "routing_key": "video"}, "media"),
-        ({"routing_key": "ignored.by.a.direct.exchange"}, None),
+        ({"routing_key": "ignored.by.a.direct.exchange"}, "celery"),
         ({"queue": "media", "routing_key": "other"}, "media"),
         ({"exchange": "feeds", "routing_key": "feed.import.all"}, "to 2 of the queues"),
     ],

@@ -57,7 +57,7 @@ class Shop:
 
     def _run_slices(self, tenant):
         outbox = self.app.outbox
-        large = [queue for queue in outbox.store.maintenance.due_queues() if queue.startswith(large_queue(""))]
+        large = [queue for queue in outbox.store.maintenance.due_queues() if queue.startswith(large_queue("celery"))]
         return sum(outbox.run_slice(tenant, queue=queue).claimed for queue in ("", *large))
 
     def _run_messages(self):

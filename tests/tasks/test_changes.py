@@ -15,7 +15,7 @@ WHO = {"by": "ada", "why": "test"}
 def test_moved_calls_keep_their_limits_and_times(app, kit, cli):
     task = app.task(name="report", concurrency=2)(lambda: None)
     result = task.apply_async(countdown=60, queue="misc")
-    for old, new, stored in (("misc", "reports", "reports#limit:report"), ("reports", "celery", "#limit:report")):
+    for old, new, stored in (("misc", "reports", "reports#limit:report"), ("reports", "celery", "celery#limit:report")):
         said = cli("tasks", "move", "--queue", old, "--to", new, "--why", "test", "--yes")
         assert ("1 task moved" in said, f"no worker consumes the queue {new}" in said) == (True, True)
         assert [row["queue"] for row in kit.outbox.twin.storage.documents("trigger_effects").values()] == [stored]

@@ -128,7 +128,7 @@ class Fleet:
         def function(_event):
             pass
 
-        app = Celery(name, task_cls=DurableTask, set_as_current=False)
+        app = Celery("shop", task_cls=DurableTask, set_as_current=False)
         app.task(function, name=task, shared=False, on=types and Match(types=types))
         tasks = install(app, self.settings).tasks
         declared = None if is_earlier else [one.version for one in declared_by(tasks).values()]

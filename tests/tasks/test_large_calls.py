@@ -81,7 +81,7 @@ def test_a_listing_shows_the_small_arguments_and_the_queue(flows):
 
 def test_an_earlier_release_neither_consumes_the_queue_nor_finds_arguments(flows):
     row = flows.row(flows.value.delay(BIG))
-    assert (row["queue"].partition("#limit:")[0], broker_queue(row["queue"])) == ("#large:", "")
+    assert (row["queue"].partition("#limit:")[0], broker_queue(row["queue"])) == ("celery#large:", "celery")
     assert "args" not in json.loads(row["message"])
 
 
@@ -150,14 +150,14 @@ def test_an_earlier_release_gets_no_part_in_ending_a_chord_with_a_large_body(flo
     flows.work()
     (end,) = flows.app.outbox.find_tasks(name="outbox.chord_end")
     rows = [flows.row(flows.app.AsyncResult(task_id)) for task_id in (end.task_id, "revoked")]
-    assert (result.state, [row["queue"] for row in rows]) == ("FAILURE", [large_queue("")] * 2)
+    assert (result.state, [row["queue"] for row in rows]) == ("FAILURE", [large_queue("celery")] * 2)
 
 
 def test_a_successful_chord_with_a_large_body_also_ends_in_the_queue_for_large_calls(flows):
     chord([flows.value.si(1), flows.value.si(2)], flows.value.si(BIG)).delay()
     flows.work()
     (end,) = flows.app.outbox.find_tasks(name="outbox.chord_end")
-    assert flows.row(flows.app.AsyncResult(end.task_id))["queue"] == large_queue("")
+    assert flows.row(flows.app.AsyncResult(end.task_id))["queue"] == large_queue("celery")
 
 
 def test_a_caller_gets_a_large_result_in_each_of_its_runs(timed, kit):

@@ -55,7 +55,7 @@ class Site:
         return self.effects.get(f"default|#task|{result.id}")
 
     def claim(self, limit=10):
-        return self.effects.claim_due(limit, worker="w", lease=LEASE)
+        return self.effects.claim_due(limit, worker="w", lease=LEASE, queue="celery")
 
     def transaction(self):
         return open_transaction(self.outbox.tenant("default"), self.outbox.runtime)
@@ -138,7 +138,7 @@ def test_a_released_task_counts_as_started(site, options):
 def test_a_task_that_is_reclaimed_from_a_stopped_worker_counts_as_started(site):
     sync = site.task()
     first = sync.delay("a", "old")
-    site.effects.claim_due(1, worker="w", lease=timedelta(0))
+    site.effects.claim_due(1, worker="w", lease=timedelta(0), queue="celery")
     site.effects.mark_shutdown("w")
     wait_until(site.effects.reclaim)
     assert site.row(first)["attempts"] == 0

@@ -31,7 +31,7 @@ def define(flows, body=lambda _self, *_args, **_kwargs: None, name="job", **opti
 
 def claim(outbox, queue=""):
     return outbox.tenant("default").effects.claim_due(
-        1, worker="id of celery@one", lease=timedelta(hours=1), queue=queue
+        1, worker="id of celery@one", lease=timedelta(hours=1), queue=queue, default_queue="celery"
     )
 
 

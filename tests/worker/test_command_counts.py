@@ -38,7 +38,8 @@ def work_as_a_worker(harness: MongoHarness, runtime: Runtime, tenants: list[str]
     group = store.group(tenants)
     held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
     pauses = group.pauses()
-    claim = group.effects.claim_due(200, worker=runtime.worker, lease=runtime.limits.effect_lease)
+    lease = runtime.limits.effect_lease
+    claim = group.effects.claim_due(200, worker=runtime.worker, lease=lease, default_queue=runtime.default_queue)
     jobs = accept_claim(store.tenant, runtime, held, claim, pauses, group)
     counts.append(harness.sent())
     for job in jobs:

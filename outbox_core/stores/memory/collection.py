@@ -127,6 +127,8 @@ class _Operation:
 
     def find(self, query: Document, hint: Any = None, sort: Any = None, **_options: Any) -> list[Document]:
         """Return the matching documents, in the order of the sort or else of the hinted index."""
+        if hint == {"$natural": -1}:
+            return self.read(self._name, query)[::-1]
         index = self._index(hint)
         found = self.read(self._name, {**index.partial, **query} if index else query)
         if index and index.partial:

@@ -181,6 +181,11 @@ class MongoLimiters:
         with translated():
             self._limiters.update_one(intact, [{"$set": {"owed": owed}}])
 
+    def end_permits(self, key: str, claim_id: str, effect_ids: Collection[str]) -> None:
+        unused = {"claim_id": claim_id, "effect_id": {"$in": list(effect_ids)}}
+        with translated():
+            self._limiters.update_one({"_id": key}, {"$pull": {"permits": unused}})
+
     def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
         query = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id, "state": State.PENDING.value, "queue": queue}
         with translated():

@@ -9,7 +9,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.effects.flow import broker_queue, is_left_queue, limited_bot, limited_queue, unlimited_queue
+from outbox_core.effects.flow import (
+    broker_queue,
+    is_left_queue,
+    left_queue,
+    limited_bot,
+    limited_queue,
+    needed_code,
+    unlimited_queue,
+)
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import Scope, Unrunnable
 from outbox_core.errors import AccessDeniedError
@@ -66,6 +74,7 @@ class UnrunnableTasks:
     def _note_unknown(self, effect: Effect, now: datetime) -> None:
         own_queue = limited_queue(unlimited_queue(effect.queue), effect.name)
         self._close(self._runtime.named_queue(own_queue), now)
+        self._unknown_queues.add(self._runtime.named_queue(left_queue(effect.queue, effect.name)))
         if not limited_bot(effect.queue):
             self._skip(effect, pause=None)
 
@@ -86,7 +95,7 @@ class UnrunnableTasks:
         except AccessDeniedError:
             return _WorkersWithTask(some_have_it=False, all_have_it=False)
         consumers = [one for one in workers if one.alive and one.consumes(broker_queue(queue))]
-        has_task = [limited_bot(queue) in one.tasks for one in consumers]
+        has_task = [needed_code(queue) in one.tasks for one in consumers]
         return _WorkersWithTask(some_have_it=any(has_task), all_have_it=all(has_task))
 
     def split(self, tenant_ids: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
@@ -117,7 +126,7 @@ class UnrunnableTasks:
         """Return how many effects to claim. The occasional claim of an unknown task's calls needs no process."""
         if is_left_queue(queue) and self._runtime.controls.is_unknown(queue):
             return 0
-        if queue not in self._unknown_queues or self._runtime.tasks.get(limited_bot(queue)):
+        if queue not in self._unknown_queues or self._runtime.tasks.get(needed_code(queue)):
             return wanted
         if self._runtime.controls.is_unknown(queue):
             return 0

@@ -63,15 +63,19 @@ def become(self, signature):
 _TASKS = AppTasks(app)
 
 
+class _Tasks(dict):
+    default_queue = _TASKS.default_queue
+
+
 def _tasks(actor):
     def run(claimed):
         with assigned(_actor, actor):
             return _TASKS.get(claimed.effect.bot_id).run(claimed)
 
     names = ("step", "atomic", "errback", "become", CHECK, END, "outbox.accumulate")
-    return {
-        name: SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=name == "atomic") for name in names
-    }
+    return _Tasks(
+        (name, SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=name == "atomic")) for name in names
+    )
 
 
 def _call(scene, task=step, kwargs=None, **options):
