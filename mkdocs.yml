@@ -58,6 +58,7 @@ nav:
   - Deploy:
       - how-to/production.md
       - how-to/containers.md
+      - how-to/services.md
       - security.md
       - how-to/backup.md
       - how-to/change.md

@@ -202,6 +202,9 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     relay            with PostgreSQL: an unreachable server, a missing table
                      or privilege, or calls that have waited ten seconds
     queues           an unreachable broker, or queues in use without a worker
+    services         only if found: services that share a queue or a task's
+                     name, periodic entries that two apps run, and URLs that
+                     name different databases
     broker client    a redis-py that kombu cannot use
     broker settings  Celery settings that workers need to outlast Redis faults
     app              without -A: workers run an app that is not loaded, so

@@ -5,4 +5,4 @@ from outbox_core.effects.workers import WorkerReport
 
 def report(name="celery@one", **fields):
     defaults = {"queues": ("celery",), "tasks": ("job",), "pool": "prefork", "concurrency": 2, "running": 0}
-    return WorkerReport(name=name, default_queue="celery", **{"worker_id": f"id of {name}", **defaults, **fields})
+    return WorkerReport(name=name, **{"worker_id": f"id of {name}", "default_queue": "celery", **defaults, **fields})

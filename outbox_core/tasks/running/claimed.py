@@ -61,7 +61,8 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
     has_permit = limited_bot(effect.queue) and not is_left_queue(effect.queue)
     if runtime.quota(effect.name) and not has_permit and not drop_reason(effect, job.now()):
         # The sender did not know the limit, or another worker has left the call. An expired call needs no permit.
-        return Rerouted(Placement(limited_queue(unlimited_queue(effect.queue), effect.name), effect.rank))
+        queue = runtime.named_queue(unlimited_queue(effect.queue))
+        return Rerouted(Placement(limited_queue(queue, effect.name), effect.rank))
     return None
 
 

@@ -23,6 +23,7 @@ from outbox_core.effects.pauses import Scope, Unrunnable
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.running.claimed import drop_reason, is_paused
 from outbox_core.worker import timings
+from outbox_core.worker.dispatch.endpoints import endpoint_of
 from outbox_core.worker.loop import POLL_S
 
 if TYPE_CHECKING:
@@ -95,7 +96,7 @@ class UnrunnableTasks:
         except AccessDeniedError:
             return _WorkersWithTask(some_have_it=False, all_have_it=False)
         consumers = [one for one in workers if one.alive and one.consumes(broker_queue(queue))]
-        has_task = [needed_code(queue) in one.tasks for one in consumers]
+        has_task = [needed_code(queue) in (*one.tasks, *one.bots) for one in consumers]
         return _WorkersWithTask(some_have_it=any(has_task), all_have_it=all(has_task))
 
     def split(self, tenant_ids: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
@@ -126,7 +127,7 @@ class UnrunnableTasks:
         """Return how many effects to claim. The occasional claim of an unknown task's calls needs no process."""
         if is_left_queue(queue) and self._runtime.controls.is_unknown(queue):
             return 0
-        if queue not in self._unknown_queues or self._runtime.tasks.get(needed_code(queue)):
+        if not self._lacks_code(queue):
             return wanted
         if self._runtime.controls.is_unknown(queue):
             return 0
@@ -134,6 +135,13 @@ class UnrunnableTasks:
             self._close(queue, self._finder.now())
             return 0
         return max(wanted, _SAMPLE)
+
+    def _lacks_code(self, queue: str) -> bool:
+        """A claim without a permit could take an effect for which another worker has just got one."""
+        name = needed_code(queue)
+        if not name or self._runtime.tasks.get(name) or self._runtime.bots.get(name):
+            return False
+        return queue in self._unknown_queues or not (is_left_queue(queue) or endpoint_of(queue))
 
     def set_some_aside(self) -> None:
         """Make one write, if it is time. After an error, the task is skipped only once a claim meets it again."""

@@ -107,9 +107,10 @@ class Site:
     def now(self):
         return self.simulation.scheduler.monotonic()
 
-    def start(self, subscribers, service="shop", queue="celery", **options):
+    def start(self, subscribers, service="shop", queue="celery", prepare=lambda _release: None, **options):
         """Start a worker. Like a real one, it declares its subscriptions before its threads start."""
         release = Release(self, service, queue, subscribers, **options)
+        prepare(release)
         self.run_for(0.01)
         release.outbox.declare_subscriptions()
         worker = ServiceWorker(release, f"{service}-{len(self.simulation.workers)}")

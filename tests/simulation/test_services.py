@@ -1,0 +1,184 @@
+"""Simulated services that share a database, and deploys that move an event type within one of them."""
+
+import pytest
+
+from outbox_core import Batch
+from outbox_core.operations.metrics import exported
+from outbox_core.telemetry.task_runs import By, Series
+from tests.simulation.workers.services import OPTIONS, Release, simulated_site
+
+pytestmark = pytest.mark.long
+
+OTHER_BROKER = "memory://other/5"
+EVENT = {"event_id": "called", "data": {}}
+
+
+@pytest.fixture
+def site():
+    with simulated_site() as site:
+        yield site
+
+
+def publish_spaced(site, event_type, count):
+    published = []
+    for _ in range(count):
+        published.append(site.publish(event_type))
+        site.run_for(0.2)
+    return published
+
+
+def store_without_queue_name(site, result):
+    """Make a call look as release 0.5.0 stored it."""
+    effects = site.outbox.store.database["trigger_effects"]
+    queue = effects.find_one({"event_id": result.id})["queue"].removeprefix("shop")
+    effects.update_one({"event_id": result.id}, {"$set": {"queue": queue or None}, "$unset": {"default_queue": ""}})
+
+
+@pytest.mark.promise("E74")
+@pytest.mark.parametrize("option", OPTIONS)
+@pytest.mark.parametrize("change", ["split", "rename", "keep without on", "move"])
+def test_each_event_runs_once_through_a_rolling_deploy_and_its_rollback(site, option, change):
+    send, ship = f"send_{option}", f"ship_{option}"
+    old = {"other": set(), send: {"placed", "shipped"}}
+    new = {
+        "split": {"other": set(), send: {"placed"}, ship: {"shipped"}},
+        "rename": {"other": set(), ship: {"placed", "shipped"}},
+        "keep without on": {"other": set(), send: set(), ship: {"placed", "shipped"}},
+        "move": {"other": set(), send: {"placed"}, ship: {"paid", "shipped"}},
+    }[change]
+    if change == "move":
+        old[ship] = {"paid"}
+    worker = site.start(old)
+    published = []
+    for release, earlier, later in ((new, send, ship), (old, ship, send)):
+        former, worker = worker, site.start(release)
+        together = publish_spaced(site, "shipped", 8)
+        site.run_for(20 if option == "ordered" else 3)
+        assert list(map(site.tasks_of, together)) == [[earlier]] * 8
+        former.shut_down()
+        meanwhile = publish_spaced(site, "shipped", 15)
+        site.run_for(3)
+        afterwards = publish_spaced(site, "shipped", 3)
+        site.run_for(12)
+        assert list(map(site.tasks_of, afterwards)) == [[later]] * 3
+        published += [*together, *meanwhile, *afterwards]
+    site.run_for(120)
+    assert sorted(run.event_id for run in site.runs) == sorted(published)
+    assert not any(one.predecessors for one in site.outbox.subscriptions("*"))
+    assert site.outbox.audit("acme").proven
+
+
+@pytest.mark.promise("E74")
+def test_the_explanation_names_the_task_that_got_the_event(site):
+    site.start({"send": {"placed", "shipped"}})
+    site.start({"send": {"placed"}, "ship": {"shipped"}})
+    (event_id,) = publish_spaced(site, "shipped", 1)
+    site.run_for(2)
+    texts = {one.sub_id: one.text for one in site.outbox.explain("acme", event=event_id).rules}
+    assert (texts["send"], texts["ship"]) == ("matched", "left the event to send during a deploy")
+
+
+@pytest.mark.promise("E74")
+def test_a_release_that_subscribes_both_tasks_ends_the_move(site):
+    site.start({"send": {"placed", "shipped"}})
+    site.start({"send": {"placed"}, "ship": {"shipped"}})
+    site.start({"send": {"placed", "shipped"}, "ship": {"shipped"}})
+    (event_id,) = publish_spaced(site, "shipped", 1)
+    site.run_for(3)
+    assert site.tasks_of(event_id) == ["send", "ship"]
+
+
+@pytest.mark.promise("E74")
+@pytest.mark.parametrize("other", [{"service": "billing"}, {"queue": "billing"}, {"broker": OTHER_BROKER}], ids=str)
+def test_a_new_subscriber_of_another_service_gets_the_same_events(site, other):
+    site.start({"common": set(), "send": {"placed"}})
+    site.start({"common": set(), "invoice": {"placed"}}, **other)
+    published = publish_spaced(site, "placed", 3)
+    site.run_for(3)
+    assert list(map(site.tasks_of, published)) == [["invoice", "send"]] * 3
+
+
+@pytest.mark.promise("E74")
+@pytest.mark.parametrize("second", [{"invoice": {"placed"}}, {"common": set(), "invoice": {"placed"}}], ids=len)
+def test_a_service_with_another_broker_takes_none_of_the_waiting_events(site, second):
+    first = {"common": set(), "send": {"placed"}}
+    site.stop(site.start(first))
+    site.start({"index": {"paid"}}, "search", "search")
+    before = publish_spaced(site, "placed", 3)
+    site.start(second, broker=OTHER_BROKER)
+    site.run_for(90)
+    meanwhile = publish_spaced(site, "placed", 1)
+    site.start(first)
+    site.run_for(3)
+    assert list(map(site.tasks_of, [*before, *meanwhile])) == [["send"]] * 3 + [["invoice", "send"]]
+
+
+@pytest.mark.promise("E74")
+def test_a_plain_task_with_the_name_of_another_services_subscriber_leaves_its_events_alone(site):
+    site.stop(site.start({"send": {"placed"}}, "shop", "shop"))
+    site.start({"send": set()}, "billing", "billing")
+    site.outbox.store.database["workers"].delete_one({"name": "shop-0"})  # Its report is kept for a day.
+    site.run_for(90)
+    published = publish_spaced(site, "placed", 2)
+    site.run_for(3)
+    shop = site.start({"send": {"placed"}}, "shop", "shop")
+    site.run_for(2)
+    assert [(run.event_id, run.worker) for run in site.runs] == [(event_id, shop) for event_id in published]
+
+
+@pytest.mark.promise("T28")
+@pytest.mark.parametrize("option", ["plain", "limited"])
+def test_a_new_worker_starts_the_calls_that_were_postponed_for_lack_of_their_task(site, option):
+    name = f"added_{option}"
+    site.start({"other": set()})
+    task = Release(site, "shop", "celery", {name: set()}).app.tasks[name]
+    for _ in range(3):
+        task.delay(EVENT)
+    task.apply_async([{**EVENT, "event_id": "later"}], countdown=500)
+    site.run_for(250)
+    site.start({name: set()})
+    site.run_for(1)
+    assert [run.event_id for run in site.runs] == ["called"] * 3
+
+
+@pytest.mark.promise("T28")
+def test_calls_with_and_without_the_queues_name_share_their_priorities_and_batches(site):
+    def define(release):
+        release.app.task(name="index", shared=False, batch=Batch(size=6, wait="1h"))(index)
+
+    def index(calls):
+        batches.append(len(calls))
+
+    batches = []
+    sender = Release(site, "shop", "shop", {"send": set()})
+    define(sender)
+    for number in range(6):
+        results = [
+            sender.app.tasks["send"].apply_async([{**EVENT, "event_id": number}], priority=number),
+            sender.app.tasks["index"].delay(),
+        ]
+        for result in results if number % 2 else ():
+            store_without_queue_name(site, result)
+    site.start({"send": set()}, "shop", "shop", prepare=define)
+    site.run_for(2)
+    assert ([run.event_id for run in site.runs], batches) == ([5, 4, 3, 2, 1, 0], [6])
+
+
+@pytest.mark.promise("O19")
+def test_the_default_queue_has_no_label_until_a_second_service_reports(site):
+    def labels():
+        overview = exported(site.outbox, 10)
+        stored = {series.key for series, states in overview.tasks.stored.items() if series.by is By.QUEUE and states}
+        waiting = [task.queue for task in site.outbox.find_tasks(state="waiting")]
+        assert Series(By.NAME, "send") in overview.tasks.stored
+        return {queue for queue, count in overview.wanted.items() if count}, set(overview.due), stored, set(waiting)
+
+    task = Release(site, "shop", "shop", {"send": set()}).app.tasks["send"]
+    task.delay(EVENT)
+    assert (labels(), site.outbox.default_queue()) == (({""},) * 4, "shop")
+    site.stop(site.start({"send": set()}, "shop", "shop"))
+    task.delay(EVENT)
+    assert labels() == ({""},) * 4
+    site.start({"send": set()}, "billing", "billing")
+    assert labels() == ({"shop"},) * 4
+    assert [len(list(site.outbox.find_tasks(queue=queue))) for queue in ("shop", "billing", "")] == [2, 0, 0]
