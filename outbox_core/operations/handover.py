@@ -88,8 +88,9 @@ class Handovers:
         for successor in handover.successors:
             taken = [event for event in free if mismatch(successor, event.attributes) is None]
             if taken and successor.sub_id in subscriptions:
-                give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken, backfilled_ids)
+                # First, because the events that return are older than those that the successor has never had.
                 self._undo_cancellations(tenant, successor.sub_id, taken)
+                give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken, backfilled_ids)
                 taken_ids.update(event.event_id for event in taken)
                 _log.info("task %s takes over %d events of task %s", successor.sub_id, len(taken), handover.sub_id)
         moved = [row for row in unstarted if row.origin_event_id in taken_ids] if handover.cancels else []

@@ -2,6 +2,8 @@
 
 import pytest
 
+from outbox_core.errors import TransientError
+from outbox_core.operations import handover
 from tests.simulation.workers.services import OPTIONS, simulated_site
 
 pytestmark = [pytest.mark.promise("E54"), pytest.mark.long]
@@ -118,6 +120,29 @@ def test_a_backlog_runs_once_and_in_order_through_a_deploy_a_rollback_and_the_ne
         site.stop(worker)
     site.start(releases[1])
     site.run_for(40)
+    assert [run.event_id for run in site.runs] == published
+
+
+def test_an_interrupted_handover_keeps_the_order_in_a_rollback(site, monkeypatch):
+    earlier, later = {"other": set(), "send_ordered": {"shipped"}}, {"other": set(), "ship_ordered": {"shipped"}}
+    give_events = handover.give_events
+
+    def give_and_fail(*args):
+        give_events(*args)
+        raise TransientError("the response was lost")
+
+    first = site.start(earlier)
+    second = site.start(later)
+    first.shut_down()
+    published = [site.publish("shipped", seconds=5) for _ in range(6)]
+    site.run_for(4)
+    published += [site.publish("shipped", seconds=1) for _ in range(3)]
+    site.start(earlier)
+    with monkeypatch.context() as patch:
+        patch.setattr(handover, "give_events", give_and_fail)
+        second.shut_down()
+        site.run_for(20)
+    site.run_for(90)
     assert [run.event_id for run in site.runs] == published
 
 
