@@ -111,7 +111,8 @@ class SubscriptionSync:
 
     def _state(self) -> object:
         """Return a value that changes with the live workers and the subscriptions, without reading those."""
-        live = {worker.worker_id for worker in self._store.workers.all(without=CODE_FIELDS) if worker.alive}
+        workers = self._store.workers.all(without=CODE_FIELDS)
+        live = {worker.worker_id: worker.queues for worker in workers if worker.alive}
         return live, self._store.declarations.summary(), len(self._runtime.tasks.keys())
 
     def _sync(self, before: Mapping[str, float]) -> None:

@@ -13,7 +13,9 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.ids import launch_key
 from outbox_core.effects.flow import Placement, broker_queue, left_queue, limited_bot, moved_queue
+from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import Attributes, Effect, Snapshot
 from outbox_core.effects.outcomes import Rerouted
 from outbox_core.effects.workers import service_has_task
@@ -89,11 +91,23 @@ class Leaving:
 
     def _succeeded_version(self, effect: Effect, attributes: Attributes) -> str:
         """A drain can store work just after its version was dropped. The next handover moves it."""
+        if self._may_stay(effect):
+            return ""
         for declaration in self._declarations.values():
             for predecessor in declaration.subscription.predecessors:
                 if predecessor.sub_id == effect.name and predecessor.moves(attributes):
                     return predecessor.token
         return ""
+
+    def _may_stay(self, effect: Effect) -> bool:
+        """Return whether a handover may pass over a call, because it has begun, or may be merged or a copy."""
+        call = effect.call
+        if call is None or call.origin is None:
+            return False
+        task = self._runtime.tasks.get(effect.name)
+        has_begun = call.retries or (call.workflow and call.workflow.steps)
+        is_copy = effect.task_id != call_id_of(launch_key(effect.tenant_id, call.origin.event_id, effect.name))
+        return bool(has_begun or is_copy or (task and task.is_unique))
 
     def _stored_version(self, effect: Effect, attributes: Attributes) -> str:
         declaration = self._declarations.get(effect.name)

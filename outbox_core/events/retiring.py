@@ -36,6 +36,8 @@ class Handover:
     """The versions that stay. Their work is left alone."""
     cancels: bool = False
     """Whether to cancel the work that a successor gets. It is kept if its task may belong to another service."""
+    is_task_gone: bool = False
+    """Whether no live worker has the task, so that its retries and merged calls could never run."""
 
     def stays(self, event: Event) -> bool:
         """Return whether a remaining version matches an event."""
@@ -124,8 +126,9 @@ class Deployment:
         return is_first_to_start or unreported_for >= GONE_AFTER
 
     def have_gone(self, token: str, unreported_for: timedelta) -> bool:
-        """Return whether the workers with a version, none of which is live, are not about to report again."""
-        return all(worker.stopped for worker in reporting(self.workers, token)) or unreported_for >= _SILENT_GRACE
+        """Return whether no silent worker with a version is about to report again."""
+        silent = [worker for worker in reporting(self.workers, token) if not (worker.alive or worker.stopped)]
+        return not silent or unreported_for >= _SILENT_GRACE
 
     def has_deleted(self, declaration: Declaration) -> bool:
         """Return whether this worker, which lacks a subscription's task, has replaced all the workers that had it."""
@@ -146,7 +149,24 @@ class Deployment:
         if not successors:
             return None
         cancels = self._tasks.get(sub_id) is not None or self._is_release_of(former)
-        return Handover(sub_id=sub_id, token=token, successors=successors, remaining=remaining, cancels=cancels)
+        return Handover(
+            sub_id=sub_id,
+            token=token,
+            successors=successors,
+            remaining=remaining,
+            cancels=cancels,
+            is_task_gone=self.is_task_gone(sub_id),
+        )
+
+    def is_task_gone(self, name: str) -> bool:
+        """Return whether neither this process nor a live worker has a task."""
+        return self._tasks.get(name) is None and not self._others_have(name)
+
+    def is_served(self, sub_id: str, token: str) -> bool:
+        """Return whether a live worker with a version consumes its task's queue. One that is stopping consumes none."""
+        declaration = self._stored.get(sub_id)
+        route = declaration.subscription.route if declaration else None
+        return any(worker.consumes(route.queue if route else "") for worker in reporting(self.live, token))
 
     def gain(self, own: Subscription, sub_id: str, token: str, match: Match) -> Subscription | None:
         """Return a subscription with only its new terms, if those take over events from a version of another task."""

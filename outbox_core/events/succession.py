@@ -1,9 +1,9 @@
 """Give an event to one release's subscriber while a deploy moves its type from one task to another.
 
 A new version of `on` is stored together with its predecessors: the versions of other tasks whose types it takes over.
-A predecessor keeps those events while a live worker has it. Then its waiting work is handed over, and one write gives
-later events to the successor. A drain that began before that write can still store work for the predecessor, so the
-record stays for a while, and the handover is repeated.
+A predecessor keeps those events while a live worker of its queue has it. Then its waiting work is handed over, and one
+write gives later events to the successor. A drain that began before that write can still store work for the
+predecessor, so the record stays for a while after its last worker, and the handover is repeated.
 """
 
 from __future__ import annotations
@@ -78,13 +78,15 @@ class Succession:
         token = predecessor.token
         if not deployment.takes_over(own, predecessor.sub_id, predecessor.match):  # This code subscribes both tasks.
             return None
-        if reporting(deployment.live, token):
-            is_rolled_back = not predecessor.keeps_events and self._follows(predecessor.sub_id, own.version)
-            return None if is_rolled_back else predecessor
+        is_reported = bool(reporting(deployment.live, token))
+        if is_reported and not predecessor.keeps_events and self._follows(predecessor.sub_id, own.version):
+            return None  # The deploy is being rolled back.
+        if deployment.is_served(predecessor.sub_id, token):
+            return predecessor
         if predecessor.keeps_events:
             has_ended = deployment.have_gone(token, self._lasted(token)) and self._is_handed_over(predecessor)
             return replace(predecessor, keeps_events=not has_ended)
-        is_last_time = self._lasted(f"{own.sub_id} after {token}") >= _REPEATED_FOR
+        is_last_time = not is_reported and self._lasted(f"{own.sub_id} after {token}") >= _REPEATED_FOR
         return None if self._is_handed_over(predecessor) and is_last_time else predecessor
 
     def _follows(self, sub_id: str, token: str) -> bool:
@@ -103,6 +105,11 @@ class Succession:
         versions = earlier.subscription.matches if earlier and earlier.subscription.enabled else ()
         remaining = [match for match in (*versions, predecessor.kept) if match and match != predecessor.match]
         handover = Handover(
-            sub_id=predecessor.sub_id, token=predecessor.token, successors=successors, remaining=remaining, cancels=True
+            sub_id=predecessor.sub_id,
+            token=predecessor.token,
+            successors=successors,
+            remaining=remaining,
+            cancels=True,
+            is_task_gone=self._deployment.is_task_gone(predecessor.sub_id),
         )
         return self._hand_over(handover)

@@ -78,13 +78,13 @@ class Handovers:
         is_paused = holds(tenant.subscriptions.pauses(), handover.sub_id, handover.sub_id)
         if is_paused or is_replaced:
             return True
-        unstarted = [row for row in rows if _is_unstarted(row, handover.sub_id)]
-        stored = tenant.log.get({row.origin_event_id for row in unstarted}).values()
+        movable = [row for row in rows if _can_move(row, handover)]
+        stored = tenant.log.get({row.origin_event_id for row in movable}).values()
         events = [event for event in stored if isinstance(event, Event) and not handover.stays(event)]
-        claimed_ids = {row.origin_event_id for row in unstarted if row.state == State.CLAIMED}
+        claimed_ids = {row.origin_event_id for row in movable if row.state == State.CLAIMED}
         free = [event for event in events if event.event_id not in claimed_ids]
         taken_ids: set[str] = set()
-        backfilled_ids = {row.origin_event_id for row in unstarted if row.rank == BACKFILL_RANK}
+        backfilled_ids = {row.origin_event_id for row in movable if row.rank == BACKFILL_RANK}
         for successor in handover.successors:
             taken = [event for event in free if mismatch(successor, event.attributes) is None]
             if taken and successor.sub_id in subscriptions:
@@ -93,7 +93,7 @@ class Handovers:
                 give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken, backfilled_ids)
                 taken_ids.update(event.event_id for event in taken)
                 _log.info("task %s takes over %d events of task %s", successor.sub_id, len(taken), handover.sub_id)
-        moved = [row for row in unstarted if row.origin_event_id in taken_ids] if handover.cancels else []
+        moved = [row for row in movable if row.origin_event_id in taken_ids] if handover.cancels else []
         return self._cancel(tenant, moved) == len(moved) and len(free) == len(events)
 
     def _undo_cancellations(self, tenant: TenantStore, sub_id: str, events: Sequence[Event]) -> None:
@@ -115,11 +115,12 @@ class Handovers:
         return changer.change_unfinished(tenant, rows).settled
 
 
-def _is_unstarted(work: StoredEffect, name: str) -> bool:
-    """Return whether it is a match or call of a task that stands for one event, and has done nothing for it yet."""
-    has_begun = work.steps or work.is_replacement or work.retries
+def _can_move(work: StoredEffect, handover: Handover) -> bool:
+    """Return whether another task can take the event of a match or call. It must not repeat the steps of one."""
     is_copy = work.is_task and work.first_call.task_id != work.task_id
-    return work.name == name and not (has_begun or is_copy or work.merged_calls or work.is_revoked)
+    if work.name != handover.sub_id or work.steps or work.is_replacement or is_copy or work.is_revoked:
+        return False
+    return handover.is_task_gone or not (work.retries or work.merged_calls)
 
 
 def _was_handed_over(work: StoredEffect) -> bool:

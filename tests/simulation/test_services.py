@@ -13,6 +13,10 @@ OTHER_BROKER = "memory://other/5"
 EVENT = {"event_id": "called", "data": {}}
 
 
+class Unknown(Exception):  # noqa: N818 - the name of an exception in Google's libraries
+    pass
+
+
 @pytest.fixture
 def site():
     with simulated_site() as site:
@@ -66,6 +70,69 @@ def test_each_event_runs_once_through_a_rolling_deploy_and_its_rollback(site, op
     assert sorted(run.event_id for run in site.runs) == sorted(published)
     assert not any(one.predecessors for one in site.outbox.subscriptions("*"))
     assert site.outbox.audit("acme").proven
+
+
+@pytest.mark.promise("E74")
+def test_a_renamed_task_gets_the_merged_calls_and_the_retries_of_its_former_name(site):
+    old = site.start({"other": set(), "index_debounced": {"edited"}, "send": {"placed"}})
+    site.start({"other": set(), "reindex_debounced": {"edited"}, "mail": {"placed"}})
+    site.publish("edited")
+    site.run_for(2)
+    latest = site.publish("edited")
+    retried = site.publish("placed", retry_in=10)
+    site.run_for(2)
+    site.stop(old)
+    site.run_for(120)
+    expected = [(retried, "send"), (retried, "mail"), (latest, "reindex_debounced")]
+    assert [(run.event_id, run.task) for run in site.runs] == expected
+    assert {row["state"] for row in site.simulation.rows()} == {"done"}
+
+
+@pytest.mark.promise("E74")
+def test_the_calls_that_stay_with_the_former_task_start_on_time(site):
+    old = site.start({"index_debounced": {"edited", "paid"}, "send": {"placed", "paid"}})
+    site.start({"index_debounced": {"paid"}, "send": {"paid"}, "mail": {"edited", "placed"}})
+    site.publish("edited")
+    site.run_for(2)
+    began = site.now
+    latest = site.publish("edited")
+    retried = site.publish("placed", retry_in=10)
+    site.run_for(2)
+    site.stop(old)
+    site.run_for(120)
+    assert (site.tasks_of(retried), site.tasks_of(latest)) == (["send", "send"], ["index_debounced"])
+    assert max(run.at for run in site.runs) - began < 15
+
+
+@pytest.mark.promise("E74")
+def test_an_old_worker_that_is_finishing_a_long_task_keeps_no_events(site):
+    old = site.start({"send": {"placed", "shipped"}})
+    site.publish("placed", seconds=200)
+    site.run_for(1)
+    site.start({"send": {"placed"}, "ship": {"shipped"}})
+    old.shut_down()
+    for seconds in (15, 120, 100):
+        site.run_for(seconds)
+        published = publish_spaced(site, "shipped", 2)
+        site.run_for(1)
+        assert list(map(site.tasks_of, published)) == [["ship"]] * 2
+    assert len(site.runs) == 7
+
+
+@pytest.mark.promise("T28")
+def test_a_new_worker_leaves_alone_a_retry_after_an_exception_called_unknown(site):
+    def define(release):
+        @release.app.task(name="ask", bind=True, shared=False)
+        def ask(task):
+            raise task.retry(exc=Unknown("no answer"), countdown=300)
+
+    site.start({}, prepare=define).release.app.tasks["ask"].delay()
+    site.run_for(2)
+    (before,) = site.simulation.rows()
+    site.start({}, prepare=define)
+    site.run_for(15)
+    assert before["error_class"] == "Unknown"
+    assert site.simulation.rows() == [before]
 
 
 @pytest.mark.promise("E74")

@@ -10,6 +10,7 @@ from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import LONGEST_PASS_OVER, PASSED_OVER, TransitionValues
 from outbox_core.effects.states import PAUSE_DUE, State
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import DUE, LAST_DATE, edge_update
 from outbox_core.stores.mongo.announcing import Announcing
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
@@ -80,6 +81,7 @@ class WorkFinder:
             "tenant_id": {"$gt": ""},
             "bot_id": {"$in": list(names)},
             "error_class": PASSED_OVER,
+            "last_error": prefix_range("this worker ")["_id"],  # An application's exception can have the same name.
             "waits_for": None,  # A suspension keeps the error of an earlier claim.
         }
         fields = {"not_before": "$due_at", **dict.fromkeys(("error_class", "last_error"), "$$REMOVE")}

@@ -20,6 +20,8 @@ OPTIONS = {
 }
 """A subscriber has the options that its name ends with."""
 
+DEBOUNCED = {"debounce": 12, "unique_key": lambda event: event["subject"]}
+
 
 class Run(NamedTuple):
     event_id: str
@@ -61,10 +63,13 @@ class Release:
 
     def _define(self, name, types):
         on = Match(types=sorted(types)) if types else None
+        options = {**OPTIONS, "debounced": DEBOUNCED}.get(name.rpartition("_")[2], {})
 
-        @self.app.task(name=name, shared=False, on=on, **OPTIONS.get(name.rpartition("_")[2], {}))
-        def subscriber(event):
+        @self.app.task(name=name, bind=True, shared=False, on=on, **options)
+        def subscriber(task, event):
             self._site.runs.append(Run(event["event_id"], name, self.worker, self._site.now))
+            if "retry_in" in event["data"] and len(self._site.runs_of(event["event_id"])) == 1:
+                raise task.retry(countdown=event["data"]["retry_in"])
             self.scheduler.sleep(event["data"].get("seconds", 0.02))
 
 
