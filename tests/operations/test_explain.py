@@ -832,7 +832,7 @@ def test_a_whole_history_is_explained_as_it_is(harness: Harness) -> None:
         assert {row.effect_id for row in found.rows} == {row["_id"] for row in rows if row["seq"] == seq}
         assert found.verdict.startswith("fired: ") is any(row.kind != "dead_event" for row in found.rows)
         seen |= {rule.verdict for rule in found.rules}
-    assert seen == set(MatchOutcome) - {MatchOutcome.DISABLED}
+    assert seen == set(MatchOutcome) - {MatchOutcome.DISABLED, MatchOutcome.OTHER_RELEASE}
 
 
 def test_an_explanation_changes_nothing(harness: Harness) -> None:

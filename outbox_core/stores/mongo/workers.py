@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import TASK
+from outbox_core.effects.staged import EVENTS_KEY
 from outbox_core.effects.workers import CODE_FIELDS, SILENT_AFTER
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.effects import EFFECTS
@@ -27,8 +29,8 @@ if TYPE_CHECKING:
 _ANSWER_KEPT_S = 5.0
 _NEWEST_CALLS: list[dict[str, Any]] = [
     {"$limit": 10_000},
-    {"$match": {"default_queue": {"$gt": ""}}},
-    {"$limit": 100},
+    {"$match": {"kind": TASK, "ordering_key": {"$ne": EVENTS_KEY.name}}},
+    {"$limit": 3},
     {"$project": {"queue": 1, "default_queue": 1}},
 ]
 
@@ -76,12 +78,13 @@ class MongoWorkers:
         return names or self._default_queues_of_senders()
 
     def _default_queues_of_senders(self) -> frozenset[str]:
-        """A sender counts only if it has used its default queue."""
+        """A sender that has not used its default queue may not have set it, so the others are preferred."""
         effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)
         with translated():
             calls = list(effects.aggregate(_NEWEST_CALLS, hint={"$natural": -1}))
-        used = {(broker_queue(stored_text(call, "queue")), stored_text(call, "default_queue")) for call in calls}
-        return frozenset(queue for queue, default in used if queue and queue == default)
+        pairs = {(broker_queue(stored_text(call, "queue")), stored_text(call, "default_queue")) for call in calls}
+        named = frozenset(default for _queue, default in pairs if default)
+        return frozenset(queue for queue in named if (queue, queue) in pairs) or named
 
     def may_stage(self) -> bool:
         if self._clock.monotonic() - self._checked_at >= _ANSWER_KEPT_S:
