@@ -27,12 +27,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import Worker, WorkerReport
 
 _ANSWER_KEPT_S = 5.0
-_NEWEST_CALLS: list[dict[str, Any]] = [
-    {"$limit": 10_000},
-    {"$match": {"kind": TASK, "ordering_key": {"$ne": EVENTS_KEY.name}}},
-    {"$limit": 3},
-    {"$project": {"queue": 1, "default_queue": 1}},
-]
+_SAMPLES = (3, 1_000)
+"""How many of the newest effects are read to find calls. The larger sample is for when the smaller has only events."""
 
 
 class MongoWorkers:
@@ -79,12 +75,20 @@ class MongoWorkers:
 
     def _default_queues_of_senders(self) -> frozenset[str]:
         """A sender that has not used its default queue may not have set it, so the others are preferred."""
-        effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)
-        with translated():
-            calls = list(effects.aggregate(_NEWEST_CALLS, hint={"$natural": -1}))
+        calls = next(filter(None, map(self._newest_calls, _SAMPLES)), [])
         pairs = {(broker_queue(stored_text(call, "queue")), stored_text(call, "default_queue")) for call in calls}
         named = frozenset(default for _queue, default in pairs if default)
         return frozenset(queue for queue in named if (queue, queue) in pairs) or named
+
+    def _newest_calls(self, sample: int) -> list[dict[str, Any]]:
+        stages: list[dict[str, Any]] = [
+            {"$limit": sample},
+            {"$match": {"kind": TASK, "ordering_key": {"$ne": EVENTS_KEY.name}}},
+            {"$project": {"queue": 1, "default_queue": 1}},
+        ]
+        effects = self._database.get_collection(EFFECTS, codec_options=TOLERANT)
+        with translated():
+            return list(effects.aggregate(stages, hint={"$natural": -1}, batchSize=sample + 1))
 
     def may_stage(self) -> bool:
         if self._clock.monotonic() - self._checked_at >= _ANSWER_KEPT_S:
