@@ -23,6 +23,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from datetime import timedelta
+from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
 
 from celery import states
@@ -32,7 +33,7 @@ from celery.exceptions import ChordError, Reject, TaskRevokedError
 from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
 
-from outbox_core.common.ids import task_bot_id
+from outbox_core.common.ids import task_bot_id, task_key
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.chords import (
     CHECK,
@@ -67,7 +68,7 @@ from outbox_core.tasks.canvas.batches import STORE_CALLS, held_calls
 from outbox_core.tasks.canvas.collecting import PUBLISH
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
-from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, walk
+from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, task_of, walk
 from outbox_core.tasks.current import current_attempt, current_inline_call
 from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.internals import publisher
@@ -177,6 +178,8 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
         return  # A replay has repaired it meanwhile.
     stored = decode_message(chord.body, self.app, self.app.conf.task_serializer)
     body = signature(stored["args"][0], app=self.app)
+    if queue := _queue_of_other_service(self, chord, body):
+        raise self.retry(queue=queue, countdown=0)
     keep = RUN_TTL
     if body.task == RESUME:
         keep = _resume_caller(self, chord_id, chord, body, failed)
@@ -198,6 +201,21 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
         close_abandoned(run.store, head)
     ended = ChordEnded(chord_id, succeeded, keep, head.round)
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
+
+
+def _queue_of_other_service(task: _OwnTask, chord: Chord, body: Any) -> str:
+    """Return the default queue of the service that can call a chord's body, if this one cannot and no queue is named."""
+    run = task.attempt.run
+    unknown = {task_bot_id(one["task"]) for one in walk(body) if task_of(task.app, one) is None}
+    if broker_queue(run.effect.queue) or not unknown:
+        return ""
+    workers = outbox_of(task).store.workers.recent()
+    others = [worker for worker in workers if worker.default_queue != run.runtime.default_queue]
+    if others:  # Workers do not report ordinary tasks, so a member's name stands in for such a body.
+        member_ids = [task_key(run.effect.tenant_id, task_id) for task_id in islice(task_ids(chord.shape), 1)]
+        members = run.store.effects.stored(member_ids).values()
+        unknown.update(member.name for member in members if run.runtime.tasks.get(member.name) is None)
+    return next((worker.default_queue for worker in others if unknown.intersection(worker.tasks)), "")
 
 
 def _latest_head(task: _OwnTask, chord_id: str, chord: Chord) -> ChordHead:

@@ -1,9 +1,11 @@
 """Simulated services that share a database, and deploys that move an event type within one of them."""
 
 import pytest
+from celery import chord
 
 from outbox_core import Batch
 from outbox_core.operations.metrics import exported
+from outbox_core.tasks.canvas.backend import DurableBackend
 from outbox_core.telemetry.task_runs import By, Series
 from tests.simulation.workers.services import OPTIONS, Release, simulated_site
 
@@ -229,6 +231,26 @@ def test_calls_with_and_without_the_queues_name_share_their_priorities_and_batch
     site.start({"send": set()}, "shop", "shop", prepare=define)
     site.run_for(2)
     assert ([run.event_id for run in site.runs], batches) == ([5, 4, 3, 2, 1, 0], [6])
+
+
+@pytest.mark.promise("T28")
+def test_a_chord_without_a_queues_name_is_ended_by_the_service_that_has_its_body(site, monkeypatch):
+    def define(release):
+        @release.app.task(name="total", shared=False)
+        def total(_results, number):
+            ended.append(number)
+
+    ended = []
+    monkeypatch.setattr(DurableBackend, "_queue", lambda _backend, _mark: "")  # As in release 0.5.0.
+    site.start({"invoice": set()}, "billing", "billing")
+    tasks = site.start({"send": set()}, "shop", "shop", prepare=define).release.app.tasks
+    site.run_for(6)
+    for number in range(12):
+        member = tasks["send"].s({**EVENT, "data": {"seconds": 0.5}})
+        chord([member, member.clone()], tasks["total"].s(number), app=tasks["send"].app).delay()
+    site.run_for(30)
+    assert sorted(ended) == list(range(12))
+    assert any(row["bot_id"] == "outbox.chord_end" and row["queue"] == "shop" for row in site.simulation.rows())
 
 
 @pytest.mark.promise("O19")
