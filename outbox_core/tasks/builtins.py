@@ -204,7 +204,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
 
 
 def _queue_of_other_service(task: _OwnTask, chord: Chord, body: Any) -> str:
-    """Return the default queue of the service that can call a chord's body, if this one cannot and no queue is named."""
+    """Return the default queue of the service that has a chord's body, if this one lacks it and no queue is named."""
     run = task.attempt.run
     unknown = {task_bot_id(one["task"]) for one in walk(body) if task_of(task.app, one) is None}
     if broker_queue(run.effect.queue) or not unknown:
