@@ -151,7 +151,8 @@ def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_no_task(
             merged = call("z", session=session)
         with session.start_transaction():
             late = call("z", session=session)
-            claim = site.outbox.store.group(["a", "z"]).effects.claim_due(5, worker="w", lease=timedelta(seconds=30))
+            effects = site.outbox.store.group(["a", "z"]).effects
+            claim = effects.claim_due(5, worker="w", lease=timedelta(seconds=30), queue="celery")
     assert {effect.event_id for effect in claim.effects} == {held.id, free.id}
     assert (merged.id, late.duplicate) == (held.id, False)
     assert shards[1].trigger_effects.find_one({"event_id": held.id})["merged_calls"] == 2
