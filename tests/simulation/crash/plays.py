@@ -64,6 +64,12 @@ THINGS = frozenset({"thing"})
 CLAIM = "effects.claim_due"
 
 
+class Handlers(dict):
+    """Stands in for the tasks of an app with Celery's default queue."""
+
+    default_queue = "celery"
+
+
 def _no_bots(_scene: Scene, _actor: Actor) -> Mapping[str, Bot | Callable[..., Any]]:
     return {}
 

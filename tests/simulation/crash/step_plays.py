@@ -26,7 +26,7 @@ from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.sql.waiting_rows import WaitingRows
 from outbox_core.tasks.steps.signalling import SignalMethods
-from tests.simulation.crash.plays import CLAIM, Play, shared_claims
+from tests.simulation.crash.plays import CLAIM, Handlers, Play, shared_claims
 
 FLOW = "flow"
 _actor = ContextVar("actor")
@@ -60,7 +60,7 @@ def _tasks(actor):
         with assigned(_actor, actor):
             return _TASKS.get(claimed.effect.bot_id).run(claimed)
 
-    return dict.fromkeys(app.tasks, SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=False))
+    return Handlers.fromkeys(app.tasks, SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=False))
 
 
 # What the tasks record

@@ -20,7 +20,7 @@ from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import said
-from tests.simulation.crash.plays import CLAIM, Play, shared_claims
+from tests.simulation.crash.plays import CLAIM, Handlers, Play, shared_claims
 
 _actor = ContextVar("actor")
 app = Celery("crash", broker="memory://", task_cls=DurableTask, set_as_current=False)
@@ -63,17 +63,13 @@ def become(self, signature):
 _TASKS = AppTasks(app)
 
 
-class _Tasks(dict):
-    default_queue = _TASKS.default_queue
-
-
 def _tasks(actor):
     def run(claimed):
         with assigned(_actor, actor):
             return _TASKS.get(claimed.effect.bot_id).run(claimed)
 
     names = ("step", "atomic", "errback", "become", CHECK, END, "outbox.accumulate")
-    return _Tasks(
+    return Handlers(
         (name, SimpleNamespace(flow=NO_FLOW, keep=DONE_TTL, run=run, transactional=name == "atomic")) for name in names
     )
 
