@@ -26,7 +26,7 @@ def _match(scene):
 def _cancel(scene, actor):
     """A worker claims the match after the command has listed it."""
     listed = _match(scene)
-    scene.store.effects.claim_due(1, worker="lost", lease=actor.runtime.limits.effect_lease)
+    scene.store.effects.claim_due(1, worker="lost", lease=actor.runtime.limits.effect_lease, default_queue="celery")
     store = SimpleNamespace(workers=scene.harness.store.workers)
     TaskChanger(store, actor.runtime, TaskAction.CANCEL, REQUEST).change_unfinished(actor.store, [listed])
 

@@ -224,7 +224,10 @@ def shared_claims(scene, actor, *, stopping=False):
     actor.store.effects.reclaim()
     pauses = group.pauses()
     claim = group.effects.claim_due(
-        runtime.limits.claim_batch, worker=runtime.worker, lease=runtime.limits.effect_lease
+        runtime.limits.claim_batch,
+        worker=runtime.worker,
+        lease=runtime.limits.effect_lease,
+        default_queue=actor.runtime.default_queue,
     )
     for job in accept_claim(store.tenant, runtime, held, claim, pauses, group):
         if held.start(job):

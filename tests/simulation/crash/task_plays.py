@@ -227,7 +227,7 @@ def _noted_at_most_once(scene):
 
 def _terminate(scene, actor):
     """The worker that claimed the task never acts on the request."""
-    scene.store.effects.claim_due(1, worker="lost", lease=actor.runtime.limits.effect_lease)
+    scene.store.effects.claim_due(1, worker="lost", lease=actor.runtime.limits.effect_lease, default_queue="celery")
     _by_operator("terminate")(scene, actor)
 
 
