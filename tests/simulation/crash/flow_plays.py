@@ -6,7 +6,8 @@ from datetime import UTC, datetime, timedelta
 from celery import Celery
 
 from outbox_core import DurableTask, Limit, Outbox
-from outbox_core.effects.flow import Flow
+from outbox_core.effects.admission import Admission
+from outbox_core.effects.flow import Flow, limited_queue
 from outbox_core.events.schedules import Schedule
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.tasks.running.app_tasks import AppTasks
@@ -114,6 +115,31 @@ def _recover_limit(scene, actor):
         run_queues(actor.faulty, actor.runtime, scene.tenant)
 
 
+_alone = _app.task(name="alone", shared=False, concurrency=1)(nothing)
+
+
+def _store_limited(scene):
+    scene.store.effects.enqueue([build_call(_alone, scene.tenant, (0,), None, {"task_id": "left"})])
+
+
+def _free_permit(scene, actor):
+    """Claim a call with a permit, and free that as a worker does when it leaves the call to others."""
+    admission = Admission(actor.faulty, actor.runtime, limited_queue("celery", "alone"))
+    if claim := admission.claim([scene.tenant], 1):
+        effect_ids = [effect.effect_id for effect in claim.effects]
+        actor.faulty.limiters.end_permits(admission.key(scene.tenant), claim.claim_id, effect_ids)
+
+
+def _recover_claim(scene, actor):
+    actor.store.effects.reclaim()
+    _recover(scene, actor)
+
+
+def _delivered(scene):
+    if (outcomes := [row.get("outcome") for row in scene.raw("trigger_effects")]) != ["delivered"]:
+        yield f"the call ended as {outcomes}"
+
+
 @_app.task(name="bot", shared=False, ordering_key=lambda: "account")
 def _subscribed():
     pass
@@ -155,6 +181,16 @@ OF_FLOW = (
         tasks=lambda _: AppTasks(_app),
         check=_all_expired,
         recover=_recover,
+    ),
+    Play(
+        name="a freed permit",
+        promises=("F01",),
+        prepare=_store_limited,
+        act=_free_permit,
+        rules=lambda _: (),
+        tasks=lambda _: AppTasks(_app),
+        check=_delivered,
+        recover=_recover_claim,
     ),
     _play("ordering key", "F03"),
     _play("ordering key with a limit", "F01", concurrency=1, per_tenant=True),
