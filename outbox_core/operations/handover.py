@@ -120,6 +120,8 @@ def _can_move(work: StoredEffect, handover: Handover) -> bool:
     is_copy = work.is_task and work.first_call.task_id != work.task_id
     if work.name != handover.sub_id or work.steps or work.is_replacement or is_copy or work.is_revoked:
         return False
+    if work.merged_calls and len(handover.successors) > 1:  # It has only one of its events, and each may need another.
+        return False
     return handover.is_task_gone or not (work.retries or work.merged_calls)
 
 

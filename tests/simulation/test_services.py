@@ -91,6 +91,19 @@ def test_a_renamed_task_gets_the_merged_calls_and_the_retries_of_its_former_name
 
 
 @pytest.mark.promise("E74")
+def test_a_merged_call_is_kept_if_its_events_would_go_to_different_tasks(site):
+    old = site.start({"other": set(), "index_debounced": {"edited", "paid"}})
+    site.start({"other": set(), "reindex": {"edited"}, "invoice": {"paid"}})
+    for event_type in ("edited", "paid"):
+        site.publish(event_type)
+        site.run_for(2)
+    site.stop(old)
+    site.run_for(30)
+    waiting = [row["bot_id"] for row in site.simulation.rows() if row["state"] != "done"]
+    assert (site.runs, waiting) == ([], ["index_debounced"])
+
+
+@pytest.mark.promise("E74")
 def test_the_calls_that_stay_with_the_former_task_start_on_time(site):
     old = site.start({"index_debounced": {"edited", "paid"}, "send": {"placed", "paid"}})
     site.start({"index_debounced": {"paid"}, "send": {"paid"}, "mail": {"edited", "placed"}})
