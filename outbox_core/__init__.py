@@ -34,11 +34,13 @@ if TYPE_CHECKING:
     from outbox_core.errors import InvalidInputError as InvalidInputError
     from outbox_core.errors import LimitNotFoundError as LimitNotFoundError
     from outbox_core.errors import OutboxError as OutboxError
+    from outbox_core.errors import OutboxWarning as OutboxWarning
     from outbox_core.errors import RetryLater as RetryLater
     from outbox_core.errors import RetryLaterExceededError as RetryLaterExceededError
     from outbox_core.errors import RowNotFoundError as RowNotFoundError
     from outbox_core.errors import ScheduleNotFoundError as ScheduleNotFoundError
     from outbox_core.errors import StepTimeoutError as StepTimeoutError
+    from outbox_core.errors import StrictModeError as StrictModeError
     from outbox_core.errors import SubscriptionNotFoundError as SubscriptionNotFoundError
     from outbox_core.errors import TransientError as TransientError
     from outbox_core.errors import UnclearCommitError as UnclearCommitError
@@ -103,7 +105,7 @@ _EXPORTS = {
     "errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
     "DefinitiveError EffectNotFoundError InvalidInputError LimitNotFoundError OutboxError RetryLater "
     "RowNotFoundError ScheduleNotFoundError StepTimeoutError SubscriptionNotFoundError TransientError "
-    "RetryLaterExceededError UnclearCommitError",
+    "OutboxWarning RetryLaterExceededError StrictModeError UnclearCommitError",
     "events.append": "Appended",
     "events.bots": "Run",
     "events.drain": "DrainReport",

@@ -64,6 +64,14 @@ class InvalidInputError(DefinitiveError):
     """The input is invalid; nothing was written."""
 
 
+class StrictModeError(InvalidInputError):
+    """A check has failed in an app with `strict=True`. The message ends with the entry of `allow` that exempts it."""
+
+
+class OutboxWarning(UserWarning):
+    """A check has failed in an app without `strict=True`, or is one that is only reported."""
+
+
 class EventTooLargeError(InvalidInputError):
     """An event is larger than a limit; nothing was written."""
 

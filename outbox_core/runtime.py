@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, TypeAlias
 
+from outbox_core.common.checks import Checks
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import Clock, Entropy, Interrupt
 from outbox_core.effects.controls import KnownControls
@@ -88,6 +89,7 @@ class Runtime:
     scope: RunScope = no_scope
     tasks: Tasks = field(default_factory=dict[str, "TaskHandler"])
     controls: KnownControls = field(default_factory=KnownControls)
+    checks_without_app: Checks = field(default_factory=Checks)
     drained_types: set[str] = field(default_factory=set)
     """The event types that this process has drained, so that it logs an unmatched one once."""
 
@@ -98,6 +100,11 @@ class Runtime:
 
         service: Service = getattr(self.tasks, "service", Service())
         return service
+
+    @property
+    def checks(self) -> Checks:
+        """That app's response to failed checks. Without an app, they only warn."""
+        return getattr(self.tasks, "checks", self.checks_without_app)
 
     @property
     def default_queue(self) -> str:

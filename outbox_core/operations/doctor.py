@@ -35,6 +35,7 @@ from outbox_core.tasks.periodic.stored import beat_key
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+    from outbox_core.common.checks import Finding
     from outbox_core.effects.workers import Worker
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.tasks.periodic.firing import Entries
@@ -168,6 +169,7 @@ class Doctor:
             named_queues = self._in_use.queues if mongo else ()
             yield from self._event_types()
             yield from self._between_services() if mongo else ()
+            yield from self._checks()
         if checks_relay:
             yield "relay", self._relay()
         yield "queues", self._queues(named_queues)
@@ -210,6 +212,20 @@ class Doctor:
                     yield problem.check, finding
         except OutboxError as error:
             yield "services", CheckResult("warning", f"they cannot be compared: {error}", "check the server")
+
+    def _checks(self) -> Iterator[tuple[str, CheckResult]]:
+        """Yield a result for each check that fails. Those that workers have counted are among the alarms."""
+        checks = self._outbox.runtime.checks
+        status = "error" if checks.is_strict else "warning"
+        try:
+            for finding in self._findings():
+                if not checks.allows(finding.check, finding.subject):
+                    yield "checks", CheckResult(status, f"{finding.problem} [{finding.key}]", finding.check.fix)
+        except OutboxError as error:
+            yield "checks", CheckResult("warning", f"not all of them could be made: {error}", "check the server")
+
+    def _findings(self) -> Iterator[Finding]:
+        yield from list(self._outbox.runtime.checks.standing)
 
     @cached_property
     def _overview(self) -> Overview:

@@ -206,6 +206,7 @@ GAUGES = (
 
 COUNTERS: dict[Count, tuple[str, str, str]] = {
     Count.FENCED_OUT: ("outbox_fenced_out", "Writes rejected because the worker had lost its claim.", ""),
+    Count.FAILED_CHECKS: ("outbox_failed_checks", "Failures of checks in workers, by check.", "check"),
     Count.HOLES_FILLED: ("outbox_holes_filled", "Sequence gaps closed with a tombstone after OUTBOX_GAP_GRACE.", ""),
     Count.EFFECTS_CREATED: ("outbox_rows_made", "Matches stored for events and their subscriptions.", ""),
     Count.EVENTS_DRAINED: ("outbox_events_drained", "Events processed by subscription matching, including gaps.", ""),

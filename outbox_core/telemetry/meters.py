@@ -7,6 +7,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
+    from outbox_core.common.checks import Finding
     from outbox_core.effects.model import Effect
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.telemetry.task_runs import Timing
@@ -59,6 +60,9 @@ class Count(StrEnum):
     RUN_SECONDS = "run_seconds"
     """Total run time, by bot."""
 
+    FAILED_CHECKS = "failed_checks"
+    """Failures of checks in workers, by check."""
+
 
 class Alarm(StrEnum):
     """A condition that needs an operator. Reported as a gauge and one error log per subject."""
@@ -93,6 +97,9 @@ class Alarm(StrEnum):
     UNREADABLE_SCHEDULE = "unreadable_schedule"
     """A stored schedule is invalid, so it appends no events or calls no task."""
 
+    FAILED_CHECK = "failed_check"
+    """A check has failed in a worker. The subject is the entry of `allow` that would exempt it."""
+
 
 class Meters:
     """Counters and alarms. Calls never access the store. This base class discards them."""
@@ -102,6 +109,16 @@ class Meters:
 
     def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
         """Raise an alarm for a subject such as a tenant or bot. Repeated calls keep it active."""
+
+    def failed_check(self, finding: Finding) -> None:
+        """Count a failed check, and raise its alarm."""
+        self.count(Count.FAILED_CHECKS, 1, finding.check.id)
+        self.alarm_of_check(finding)
+
+    def alarm_of_check(self, finding: Finding) -> None:
+        """Raise the alarm of a failed check, or keep it active."""
+        example = f" (for example {finding.example})" if finding.example else ""
+        self.alarm(Alarm.FAILED_CHECK, finding.key, f"{finding.detail}{example}. {finding.check.consequence}")
 
     def settled(self, effect: Effect, settlement: Settlement, timing: Timing | None = None) -> None:
         """Count a settlement that was written. `timing` is given if a task ran."""

@@ -13,6 +13,7 @@ from outbox_core.lifecycle.ticks import consumers_tick_name
 from outbox_core.operations.letter_retention import discard_old_letters
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.announcing import Inserted, Watched
+from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
 from outbox_core.worker.dispatch.messages import PermitFreed
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.dispatcher import Dispatcher
@@ -60,6 +61,8 @@ class WorkerService:
         self.outbox = outbox = create_outbox(self)
         self.pool = pool
         self.ticker = Ticker(outbox, pool)
+        outbox.runtime.checks.on_failure = outbox.runtime.meters.failed_check
+        self.ticker.add("checks", self._keep_alarms_of_checks, ALARM_ACTIVE_FOR / 3)
         self._polls = ConsumerPolls(outbox, pool)
         self._loops: list[Loop | Watcher[Any]] = [self.ticker.loop, self._polls.loop]
         self._stop_listening: Callable[[], None] = lambda: None
@@ -119,6 +122,11 @@ class WorkerService:
         for loop in reversed(self._loops):  # The first poll opens the streams of the watchers.
             loop.start()
         return 0.0
+
+    def _keep_alarms_of_checks(self) -> None:
+        runtime = self.outbox.runtime
+        for finding in list(runtime.checks.standing):
+            runtime.meters.alarm_of_check(finding)
 
     def _locate_consumers(self) -> float:
         """This has its own thread, so that an outage of PostgreSQL delays no tick."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import socket
 
+from outbox_core.common.checks import Checks
 from outbox_core.tasks.running.lifespan import Lifespan
 
 
@@ -15,6 +16,7 @@ class WorkerState:
         self.hostname = socket.gethostname()
         self.time_limits: tuple[float | None, float | None] = (None, None)
         self.lifespan = Lifespan()
+        self.checks = Checks()
         self.has_other_workers = False
         self._leaving: mmap.mmap | None = None
 

@@ -69,6 +69,8 @@ def install(
     durable: str | Iterable[str] = (),
     periodic: bool = False,
     lifespan: Callable[..., AbstractAsyncContextManager[object]] | None = None,
+    strict: bool = False,
+    allow: str | Iterable[str] = (),
 ) -> Outbox:
     """Add the outbox to a Celery app and return it. It is also available as `app.outbox`.
 
@@ -81,7 +83,9 @@ def install(
     configuration. `settings` defaults to the OUTBOX_* variables. `durable` holds the names or patterns, such as
     "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of
     `beat_schedule` instead of beat. Each process enters `lifespan` before its first async task, which finds what it
-    yields in `self.lifespan`. If the process has no default app, this one becomes it. Raises ConfigurationError.
+    yields in `self.lifespan`. With `strict`, a failed check raises StrictModeError instead of issuing an OutboxWarning.
+    `allow` holds the ids of checks to exempt, each alone or as "id:task". If the process has no default app, this one
+    becomes it. Raises ConfigurationError.
     """
     if not isinstance(app, Celery):
         raise ConfigurationError(f"install() takes a Celery app, not {app!r:.80}")
@@ -95,6 +99,7 @@ def install(
     outbox: Outbox = app.outbox
     if settings is not None and settings != outbox.settings:
         raise ConfigurationError("install() was already called for this app with other settings")
+    app.outbox_installation.tasks.checks.configure(strict=strict, allow=allow)
     select_tasks(app, patterns)
     app.outbox_installation.is_periodic |= periodic
     if lifespan is not None:
@@ -281,6 +286,7 @@ class Installation:
         _enable_loggers()
         self.in_worker = True
         self.tasks.has_other_workers = True
+        self.tasks.checks.on_failure = lambda finding: self.outbox.runtime.meters.failed_check(finding)  # noqa: PLW0108 - it connects
         self.outbox.stores_directly = True  # Calls outside a transaction need not pass through PostgreSQL.
         hostname, hard_limit_s, soft_limit_s = json.loads(os.environ[_WORKER])
         self.tasks.hostname = hostname

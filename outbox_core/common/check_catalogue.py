@@ -1,0 +1,197 @@
+"""The catalogue of checks, from which docs/reference/checks.md is generated."""
+
+from __future__ import annotations
+
+from enum import Enum, StrEnum
+
+
+class Stage(StrEnum):
+    """When a check is made, which decides what `strict=True` does about it."""
+
+    DEFINITION = "definition"
+    """A task is defined, or a worker starts. The app does not load."""
+
+    CALL = "call"
+    """The application calls the outbox, or a task runs. The call raises, or the task fails."""
+
+    REPORT = "report"
+    """No process can see the problem before it has an effect. It is only reported."""
+
+
+class Check(Enum):
+    """Something that the outbox does not do as written, although a correct program might write it."""
+
+    def __init__(self, check_id: str, stage: Stage, consequence: str, fix: str) -> None:
+        self.id = check_id
+        self.stage = stage
+        self.consequence = consequence
+        self.fix = fix
+
+    UNKNOWN_OPTION = (
+        "unknown-option",
+        Stage.DEFINITION,
+        "The option has no effect, because its name or its value is not one that the outbox reads.",
+        "Correct it, or rename it if it is the application's own attribute.",
+    )
+    OPTION_NEEDS_DURABLE = (
+        "option-needs-durable",
+        Stage.DEFINITION,
+        "The task is not durable, so its calls go through the broker without a limit, order, merging or transaction.",
+        "Add the task to `durable=`, or remove the option.",
+    )
+    CONSTANT_UNIQUE_KEY = (
+        "constant-unique-key",
+        Stage.DEFINITION,
+        "A string is the key itself and not the name of an argument, so calls with different arguments are merged.",
+        "Pass a function of the arguments as `unique_key`, or choose a constant that is not a parameter's name.",
+    )
+    DEBOUNCE_WITHOUT_KEY = (
+        "debounce-without-key",
+        Stage.DEFINITION,
+        "All calls of the task are merged, whatever their arguments, and only the latest one runs.",
+        "Pass a function of the arguments as `unique_key`, or a constant if only the latest call matters.",
+    )
+    SUBSCRIPTION_MATCHES_NOTHING = (
+        "subscription-matches-nothing",
+        Stage.DEFINITION,
+        "The subscriber does not receive the events that it names.",
+        'List each type exactly, as in `on=Match(types=["order.placed", "order.paid"])`.',
+    )
+    TASK_STAYS_ORDINARY = (
+        "task-stays-ordinary",
+        Stage.DEFINITION,
+        "The task matches `durable=`, but its own `Strategy` needs messages from the broker, so no call is stored.",
+        "Leave the task out of `durable=`, or remove its `Strategy`.",
+    )
+    MODEL_WITH_ALIASES = (
+        "model-with-aliases",
+        Stage.DEFINITION,
+        "A model is stored under its field names, so a field that is read only by its alias gets its default.",
+        "Set `populate_by_name=True` in the model's configuration.",
+    )
+    UNRENEWED_RUNS_CONTINUE = (
+        "unrenewed-runs-continue",
+        Stage.DEFINITION,
+        "This pool cannot end a run, so in a network partition a limit can be exceeded and a key's calls can overlap.",
+        "Run limited and ordered tasks in the prefork pool, or unset `OUTBOX_END_UNRENEWED_RUNS` for this worker.",
+    )
+    UNKNOWN_CALL_OPTION = (
+        "unknown-call-option",
+        Stage.CALL,
+        "The option has no effect on this call.",
+        "Correct its name, or pass it to the task's decorator.",
+    )
+    ORDINARY_CALL_IN_TRANSACTION = (
+        "ordinary-call-in-transaction",
+        Stage.CALL,
+        "The task is not durable, so its message is sent at once. It can run before the commit and after a rollback.",
+        "Make the task durable, or call it inside `with outbox.outside_transaction():`.",
+    )
+    CALL_OUTSIDE_TRANSACTION = (
+        "call-outside-transaction",
+        Stage.CALL,
+        "The call or event cannot join the open transaction. It can run before the commit and after a rollback.",
+        "Use a transaction that the outbox can join, or write `with outbox.outside_transaction():` around the call.",
+    )
+    CALL_DEFERRED_TO_COMMIT = (
+        "call-deferred-to-commit",
+        Stage.CALL,
+        "The task's class defers the call with `on_commit`, so a crash just after the commit loses it.",
+        "Remove the deferral. The call then joins the transaction.",
+    )
+    CHANGE_OUTSIDE_TRANSACTION = (
+        "change-outside-transaction",
+        Stage.CALL,
+        "This method does not join the open transaction, so a rollback does not undo it.",
+        "Call it after the commit, or inside `with outbox.outside_transaction():`.",
+    )
+    WRITE_WITHOUT_SESSION = (
+        "write-without-session",
+        Stage.CALL,
+        "The write commits at once, and is repeated after each conflict, retry or crash of the transactional task.",
+        "Pass `session=self.transaction.session`, or write inside `with outbox.outside_transaction():`.",
+    )
+    FAILED_CALL_COMMITS = (
+        "failed-call-commits",
+        Stage.CALL,
+        "What a transactional batch has written for a failed or retried call commits, and a retry writes it again.",
+        "Fail or retry a call before writing anything for it, or raise an exception to undo the whole batch.",
+    )
+    MAP_IGNORES_OPTIONS = (
+        "map-ignores-options",
+        Stage.CALL,
+        "`map`, `starmap` and `chunks` call the task's function directly, outside its concurrency limit and its order.",
+        "Use a `group` of the task's signatures.",
+    )
+    UNIQUE_CALL_NOT_MERGED = (
+        "unique-call-not-merged",
+        Stage.CALL,
+        "A call with a `task_id` or a link, or in a canvas, is not merged, so it can run beside another with its key.",
+        "Give the task an `ordering_key` too, so that such calls never overlap, or make a plain call.",
+    )
+    REUSED_ID = (
+        "reused-id",
+        Stage.CALL,
+        "The id belongs to a task, event or signal of another name, so this one is dropped as a duplicate.",
+        "Put the name in the id, as in `order-17-paid`.",
+    )
+    EVENT_WITH_RUN_ID = (
+        "event-with-run-id",
+        Stage.CALL,
+        "An event with a `run_id` starts no subscriber and no webhook.",
+        "Put a correlation id in the event's data.",
+    )
+    OVERRIDE_SKIPPED = (
+        "override-skipped",
+        Stage.CALL,
+        "The task is called without the `apply_async` of its class, so what that method checks or adds is missing.",
+        "Move that code to `before_start`, or make it work in a worker.",
+    )
+    MESSAGE_BYPASSES_OPTIONS = (
+        "message-bypasses-options",
+        Stage.CALL,
+        "The call arrived through the broker, and runs outside its task's limit, order or merging.",
+        "Call `install` in the service that sends it.",
+    )
+    PATTERN_MATCHES_NO_TASK = (
+        "pattern-matches-no-task",
+        Stage.REPORT,
+        "A pattern in `durable=` matches no known task. If its tasks have moved, their calls are no longer stored.",
+        "Correct or remove the pattern.",
+    )
+    STALE_OVERRIDE = (
+        "stale-override",
+        Stage.REPORT,
+        "The code's limit has changed since an operator overrode it, and the override still applies.",
+        "Remove the override, or set it again to confirm it.",
+    )
+    MISSED_SCHEDULED_EVENT = (
+        "missed-scheduled-event",
+        Stage.REPORT,
+        "No worker ran when a scheduled event was due, so it was never published.",
+        "Publish the event by hand, or use a periodic task, which runs its latest occurrence late.",
+    )
+    ENTRY_FIRED_TWICE = (
+        "entry-fired-twice",
+        Stage.REPORT,
+        "Beat sends an entry that workers also fire, so its occurrences run twice.",
+        "Restart beat with `periodic=True`.",
+    )
+    OBSERVER_WITHOUT_CONSUMER = (
+        "observer-without-consumer",
+        Stage.REPORT,
+        "The observer is registered for no tenant, so it receives no events.",
+        "Declare it with `all_tenants=True`, or register a consumer.",
+    )
+    UNOBSERVED_DELETES = (
+        "unobserved-deletes",
+        Stage.REPORT,
+        "Observers miss rows that a foreign key deletes, and take rows that row-level security hides for deleted.",
+        "Delete the rows through the outbox, and let the observers' role read all of them.",
+    )
+    SUBSCRIBERS_OVERLAP = (
+        "subscribers-overlap",
+        Stage.REPORT,
+        "A type of event moves to another task, and both tasks run for it until the deploy has ended.",
+        "Keep the task's name and queue, or make the two tasks safe to run for one event.",
+    )

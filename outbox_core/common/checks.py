@@ -1,0 +1,140 @@
+"""Apply an app's `strict` and `allow` to a check that has failed."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import warnings
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.common.check_catalogue import Check, Stage
+from outbox_core.errors import ConfigurationError, OutboxWarning, StrictModeError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+_LIBRARIES = frozenset({"outbox_core", "celery", "kombu", "vine", "contextlib", "functools", "asyncio"})
+_IDS = frozenset(check.id for check in Check)
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A failed check. `subject` is the name that `allow` exempts, and `example` the id of a call or an event."""
+
+    check: Check
+    subject: str
+    detail: str
+    example: str = ""
+
+    @property
+    def key(self) -> str:
+        """The entry of `allow` that exempts it."""
+        return f"{self.check.id}:{self.subject}" if self.subject else self.check.id
+
+    @property
+    def problem(self) -> str:
+        """What was found, and what will happen."""
+        return f"{self.detail}. {self.check.consequence}"
+
+    def __str__(self) -> str:
+        return f"{self.problem} {self.check.fix} [{self.key}]"
+
+
+class _Place(NamedTuple):
+    filename: str
+    line: int
+    module: str
+
+
+class Checks:
+    """The response of one app to failed checks."""
+
+    def __init__(self) -> None:
+        self.is_strict = False
+        self.on_failure: Callable[[Finding], None] = lambda _: None
+        """Set in a worker, to count each failure."""
+        self.standing: dict[Finding, None] = {}
+        """The findings about definitions, which hold for as long as the process runs."""
+        self._allowed: set[str] = set()
+        self._warned: dict[Any, Any] = {}
+
+    def configure(self, *, strict: bool, allow: str | Iterable[str]) -> None:
+        """Add the arguments of `install`. Raises ConfigurationError."""
+        if not isinstance(strict, bool):
+            raise ConfigurationError(f"strict: {strict!r:.80} must be True or False")
+        entries = list(allow) if isinstance(allow, list | tuple | set | frozenset) else [allow]
+        self._allowed.update([_valid_entry(entry) for entry in entries])
+        self.is_strict |= strict
+
+    def allows(self, check: Check, subject: str = "") -> bool:
+        """Return whether the app has exempted a check, everywhere or for this subject."""
+        return check.id in self._allowed or f"{check.id}:{subject}" in self._allowed
+
+    def fail(self, check: Check, subject: str, detail: str, *, example: str = "", function: object = None) -> None:
+        """Warn, or with `strict` raise StrictModeError.
+
+        `detail` says what was found, and must hold no id or other value that differs for each call. The warning points
+        to `function`, or to the application's line that is running.
+        """
+        if self.allows(check, subject):
+            return
+        finding = Finding(check, subject, detail, example)
+        self.on_failure(finding)
+        if self.is_strict:
+            raise StrictModeError(str(finding))
+        if check.stage is Stage.DEFINITION:
+            self.standing[finding] = None
+        self._warn(finding, _place_of(function) or _calling_place())
+
+    def report(self, check: Check, subject: str, detail: str, *, example: str = "") -> None:
+        """Like `fail`, where raising would prevent nothing or would stop other work. It never raises."""
+        if self.allows(check, subject):
+            return
+        finding = Finding(check, subject, detail, example)
+        self.on_failure(finding)
+        try:
+            self._warn(finding, _calling_place())
+        except OutboxWarning:  # A filter has turned it into an error.
+            logging.getLogger("outbox.run").warning("%s", finding)
+
+    def _warn(self, finding: Finding, place: _Place) -> None:
+        registry = self._warned.setdefault(place.filename, {})
+        warnings.warn_explicit(str(finding), OutboxWarning, place.filename, place.line, place.module, registry)
+
+
+_WITHOUT_INSTALL = Checks()
+
+
+def checks_of(app: object) -> Checks:
+    """Return the checks of a Celery app. Without `install`, they only warn."""
+    installation = getattr(app, "outbox_installation", None)
+    return _WITHOUT_INSTALL if installation is None else installation.tasks.checks
+
+
+def _valid_entry(entry: object) -> str:
+    if not isinstance(entry, str):
+        raise ConfigurationError(f'allow takes ids of checks, such as ["reused-id:shop.charge"], not {entry!r:.80}')
+    check_id, colon, subject = entry.partition(":")
+    if check_id not in _IDS:
+        from difflib import get_close_matches  # noqa: PLC0415 - only an error needs it
+
+        near = get_close_matches(check_id, _IDS, 1)
+        advice = f"did you mean {near[0]!r}?" if near else "see docs/reference/checks.md"
+        raise ConfigurationError(f"allow: there is no check {check_id!r:.80}; {advice}")
+    if colon and (not subject or subject != subject.strip() or "*" in subject):
+        raise ConfigurationError(f"allow: {entry!r:.120} must have one exact name after the colon, or no colon")
+    return entry
+
+
+def _place_of(function: object) -> _Place | None:
+    original = inspect.unwrap(function) if callable(function) else None
+    code = getattr(original, "__code__", None)
+    return code and _Place(code.co_filename, code.co_firstlineno, getattr(original, "__module__", ""))
+
+
+def _calling_place() -> _Place:
+    frame: Any = inspect.currentframe()
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
+        frame = frame.f_back
+    return _Place(frame.f_code.co_filename, frame.f_lineno, frame.f_globals.get("__name__", ""))
