@@ -80,6 +80,7 @@ nav:
       - Observers: reference/observers-api.md
   - Reference:
       - reference/tasks.md
+      - reference/checks.md
       - reference/transactions.md
       - reference/batches.md
       - reference/steps.md

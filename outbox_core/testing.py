@@ -24,7 +24,9 @@ from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
+from outbox_core.handlers import import_from_here, load_bots
 from outbox_core.local import LocalOutbox
+from outbox_core.settings import load_settings
 from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.tasks.periodic.syncing import EntrySync
 from outbox_core.testing_sql import KitCalls
@@ -137,6 +139,8 @@ class OutboxTest:
             raise ConfigurationError("OutboxTest: lifespan= needs app=")
         if app is not None and not hasattr(app, "outbox"):
             raise ConfigurationError("OutboxTest: the app has no outbox; call install(app) first")
+        if bots is None:
+            _load_bots(app)
         self._app = app
         self._task_count = 0
         self._redirections = ExitStack()
@@ -165,6 +169,9 @@ class OutboxTest:
             self._redirections.enter_context(app.outbox.redirected(self.outbox))
             self._redirections.enter_context(_results_in_memory(app))
             self._redirections.callback(lifespan.leave)
+            if app not in _loaded_apps:
+                app.outbox_installation.load_tasks()
+                _loaded_apps.add(app)
             self._add_entries(app)
             self._declare()
         self._redirections.enter_context(self._sql.watching())
@@ -176,12 +183,9 @@ class OutboxTest:
             EntrySync(self.outbox.store, self.outbox.runtime, self.outbox.entries).sync()
 
     def _declare(self) -> None:
-        """Store the subscriptions of new tasks. The code that publishes an event does not import its subscribers."""
+        """Store the subscriptions of new tasks."""
         if (app := self._app) is None:
             return
-        if self.outbox.twin.storage.documents("board_events") and app not in _loaded_apps:
-            app.loader.import_default_modules()
-            _loaded_apps.add(app)
         if len(app.tasks) != self._task_count:
             self._task_count = len(app.tasks)
             self.outbox.declare_subscriptions()
@@ -399,6 +403,14 @@ class OutboxTest:
         with storage.lock:
             runs = storage.documents("runs")
             return [_snapshot(one, runs.get(one.effect_id, {})) for one in effects]
+
+
+def _load_bots(app: Any) -> None:  # noqa: ANN401 - a Celery app
+    """Import the modules in OUTBOX_BOTS, as a worker does."""
+    settings = load_settings() if app is None else app.outbox.settings
+    if settings.bots:
+        import_from_here()
+        load_bots(settings.bots)
 
 
 class _SequentialEntropy:

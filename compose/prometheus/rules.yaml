@@ -174,6 +174,13 @@ groups:
           summary: A stored schedule is invalid and does nothing.
           runbook: docs/runbook.md#outboxunreadableschedule
 
+      - alert: OutboxFailedCheck
+        expr: outbox_alarms{alarm="failed_check"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The outbox does not do what some code says.
+          runbook: docs/runbook.md#outboxfailedcheck
+
       - alert: OutboxPausedLong
         expr: outbox_oldest_pause_seconds > 86400
         for: 5m

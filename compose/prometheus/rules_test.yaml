@@ -317,6 +317,16 @@ tests:
           - exp_labels: {alarm: 'unreadable_schedule', severity: 'warning'}
             exp_annotations: {summary: 'A stored schedule is invalid and does nothing.', runbook: docs/runbook.md#outboxunreadableschedule}
       - {eval_time: 20m, alertname: OutboxUnreadableSchedule, exp_alerts: []}
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_alarms{alarm="failed_check"}', values: '1x10 0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OutboxFailedCheck
+        exp_alerts:
+          - exp_labels: {alarm: 'failed_check', severity: 'warning'}
+            exp_annotations: {summary: 'The outbox does not do what some code says.', runbook: docs/runbook.md#outboxfailedcheck}
+      - {eval_time: 20m, alertname: OutboxFailedCheck, exp_alerts: []}
   # One deployment must not hide the faults of another.
   - interval: 1m
     input_series:

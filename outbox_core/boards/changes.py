@@ -14,7 +14,7 @@ from outbox_core.effects.model import BOARD, Attributes, Snapshot
 from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.transaction import retry_transaction, run_once
-from outbox_core.events.unjoined import warn_if_in_transaction
+from outbox_core.events.unjoined import check_no_transaction
 from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
 from outbox_core.lifecycle.observers import forbid_in_observer
 
@@ -75,7 +75,7 @@ def change_card(
     TransientError if the store is unavailable for GAP_GRACE.
     """
     if cause.session is None:
-        warn_if_in_transaction("a card's change", "pass session= in a MongoDB transaction, or change it in a task")
+        check_no_transaction(runtime, "boards", "a card's change takes session= in a MongoDB transaction")
     event_id = cause.event_id or runtime.entropy.token()
     recorder = LifecycleRecorder(store, runtime)
 
@@ -287,7 +287,7 @@ def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
 
 def change_board(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
     """Run the change of a board in a transaction of its own."""
-    warn_if_in_transaction("a board's change", "change it in a task, or after the commit")
+    check_no_transaction(runtime, "boards")
     return retry_transaction(store, runtime, body)
 
 

@@ -215,7 +215,7 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     """  # noqa: D301 - click's no-wrap marker
     import_from_here()
     app = celery_app() or _default_app(ctx)
-    app.loader.import_default_modules()
+    app.outbox_installation.load_tasks()
     with closing(app.outbox):
         if workers := _workers_of_unloaded_app(app):
             checks, results = _check_reports(app.outbox, role, workers)

@@ -60,8 +60,8 @@ class Check(Enum):
     TASK_STAYS_ORDINARY = (
         "task-stays-ordinary",
         Stage.DEFINITION,
-        "The task matches `durable=`, but its own `Strategy` needs messages from the broker, so no call is stored.",
-        "Leave the task out of `durable=`, or remove its `Strategy`.",
+        "The task matches `durable=`, but needs messages from the broker, so its calls are not stored.",
+        "Leave the task out of `durable=`, or remove its own `Strategy` or its route to several queues.",
     )
     MODEL_WITH_ALIASES = (
         "model-with-aliases",
@@ -73,7 +73,7 @@ class Check(Enum):
         "unrenewed-runs-continue",
         Stage.DEFINITION,
         "This pool cannot end a run, so in a network partition a limit can be exceeded and a key's calls can overlap.",
-        "Run limited and ordered tasks in the prefork pool, or unset `OUTBOX_END_UNRENEWED_RUNS` for this worker.",
+        "Run such tasks in a prefork or gevent pool, or unset `OUTBOX_END_UNRENEWED_RUNS` for this worker.",
     )
     UNKNOWN_CALL_OPTION = (
         "unknown-call-option",

@@ -5,10 +5,11 @@ from __future__ import annotations
 import inspect
 import logging
 import warnings
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.common.check_catalogue import Check, Stage
+from outbox_core.common.check_catalogue import Check
 from outbox_core.errors import ConfigurationError, OutboxWarning, StrictModeError
 
 if TYPE_CHECKING:
@@ -16,6 +17,9 @@ if TYPE_CHECKING:
 
 _LIBRARIES = frozenset({"outbox_core", "celery", "kombu", "vine", "contextlib", "functools", "asyncio"})
 _IDS = frozenset(check.id for check in Check)
+
+is_too_late: ContextVar[bool] = ContextVar("outbox_too_late", default=False)
+"""Whether the calls being made were accepted earlier, as the next tasks of a chain were. Their checks only report."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,21 +75,28 @@ class Checks:
         """Return whether the app has exempted a check, everywhere or for this subject."""
         return check.id in self._allowed or f"{check.id}:{subject}" in self._allowed
 
-    def fail(self, check: Check, subject: str, detail: str, *, example: str = "", function: object = None) -> None:
-        """Warn, or with `strict` raise StrictModeError.
+    def fail(self, check: Check, subject: str, detail: str, *, example: str = "") -> None:
+        """Warn at the application's line that is running, or with `strict` raise StrictModeError.
 
-        `detail` says what was found, and must hold no id or other value that differs for each call. The warning points
-        to `function`, or to the application's line that is running.
+        `detail` says what was found, and must hold no id or other value that differs for each call.
         """
+        if is_too_late.get():
+            self.report(check, subject, detail, example=example)
+        elif not self.allows(check, subject):
+            finding = Finding(check, subject, detail, example)
+            self.on_failure(finding)
+            self._raise_if_strict(finding)
+            self._warn(finding, _calling_place())
+
+    def fail_definition(self, check: Check, subject: str, detail: str, function: object = None) -> None:
+        """Like `fail`, for a finding that is kept in `standing`. The warning points to `function`."""
         if self.allows(check, subject):
             return
-        finding = Finding(check, subject, detail, example)
-        self.on_failure(finding)
-        if self.is_strict:
-            raise StrictModeError(str(finding))
-        if check.stage is Stage.DEFINITION:
+        finding = Finding(check, subject, detail)
+        self._raise_if_strict(finding)
+        if finding not in self.standing:
             self.standing[finding] = None
-        self._warn(finding, _place_of(function) or _calling_place())
+            self._warn(finding, _place_of(function) or _calling_place())
 
     def report(self, check: Check, subject: str, detail: str, *, example: str = "") -> None:
         """Like `fail`, where raising would prevent nothing or would stop other work. It never raises."""
@@ -97,6 +108,14 @@ class Checks:
             self._warn(finding, _calling_place())
         except OutboxWarning:  # A filter has turned it into an error.
             logging.getLogger("outbox.run").warning("%s", finding)
+
+    def forget(self, check: Check, subject: str) -> None:
+        """Drop the findings of a check that a definition no longer fails."""
+        self.standing = {one: None for one in self.standing if (one.check, one.subject) != (check, subject)}
+
+    def _raise_if_strict(self, finding: Finding) -> None:
+        if self.is_strict:
+            raise StrictModeError(str(finding))
 
     def _warn(self, finding: Finding, place: _Place) -> None:
         registry = self._warned.setdefault(place.filename, {})

@@ -31,6 +31,9 @@ class _Shared(NamedTuple):
 
 _shared: ContextVar[_Shared | None] = ContextVar("outbox_connections", default=None)
 
+_disregarded: ContextVar[tuple[object, ...]] = ContextVar("outbox_disregarded", default=())
+"""The open `atomic()` blocks and MongoDB sessions that calls do not join."""
+
 
 @contextmanager
 def sharing_connections(executor: Executor) -> Iterator[None]:
@@ -83,12 +86,31 @@ def transaction_state(connection: Any) -> Any:
     return shared.transactions.get(connection, connection)
 
 
+def own_blocks(connection: Any) -> list[object]:
+    """Return the `atomic()` blocks that enclose the caller. Those of a test never commit, so they do not count."""
+    blocks = transaction_state(connection).atomic_blocks
+    return [one for one in blocks if not getattr(one, "_from_testcase", False) and one not in _disregarded.get()]
+
+
+@contextmanager
+def disregarding_open_blocks() -> Iterator[None]:
+    """Let only the `atomic()` blocks that are entered from now on enclose the caller."""
+    connections = django_connections().all(initialized_only=True)
+    blocks = [block for connection in connections for block in own_blocks(connection)]
+    token = _disregarded.set((*_disregarded.get(), *blocks, *mongo_sessions()))
+    try:
+        yield
+    finally:
+        _disregarded.reset(token)
+
+
 def mongo_sessions() -> list[Any]:
     """Return the sessions of the `atomic()` blocks of django-mongodb-backend that enclose the caller."""
     if "django_mongodb_backend" not in sys.modules or (connections := django_connections()) is None:
         return []
     states = [transaction_state(one) for one in connections.all(initialized_only=True) if one.vendor == "mongodb"]
-    return [state.session for state in states if getattr(state, "session", None)]
+    sessions = [getattr(state, "session", None) for state in states]
+    return [session for session in sessions if session and session not in _disregarded.get()]
 
 
 def closing_connections(function: Callable[[], _T]) -> _T:

@@ -16,6 +16,7 @@ from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, pre_migrate
 
 from outbox_core.django.conf import database_alias, has_table_of_calls, is_testing
+from outbox_core.django.internals import watch_transactions
 from outbox_core.django.transactions import Django, detached
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import PREFIX, load_settings
@@ -40,6 +41,7 @@ class OutboxConfig(AppConfig):
         self._django = Django()
         self._test_database = None
         framework.register(self._django)
+        watch_transactions()
         wrap_replace(detached)  # It raises, which rolls back the block that it was called in.
         checks.register(check_outbox)
         checks.register(check_driver)

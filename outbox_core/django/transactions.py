@@ -10,8 +10,9 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db import connection as default_connection
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from outbox_core.common.django_threads import transaction_state
+from outbox_core.common.django_threads import own_blocks
 from outbox_core.django.conf import database_alias, has_table_of_calls, is_testing
+from outbox_core.django.internals import entered_connections
 from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.running import assigned
 from outbox_core.errors import InvalidInputError
@@ -99,6 +100,13 @@ class Django(Framework):
     def has_open_block(self) -> bool:  # noqa: D102 - see Framework
         return super().has_open_block() or any(map(self._in_own_block, connections.all(initialized_only=True)))
 
+    def unjoined_block(self) -> str:  # noqa: D102 - see Framework
+        for connection in filter(self._in_own_block, entered_connections()):
+            if connection.alias == self.alias:
+                return "an atomic() block that another thread or an event loop cannot use"
+            return f"an atomic() block of DATABASES[{connection.alias!r}], while the outbox uses {self.alias!r}"
+        return ""
+
     def transaction_check(self, session: object, is_missing: Callable[[], bool]) -> Callable[[], bool]:  # noqa: D102 - see Framework
         connection = connections[self.alias]
         is_own = isinstance(session, AfterCommit) or id(session) == id(connection)
@@ -112,11 +120,7 @@ class Django(Framework):
         return self._in_own_block(connection) and (connection.run_on_commit is hooks or is_missing())
 
     def _in_own_block(self, connection: Any) -> bool:
-        """The blocks that enclose a test never commit, so they do not count."""
-        return any(
-            not getattr(block, "_from_testcase", False) and block not in self._enclosing
-            for block in transaction_state(connection).atomic_blocks
-        )
+        return any(block not in self._enclosing for block in own_blocks(connection))
 
     @contextmanager
     def joined(self, session: object) -> Iterator[object]:  # noqa: D102 - see Framework

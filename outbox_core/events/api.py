@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.common.payload import to_json
@@ -17,7 +17,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import append_events, append_in_session, check_event, event_of_fields, new_event, traced
 from outbox_core.events.model import NewEvent, TenantEvent
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.events.unjoined import warn_if_in_transaction
+from outbox_core.events.unjoined import check_no_transaction
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sql.rows import is_sql_session
 
@@ -30,19 +30,18 @@ if TYPE_CHECKING:
     from outbox_core.events.subscribing import NamedTask
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.runtime import Runtime
     from outbox_core.tasks.registry import Tasks
 
-
-_logger = logging.getLogger("outbox.bootstrap")
 
 _T = TypeVar("_T")
 
 _ANY_TIME = datetime(2000, 1, 1, tzinfo=UTC)
 
 
-def _check_transaction(session: object) -> None:
+def _check_transaction(runtime: Runtime, session: object) -> None:
     if session is None:
-        warn_if_in_transaction("append", "use outbox.publish instead")
+        check_no_transaction(runtime, "append", "outbox.publish would join it")
     elif is_sql_session(session):
         raise InvalidInputError("session: an event cannot be appended in a SQL transaction; use outbox.publish")
 
@@ -107,7 +106,7 @@ class EventMethods(TaskMethods):
 
         Append last, because the tenant's drain waits for the transaction to end.
         """
-        _check_transaction(session)
+        _check_transaction(self.runtime, session)
         return self._append(tenant, events, session)
 
     def _append(self, tenant: Id, events: object, session: object) -> Sequence[Appended]:
@@ -128,7 +127,7 @@ class EventMethods(TaskMethods):
         self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
     ) -> Sequence[Appended]:
         """Like `append_many`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
-        _check_transaction(session)
+        _check_transaction(self.runtime, session)
         return await self._in_thread(partial(self._append, tenant, events), session)
 
     def hint(self, tenant: Id) -> None:
@@ -178,6 +177,7 @@ class EventMethods(TaskMethods):
         from outbox_core.events import subscribing  # noqa: PLC0415 - a program that only sends does not need it
         from outbox_core.events.subscriptions import Match, Subscription  # noqa: PLC0415 - as above
 
+        check_no_transaction(self.runtime, "subscribe")
         name, tasks = subscribing.target_of(bot_id, self.runtime.tasks)
         terms: dict[str, Any] = {name: _as_tuple(values) for name, values in match.items()}
         try:
@@ -216,6 +216,7 @@ class EventMethods(TaskMethods):
         """
         from outbox_core.events.subscribing import update_subscription  # noqa: PLC0415 - as in subscribe
 
+        check_no_transaction(self.runtime, "update_subscription")
         fields = {name: to_json(value, name) if name == "vars" else _as_tuple(value) for name, value in changes.items()}
         check = partial(self._check_subscription, self.runtime.tasks)
         sub_id = require_id(as_id(sub_id), "subscription id")
@@ -225,10 +226,11 @@ class EventMethods(TaskMethods):
         from outbox_core.events.subscribing import check_handler, unmatchable_terms  # noqa: PLC0415 - as in subscribe
 
         check_handler(subscription, tasks)
-        for reason in unmatchable_terms(subscription):
-            _logger.warning(
-                "tenant %s: subscription %s will not match: %s", subscription.tenant_id, subscription.sub_id, reason
-            )
+        for reason in unmatchable_terms(subscription, has_own_sources=True):
+            name = subscription.bot_id
+            example = f"{subscription.sub_id} of tenant {subscription.tenant_id}"
+            detail = f"a subscription of {name}: {reason}"
+            self.runtime.checks.fail(Check.SUBSCRIPTION_MATCHES_NOTHING, name, detail, example=example)
 
     def schedule(
         self,
@@ -249,6 +251,7 @@ class EventMethods(TaskMethods):
         from outbox_core.events.schedules import Schedule  # noqa: PLC0415 - it loads cronsim
         from outbox_core.events.scheduling import save_schedule  # noqa: PLC0415 - it loads cronsim
 
+        check_no_transaction(self.runtime, "schedule")
         wanted = Schedule(
             tenant_id=as_id(tenant),
             schedule_id=as_id(schedule_id),
@@ -274,6 +277,7 @@ class EventMethods(TaskMethods):
 
     def unschedule(self, tenant: Id, schedule_id: Id) -> bool:
         """Remove a schedule, and return whether it existed. An event that is already due may still be published."""
+        check_no_transaction(self.runtime, "unschedule")
         return self.store.schedules.remove(self.tenant(tenant).tenant_id, require_id(as_id(schedule_id), "schedule id"))
 
 

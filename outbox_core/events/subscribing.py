@@ -279,12 +279,15 @@ def enable_subscription(store: TenantStore, sub_id: str) -> bool:
     return store.subscriptions.set_enabled(sub_id, enabled=True, horizon=horizon)
 
 
-def unmatchable_terms(subscription: Subscription) -> tuple[str, ...]:
-    """Return a reason for each term that no event source can match."""
-    return tuple(_reasons(subscription))
+def unmatchable_terms(subscription: Subscription, *, has_own_sources: bool = False) -> tuple[str, ...]:
+    """Return a reason for each term that no event source can match.
+
+    With `has_own_sources`, an unknown source is taken for the application's, unless it differs only in its case.
+    """
+    return tuple(_reasons(subscription, has_own_sources=has_own_sources))
 
 
-def _reasons(subscription: Subscription) -> Iterator[str]:
+def _reasons(subscription: Subscription, *, has_own_sources: bool) -> Iterator[str]:
     match = subscription.match
     if subscription.mode not in _MODES:
         yield f"mode {subscription.mode!r} is unknown; use {' or '.join(_MODES)}"
@@ -299,6 +302,8 @@ def _reasons(subscription: Subscription) -> Iterator[str]:
             yield f"the type {name!r} is not a pattern; list each type, or none to match all"
     unknown = [source for source in match.sources if source not in _SOURCES]
     for source in unknown:
+        if has_own_sources and source.lower() not in _SOURCES:
+            continue
         problem = f"unknown source {source!r}{_suggestion(source, _SOURCES)}"
         built_in = ", ".join(_SOURCES)
         yield f"{problem}: use a built-in source ({built_in}), or publish your events with source={source!r}"

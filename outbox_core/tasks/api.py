@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import logging
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -21,8 +20,9 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, ref
 
 from outbox_core.base import OutboxBase
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.django_threads import mongo_sessions
-from outbox_core.common.ids import Id, as_id, is_event_id
+from outbox_core.common.ids import Id, as_id, is_built_in, is_event_id
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.chords import ChordStarted
@@ -44,7 +44,7 @@ from outbox_core.tasks.sql.rows import encode_calls, encode_event, is_sql_transa
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 
     from outbox_core.common.transactions import CallersTransaction
     from outbox_core.effects.model import Enqueued, Revoked
@@ -143,6 +143,8 @@ class TaskMethods(OutboxBase):
 
     def _submit(self, work: Sequence[Work], session: object) -> frozenset[str] | None:
         within = transaction_of(session, self)
+        if within is None:
+            check_outside_transactions(self, map(_name_of, work))
         batch = current_batch.get()
         if batch is not None and batch.add(self._store_work, work, within):
             return None
@@ -216,6 +218,10 @@ class TaskMethods(OutboxBase):
     async def arevoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
         """Like `revoke`, without blocking the event loop."""
         return await self._in_thread(lambda _: self.revoke(*task_ids, tenant=tenant, terminate=terminate), None)
+
+
+def _name_of(work: Work) -> str:
+    return work.bot_id if isinstance(work, NewTask) else work.event.attributes.type
 
 
 def _staged_if_unique(task: NewTask) -> NewTask:
@@ -341,24 +347,35 @@ def django_transaction(outbox: OutboxBase | None) -> object:
     """Return the connection or session of the enclosing `atomic()` block that an outbox can join, or None."""
     if (connection := framework.current().transaction()) is not None or framework.detached.get():
         return connection
-    return next((session for session in mongo_sessions() if outbox is None or _can_join(outbox, session)), None)
+    return next((session for session in mongo_sessions() if outbox is None or not _obstacle(outbox, session)), None)
 
 
-_joinable: WeakKeyDictionary[Store, dict[object, bool]] = WeakKeyDictionary()
+def check_outside_transactions(outbox: OutboxBase, names: Iterable[str]) -> None:
+    """Check that the tasks, events or signals of these names, which join no transaction, are not sent inside one."""
+    block = framework.unjoined_block()
+    if not block and not framework.detached.get():
+        obstacles = [_obstacle(outbox, session) for session in mongo_sessions()]
+        block = f"an atomic() block whose session cannot be used ({obstacles[0]})" if obstacles else ""
+    if not block:
+        return
+    for name in dict.fromkeys(names):
+        if not is_built_in(name):
+            outbox.runtime.checks.fail(Check.CALL_OUTSIDE_TRANSACTION, name, f"{name} is sent inside {block}")
 
 
-def _can_join(outbox: OutboxBase, session: Any) -> bool:
-    known = _joinable.setdefault(outbox.store, {})
+_obstacles: WeakKeyDictionary[Store, dict[object, str]] = WeakKeyDictionary()
+
+
+def _obstacle(outbox: OutboxBase, session: Any) -> str:
+    """Return why an outbox cannot join the transactions of a session's client, or ""."""
+    known = _obstacles.setdefault(outbox.store, {})
     key = session.client.options  # Unlike the client, it is hashed by identity.
     if key not in known:
         try:
             with outbox.store.tenant(DEFAULT_TENANT).transactions.adopt(session):
-                known[key] = True
+                known[key] = ""
         except InvalidInputError as error:
-            known[key] = False
-            logging.getLogger("outbox.run").warning(
-                "a rollback of this atomic() block undoes no calls or events; %s", error
-            )
+            known[key] = str(error)
     return known[key]
 
 

@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
-import logging
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import ALL_TENANTS, task_bot_id
 from outbox_core.common.user_code import signature_of
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.subscribing import require_storable, unmatchable_terms
 from outbox_core.events.subscriptions import TASK_ORIGIN, Match, Subscription
 
+if TYPE_CHECKING:
+    from outbox_core.common.checks import Checks
+
 _EXAMPLE = 'Match(types=["order.placed"])'
-_log = logging.getLogger("outbox.run")
 
 
-def declaration_of(task: Any, *, is_durable: bool) -> Subscription | None:
+def declaration_of(task: Any, checks: Checks, *, is_durable: bool) -> Subscription | None:
     """Return what a task's `on` declares. Another type is the application's own. Raises ConfigurationError."""
     on = task.on
     if on is Match or (isinstance(on, list | tuple | set) and any(isinstance(one, Match) for one in on)):
         raise ConfigurationError(f"task {task.name}: on takes one Match, such as {_EXAMPLE}, which can list many types")
     if not isinstance(on, Match):
-        if isinstance(on, str | list | tuple | dict):
-            _log.warning("task %s: on subscribes it to nothing; did you mean on=%s?", task.name, _EXAMPLE)
+        if isinstance(on, str | list | tuple | set | dict):
+            _fail_check(task, checks, "on is not a Match")
         return None
     if not is_durable:
         raise ConfigurationError(
@@ -36,9 +38,13 @@ def declaration_of(task: Any, *, is_durable: bool) -> Subscription | None:
         require_storable(subscription)
     except InvalidInputError as error:
         raise ConfigurationError(f"task {task.name}: {error}") from None
-    for reason in unmatchable_terms(subscription):
-        _log.warning("task %s: on will not match: %s", task.name, reason)
+    for reason in unmatchable_terms(subscription, has_own_sources=True):
+        _fail_check(task, checks, reason)
     return subscription
+
+
+def _fail_check(task: Any, checks: Checks, reason: str) -> None:
+    checks.fail_definition(Check.SUBSCRIPTION_MATCHES_NOTHING, task.name, f"task {task.name}: {reason}", task.run)
 
 
 def _require_event_parameter(task: Any) -> None:

@@ -7,7 +7,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.common.django_threads import mongo_sessions
+from outbox_core.common.django_schemas import django_connections
+from outbox_core.common.django_threads import mongo_sessions, own_blocks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -66,6 +67,13 @@ class Framework:
         """Return whether this thread is in a transaction on any of the framework's databases."""
         return bool(mongo_sessions())
 
+    def unjoined_block(self) -> str:
+        """Describe a SQL transaction that encloses a caller for which `transaction` has returned None, or return ""."""
+        connections = django_connections()
+        if connections is not None and any(map(own_blocks, connections.all(initialized_only=True))):
+            return "an atomic() block, while outbox_core.django is not in INSTALLED_APPS"
+        return ""
+
     def transaction_check(self, session: object, is_missing: Callable[[], bool]) -> Callable[[], bool]:  # noqa: ARG002 - for subclasses
         """Return a check that a call in the session's present transaction is uncommitted. `is_missing` looks for it."""
         return is_missing
@@ -93,6 +101,11 @@ _current = Framework()
 def current() -> Framework:
     """Return this process's framework."""
     return _current
+
+
+def unjoined_block() -> str:
+    """Like `Framework.unjoined_block`, unless the application has asked to stay outside any transaction."""
+    return "" if detached.get() else _current.unjoined_block()
 
 
 def register(framework: Framework) -> None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 from celery import Task
 from celery.app.task import Context
 
+from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in, task_bot_id
 from outbox_core.common.user_code import is_async, positional_parameters, signature_of
 from outbox_core.effects.batches import Batch
@@ -24,7 +25,7 @@ from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.holds import HoldTime, hold_limit, no_limit
 from outbox_core.effects.quotas import Limit, is_no_rate
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
-from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
+from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.settings import parse_task_retention
 from outbox_core.tasks import framework
@@ -34,7 +35,7 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.headers import NEW_KEYWORDS
 from outbox_core.tasks.internals import TIME_LIMITS, body_name, is_decorator_option, pydantic_cell, thread_request
 from outbox_core.tasks.sending.deferring import watch_for_deferral
-from outbox_core.tasks.sending.misspelt import warn_of_task_options
+from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
 from outbox_core.tasks.threads import call_as_run, value_in_run
 
@@ -160,8 +161,8 @@ class DurableTask(Task):
                 cls.outbox_keep = _keep_for(cls)
         except InvalidInputError as error:
             raise ConfigurationError(f"task {cls.name}: {error}") from None
-        if not cls.outbox_ordinary and not str(cls.name).startswith(("outbox.", "celery.")):
-            warn_of_task_options(cls, is_durable=True)
+        if not cls.outbox_ordinary and not cls.outbox_remote:
+            check_definition(cls, checks_of(app), is_durable=True)
         cls.outbox_flow = NO_FLOW if flow == NO_FLOW else flow
 
     @cached_property
@@ -246,6 +247,8 @@ class DurableTask(Task):
         batch = running_batch.get()
         attempt = self._own_attempt()
         error = options.get("exc")
+        if isinstance(error, StrictModeError):  # The same code would fail again.
+            raise error
         if (batch and isinstance(error, RetryLater)) or (attempt and attempt.postponement(error)):
             raise options["exc"]  # From `autoretry_for`.
         if batch is not None and batch.task is self:

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.telemetry.context import log_context
+
 if TYPE_CHECKING:
     from outbox_core.common.checks import Finding
     from outbox_core.effects.model import Effect
@@ -117,7 +119,8 @@ class Meters:
 
     def alarm_of_check(self, finding: Finding) -> None:
         """Raise the alarm of a failed check, or keep it active."""
-        example = f" (for example {finding.example})" if finding.example else ""
+        example_id = finding.example or log_context().get("event_id")
+        example = f" (for example in {example_id})" if example_id else ""
         self.alarm(Alarm.FAILED_CHECK, finding.key, f"{finding.detail}{example}. {finding.check.consequence}")
 
     def settled(self, effect: Effect, settlement: Settlement, timing: Timing | None = None) -> None:

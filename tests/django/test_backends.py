@@ -26,6 +26,7 @@ import django
 from celery import Celery
 from django.conf import settings
 from outbox_core import install
+from outbox_core.testing import OutboxTest
 
 settings.configure(DATABASES={"default": {"ENGINE": "django_mongodb_backend", "HOST": sys.argv[1], "NAME": "site"}})
 django.setup()
@@ -44,6 +45,10 @@ for name in ("committed", "undone"):
         outbox.publish("placed", event_id=name)
         assert name == "committed"
 outbox.drain_tenant("default")
+
+install(app, strict=True)
+with OutboxTest(app=app), atomic():
+    ship.delay()
 """
 
 
@@ -60,4 +65,4 @@ def test_atomic_of_the_mongodb_backend_is_joined_on_the_same_cluster(shop, mongo
     for collection in ("trigger_effects", "board_events"):
         stored = {"committed", "undone"} & set(shop.mongo[collection].distinct("event_id"))
         assert stored == ({"committed"} if is_same else {"committed", "undone"})
-    assert printed.count("undoes no calls or events") == (0 if is_same else 1)
+    assert ("[call-outside-transaction:" in printed) != is_same

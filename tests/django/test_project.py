@@ -199,32 +199,6 @@ def test_a_psycopg2_project_migrates_and_calls_in_its_transactions(shop):
     assert shop.sql("SELECT count(*) FROM outbox.calls") == [1]
 
 
-DEFERRING = """
-from functools import partial
-from celery import current_app
-from django.db import transaction
-
-class AfterCommit(current_app.Task):
-    def apply_async(self, *args, **options):
-        transaction.on_commit(partial(super().apply_async, *args, **options))
-
-from outbox_core import install
-install(current_app._get_current_object(), durable="deferred")
-
-@current_app.task(base=AfterCommit, name="deferred")
-def deferred(): ...
-
-with transaction.atomic():
-    deferred.delay()
-    deferred.delay()
-"""
-
-
-def test_a_call_that_its_base_class_defers_causes_one_warning(shop):
-    shop.manage("migrate")
-    assert shop.shell(DEFERRING).count("defers the call with on_commit") == 1
-
-
 CONNECTIONS = """
 import asyncio
 from asgiref.sync import sync_to_async

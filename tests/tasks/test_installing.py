@@ -8,7 +8,6 @@ from contextlib import closing
 import pytest
 from celery import Celery, Task, chord, group, signals
 from celery.utils.serialization import get_pickleable_exception
-from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
 from outbox_core import DurableTask, install
@@ -163,24 +162,6 @@ def test_a_router_may_read_the_previous_tasks_result(flows):
     results = [(flows.value.si(3) | routed.s()).delay(), (routed.s() | routed.s()).delay(4)]
     flows.work()
     assert [result.get(timeout=1) for result in results] == [3, 4]
-
-
-def test_a_task_that_cannot_be_durable_stays_ordinary_under_a_pattern(plain_app, caplog):
-    plain_app.amqp.queues.add(Broadcast("all"))
-
-    @plain_app.task(name="batched", Strategy="shop.batches:strategy", shared=False)
-    def batched(): ...
-
-    @plain_app.task(name="flush", shared=False)
-    def flush(): ...
-
-    with OutboxTest(app=plain_app) as kit:
-        batched.delay()
-        flush.apply_async(queue="all")
-        assert not kit.effects()
-    assert [message.headers["task"] for message in published(plain_app)] == ["batched"]
-    assert "task batched stays ordinary" in caplog.text
-    assert "task flush: queue" in caplog.text
 
 
 @pytest.mark.parametrize("backend", ["cache+memory://", "outbox"])

@@ -3,11 +3,10 @@
 import re
 
 import pytest
-from celery import Task, chord
+from celery import chord
 
 from outbox_core.cli import outbox as commands
 from outbox_core.effects.workers import WorkerReport
-from outbox_core.tasks.sending.misspelt import warn_of_task_options
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("O09")
@@ -140,26 +139,6 @@ def test_the_released_commands_warn_and_still_pause_and_lists_report_unknown_ter
     for option in ("--name", "--queue", "--tenant", "--error"):
         assert "unheard" in cli("tasks", "list", option, "unheard").replace("no tasks found", "")
         assert "unheard" in cli("tasks", "retry", option, "unheard", *WHY)
-
-
-def test_misspelt_and_misplaced_options_are_reported_by_name(app, caplog):
-    task = app.task(name="book", concurency=1, order_key=str, unique_on=["a"], retry_backoff=True, ratelimit=1)(
-        lambda: None
-    )
-    task.apply_async(uniqe_key="a", transactional=True, MessageGroupId="g", coutdown=5)
-    ordinary = app.task(name="plain", base=Task, ordering_key=str)(lambda: None)
-    ordinary.apply_async(tenant="acme")
-    warn_of_task_options(type(app.tasks["plain"]), is_durable=False)
-    assert sorted(text for text in caplog.messages if text.startswith("task ")) == [
-        "task book: concurency is not an option; did you mean concurrency?",
-        "task book: coutdown is not an option of a call; did you mean countdown?",
-        "task book: order_key is not an option; did you mean ordering_key?",
-        "task book: ratelimit is not an option; did you mean rate_limit?",
-        "task book: transactional has no effect on a call; pass it to the task's decorator",
-        "task book: uniqe_key is not an option of a call; did you mean unique_key?",
-        "task plain: ordering_key has no effect, because the task is not durable",
-        "task plain: tenant has no effect, because the task is not durable",
-    ]
 
 
 def test_the_help_lists_the_commands_for_tasks_first(cli):

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from pymongo import AsyncMongoClient, MongoClient
 
-from outbox_core import InvalidInputError
+from outbox_core import InvalidInputError, OutboxWarning
 from outbox_core.events.model import Event
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("E53")]
@@ -108,7 +108,7 @@ def test_a_change_of_a_card_shares_the_fate_of_its_session(app, session):
 
 
 @pytest.mark.usefixtures("kit")
-def test_an_append_that_does_not_join_the_transaction_warns_once_for_its_line(app, caplog):
+def test_an_append_that_does_not_join_the_transaction_survives_its_rollback(app):
     def body(_transaction):
         for _ in range(2):
             app.outbox.append("acme", type="stays")
@@ -116,11 +116,8 @@ def test_an_append_that_does_not_join_the_transaction_warns_once_for_its_line(ap
             app.outbox.append("acme", type="intended")
         raise LookupError
 
-    with pytest.raises(LookupError):
+    with pytest.warns(OutboxWarning, match="outbox.publish would join it"), pytest.raises(LookupError):
         app.outbox.run_in_transaction("acme", body)
-    (warning,) = caplog.messages
-    assert __file__ in warning
-    assert "use outbox.publish" in warning
     assert log_of(app.outbox, "acme") == ["stays", "stays", "intended"]
 
 

@@ -7,12 +7,12 @@ from decimal import Decimal
 from email.utils import format_datetime
 
 import pytest
-from celery import Task, chord, group
+from celery import chord, group
 
 from outbox_core import ConfigurationError, InvalidInputError, Limit, LimitNotFoundError, RetryLater
 from outbox_core.effects.flow import Flow
+from outbox_core.errors import OutboxWarning
 from outbox_core.events.bots import Bot
-from outbox_core.tasks.sending.misspelt import warn_of_task_options
 from outbox_core.testing import OutboxTest
 
 pytestmark = [pytest.mark.promise("F06", "F07"), pytest.mark.usefixtures("own_limits")]
@@ -239,31 +239,14 @@ def test_a_name_has_one_definition_and_a_task_one_limit(app, api):
             api.task(name, limit=limit, **{name: value}).delay()
     app.conf.task_default_rate_limit = "100/s"
     assert api.task("b", limit=limit).outbox_flow.limit is limit
-    assert api.task("c", limit=25).limit == 25
+    with pytest.warns(OutboxWarning, match="unknown-option"):
+        assert api.task("c", limit=25).limit == 25
 
 
-def test_a_limit_that_would_be_ignored_is_reported(api, caplog):
+def test_a_task_with_a_limit_cannot_be_mapped(api):
     limit = Limit("api", rate_limit="1/s")
-    warn_of_task_options(type(api.task("a", base=Task, limit=limit)), is_durable=False)
-    api.task("b", limits=limit)
-    assert "task a: limit has no effect, because the task is not durable" in caplog.text
-    assert "task b: the Limit in limits has no effect; did you mean limit?" in caplog.text
     with pytest.raises(InvalidInputError, match="has a Limit, which map, starmap and chunks would not obey"):
         api.task("c", limit=limit).chunks([(1,), (2,)], 1).apply_async()
-
-
-@pytest.mark.parametrize(
-    ("options", "says"),
-    [
-        (lambda _: {"limit": "api"}, "limit has no effect; pass the Limit itself"),
-        (lambda limit: {"limit": [limit]}, "limit has no effect; a task has one limit"),
-        (lambda _: {"rate_limit": "1/s", "burst": 5}, "burst has no effect; pass it to a Limit"),
-        (lambda _: {"limit": "none", "burst": 5}, ""),
-    ],
-)
-def test_a_limit_in_the_wrong_form_is_reported(api, caplog, options, says):
-    api.task("a", **options(Limit("api", rate_limit="1/s"))).name  # noqa: B018 - this binds it
-    assert [says in text for text in caplog.messages] == [True] * bool(says)
 
 
 def test_waiting_calls_run_after_a_task_gains_changes_and_loses_its_limit(app, api, kit):

@@ -14,7 +14,7 @@ from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import PyMongoError
 
 from outbox_core import install
-from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError, UnclearCommitError
+from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxWarning, TransientError, UnclearCommitError
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.testing import OutboxTest
@@ -207,7 +207,9 @@ def test_debounce_replaces_the_arguments_and_postpones_the_start(site):
 
 def test_debounce_max_bounds_the_delay_and_the_task_has_one_key_by_default(app, kit):
     site = Site(app)
-    reindex = site.task(unique_key=None, debounce=30, debounce_max=70)
+    app.finalize()
+    with pytest.warns(OutboxWarning, match="debounce-without-key"):
+        reindex = site.task(unique_key=None, debounce=30, debounce_max=70)
     for number in range(4):
         assert site.runs == []
         reindex.delay(number)
@@ -484,14 +486,10 @@ def test_an_invalid_option_is_refused_at_the_call_and_in_the_definition(app, kit
     assert kit.effects() == []
 
 
-def test_an_ordinary_task_refuses_the_options_of_a_call_and_warns_of_its_own(app, caplog):
+def test_an_ordinary_task_refuses_the_options_of_a_call(app):
     site = Site(app)
     with pytest.raises(InvalidInputError, match="cannot have debounce, because it is not durable"):
         site.task("call", base=Task, unique_key=None).apply_async(debounce=1)
-    assert site.task("defined", base=Task).delay("a").id
-    own = type("Own", (Task,), {"unique_key": None})
-    assert site.task("own", base=own).delay("a").id
-    assert caplog.messages == ["task defined: unique_key does not merge its calls, because it is not durable"]
 
 
 def test_the_rpc_backend_needs_the_result_to_be_ignored():
@@ -514,7 +512,7 @@ def test_debounce_zero_starts_the_waiting_task_now_with_the_new_arguments(app, k
 
 
 def test_a_later_calls_expiry_does_not_cancel_an_earlier_call(app, kit):
-    reindex = app.task(name="reindex", debounce=30)(lambda text: text)
+    reindex = app.task(name="reindex", debounce=30, unique_key="all")(lambda text: text)
     first = reindex.delay("old")
     reindex.apply_async(("new",), expires=1)
     kit.run_to_the_end()

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.utils.functional import maybe_list
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.effects.chords import ChordMember
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.internals import is_unread_generator
@@ -78,6 +80,8 @@ def require_mappable(task: Any) -> None:
         raise InvalidInputError(
             f"task {task.name} has a Limit, which map, starmap and chunks would not obey; use a group"
         )
+    if options := [name for name in ("concurrency", "ordering_key") if getattr(task.outbox_flow, name)]:
+        checks_of(task.app).fail(Check.MAP_IGNORES_OPTIONS, task.name, f"task {task.name} has {' and '.join(options)}")
 
 
 def first_durable(app: Any, signatures: Any) -> Any:

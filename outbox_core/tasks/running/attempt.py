@@ -28,6 +28,7 @@ from celery.exceptions import (
 )
 from celery.utils.functional import maybe_list
 
+from outbox_core.common.checks import is_too_late
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.system import retry_transient
@@ -205,7 +206,10 @@ class Attempt:
     def following(self, headers: Mapping[str, Any] | None = None) -> Iterator[None]:
         """Keep all of the block's calls for the settlement, ordinary ones included, unless it raises."""
         self._body_ended = True
-        with collected(self.task.app, broker_queue(self.run.effect.queue), follows=True) as canvas:
+        with (
+            assigned(is_too_late, not self._replacing),
+            collected(self.task.app, broker_queue(self.run.effect.queue), follows=True) as canvas,
+        ):
             canvas.headers = headers or canvas.headers or self._headers
             yield
 

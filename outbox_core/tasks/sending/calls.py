@@ -15,16 +15,16 @@ from outbox_core.effects.causes import current_cause
 from outbox_core.effects.chunks import MOVED_BYTES
 from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.effects.model import NewTask
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import chord_members, held_keys, require_mappable, task_of, walk
 from outbox_core.tasks.current import current_canvas
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HEADERS, RESULTS_OF
-from outbox_core.tasks.sending.misspelt import warn_of_call_options
+from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, default_queue_of, expected_route, routed
-from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, refuse_unique
+from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, refuse_unique
 from outbox_core.tasks.serialization import encode_call, require_shallow
 from outbox_core.tasks.task import is_durable, outbox_of
 
@@ -90,6 +90,8 @@ def build_call(
         tenant_id = require_id(as_id(tenant), "tenant")
         publication = publication or Publication(task)
         return _build(task, tenant_id, args or (), kwargs or {}, options, publication, chosen_id=chosen_id)
+    except StrictModeError:
+        raise
     except InvalidInputError as error:
         kind = SeveralQueuesError if isinstance(error, SeveralQueuesError) else InvalidInputError
         raise kind(f"task {task.name}: {error}") from None
@@ -240,7 +242,7 @@ def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[
 
 def _check(task: DurableTask, tenant_id: str, options: Mapping[str, Any]) -> None:
     """Check the routed options of a call, and its follow-on tasks."""
-    warn_of_call_options(task.name, options.keys() - _KNOWN, is_durable=True)
+    check_call_options(task.app, task.name, options.keys() - _KNOWN, is_durable=True)
     if "task_id" in options:
         require_event_id(as_id(options["task_id"]), "task_id")
     if "ordering_key" in options:
@@ -270,9 +272,11 @@ def check_follow_ons(app: Any, tenant_id: str, given: Any) -> None:
             _check(task, tenant_id, checked)
             _request(app, checked, _due(checked))
             task.outbox_unique.for_call(checked, chosen_id="task_id" in checked)
+            has_arguments = bool(signature["args"] or signature["kwargs"])
+            check_merging(task, checked, has_arguments=has_arguments, chosen_id="task_id" in checked)
         else:
             if task is not None:
-                refuse_unique(task.name, task, options)
+                refuse_unique(task.name, options)
             check_follow_ons(app, tenant_id, options.get("link"))
             check_follow_ons(app, tenant_id, options.get("link_error"))
 

@@ -1,13 +1,14 @@
-"""Warn if a task's own `apply_async` defers its call with `on_commit`, because a crash can then lose the call."""
+"""Fail a check if a task's own `apply_async` defers its call with `on_commit`, which a crash can then lose."""
 
 from __future__ import annotations
 
 import inspect
-import logging
 from contextvars import ContextVar
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import Any
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.tasks import framework
 
 _calls: ContextVar[int] = ContextVar("outbox_calls", default=0)
@@ -30,17 +31,8 @@ def watch_for_deferral(cls: Any, name: str) -> None:
         calls = _calls.get()
         result = call(*args, **kwargs)
         if host.commit_hooks() > hooks and _calls.get() == calls and not self.app.conf.task_always_eager:
-            _warn(self.name)
+            checks_of(self.app).fail(Check.CALL_DEFERRED_TO_COMMIT, self.name, f"task {self.name} has its own {name}")
         return result
 
     if own is None or inspect.isfunction(own):
         setattr(cls, name, method)
-
-
-@cache
-def _warn(name: str) -> None:
-    logging.getLogger("outbox.run").warning(
-        "task %s: its class defers the call with on_commit, so a crash just after the commit loses it; "
-        "remove the deferral, and the call joins the transaction",
-        name,
-    )

@@ -1,16 +1,19 @@
-"""Warn of options that will have no effect. They are not errors, because a name may be the application's own."""
+"""Find options that will have no effect. They are checks, because a name may be the application's own."""
 
 from __future__ import annotations
 
-import logging
 from difflib import get_close_matches
 from functools import lru_cache
+from inspect import getattr_static
 from typing import TYPE_CHECKING, Any
 
 from celery import Task
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.effects.batches import Batch
 from outbox_core.effects.quotas import Limit, is_limit_name
+from outbox_core.tasks.internals import is_decorator_option
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS
 
 if TYPE_CHECKING:
@@ -26,73 +29,101 @@ _TASK_OPTIONS = (
     *UNIQUE_OPTIONS,
 )
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
-_IN_CELERY = {"max_attempts": "max_retries", "max_retry": "max_retries", "backoff": "retry_backoff"}
+_ONLY_FOR_CALLS = ("tenant", "session")
+_OTHER_NAMES = {
+    "max_attempts": "max_retries",
+    "max_retry": "max_retries",
+    "backoff": "retry_backoff",
+    "max_concurrency": "concurrency",
+    "concurrency_limit": "concurrency",
+    "unique": "unique_key",
+}
 _RETRY_OPTIONS = ("autoretry_for", "dont_autoretry_for", "retry_backoff", "retry_backoff_max", "retry_jitter")
 _CELERY_TASK_OPTIONS = ("max_retries", "rate_limit", "time_limit", "soft_time_limit", *_RETRY_OPTIONS)
 _CELERY_CALL_OPTIONS = ("countdown", "expires", "priority", "time_limit", "soft_time_limit")
 _CELERYS = frozenset({*dir(Task), *_RETRY_OPTIONS})
-_OPTION_OF: dict[type, str] = {Limit: "limit", Batch: "batch"}
+_DEFAULTS = (None, False, "started", "block")
+_KIND_OF = {"limit": Limit, "batch": Batch}
+_EXAMPLES = {"limit": 'Limit("provider", rate_limit="10/s")', "batch": "Batch(size=100)"}
 _NEAR = 0.82
 
-_logger = logging.getLogger("outbox.run")
+
+def options_needing_durability(cls: Any) -> Iterator[str]:
+    """Yield the attributes of an ordinary task's class that only a durable task obeys."""
+    for name in _own_attributes(cls):
+        value = getattr_static(cls, name, None)
+        is_option = name in _TASK_OPTIONS and value not in _DEFAULTS
+        if is_option or any(objects_in(value, kind) for kind in _KIND_OF.values()):
+            yield name
 
 
-def warn_of_task_options(cls: Any, *, is_durable: bool) -> None:
-    """Warn of a task's attributes that are nearly one of the outbox's options, or are one although it is ordinary."""
-    if "outbox_was_checked" in vars(cls):  # Celery binds a task more than once.
-        return
-    cls.outbox_was_checked = True
+def unknown_options(cls: Any, *, is_durable: bool) -> Iterator[str]:
+    """Describe each attribute of a task's class that looks like an option, but is not read as one."""
     for name in _own_attributes(cls):
         if name in _TASK_OPTIONS:
-            if not is_durable and getattr(cls, name):
-                _logger.warning("task %s: %s has no effect, because the task is not durable", cls.name, name)
-        elif option := _OPTION_OF.get(type(vars(cls).get(name))):
-            if not is_durable:
-                _logger.warning("task %s: %s has no effect, because the task is not durable", cls.name, name)
-            elif type(getattr(cls, option, None)) not in _OPTION_OF:
-                kind = option.title()
-                _logger.warning("task %s: the %s in %s has no effect; did you mean %s?", cls.name, kind, name, option)
-        elif is_durable and (advice := _limit_advice(cls, name)):
-            _logger.warning("task %s: %s has no effect; %s", cls.name, name, advice)
-        elif name in _IN_CELERY:
-            if is_durable:
-                _logger.warning("task %s: %s has no effect; did you mean %s?", cls.name, name, _IN_CELERY[name])
+            continue
+        if is_durable and (problem := _misplaced_object(cls, name) or _wrong_value(cls, name)):
+            yield problem
         elif near := _nearest(name, (*_TASK_OPTIONS, *(_CELERY_TASK_OPTIONS if is_durable else ()))):
-            _logger.warning("task %s: %s is not an option; did you mean %s?", cls.name, name, near)
+            yield f"{name} is not an option (did you mean {near}?)"
 
 
-def _limit_advice(cls: Any, name: str) -> str:
-    value = getattr(cls, name) if name in {"limit", "burst"} else None
-    if name == "burst":
-        return "pass it to a Limit" if cls.rate_limit or isinstance(getattr(cls, "limit", None), Limit) else ""
-    if is_limit_name(value):
-        return "pass the Limit itself, not its name"
-    has_limits = isinstance(value, list | tuple | set) and any(isinstance(one, Limit) for one in value)
-    return "a task has one limit, so pass one Limit" if has_limits else ""
+def objects_in(value: Any, kind: type) -> list[Any]:
+    """Return the instances of a class that a value is or holds. Unlike `isinstance`, this evaluates no lazy object."""
+    if type(value) is dict:
+        value = list(value.values())
+    values = value if type(value) in {list, tuple, set, frozenset} else [value]
+    return [one for one in values if issubclass(type(one), kind)]
+
+
+def _misplaced_object(cls: Any, name: str) -> str:
+    """Describe a Limit or a Batch that does not apply. A class may keep a further one for its own use."""
+    for option, kind in _KIND_OF.items():
+        applied = getattr(cls, option, None)
+        unused = [one for one in objects_in(getattr_static(cls, name, None), kind) if one != applied]
+        if unused and (is_decorator_option(cls, name) or not isinstance(applied, kind)):
+            return f"the {kind.__name__} in {name} is not read (pass one as {option})"
+    return ""
+
+
+def _wrong_value(cls: Any, name: str) -> str:
+    value = getattr_static(cls, name, None)
+    is_passed = is_decorator_option(cls, name) and value is not None and value is not False
+    if name in _KIND_OF and not isinstance(value, _KIND_OF[name]) and (is_passed or is_limit_name(value)):
+        return f"{name} is not a {name.title()} (pass one such as {_EXAMPLES[name]})"
+    if name == "burst" and (cls.rate_limit or isinstance(getattr(cls, "limit", None), Limit)):
+        return "burst is not an option of a task (pass it to a Limit)"
+    if name in _ONLY_FOR_CALLS and is_passed:
+        return f"{name} is not an option of a task (pass it to apply_async)"
+    if name in _OTHER_NAMES and (is_passed or _OTHER_NAMES[name] in _CELERY_TASK_OPTIONS):
+        return f"{name} is not an option (did you mean {_OTHER_NAMES[name]}?)"
+    return ""
 
 
 def _own_attributes(cls: Any) -> Iterator[str]:
+    """Yield the names of the attributes that the application has set."""
     bases = [base for base in cls.__mro__ if not base.__module__.startswith(("celery.", "outbox_core."))]
     names = dict.fromkeys(name for base in bases for name in vars(base))
     return (name for name in names if not name.startswith(("_", "outbox_")) and name not in _CELERYS)
 
 
-def warn_of_call_options(task_name: str, options: Iterable[str], *, is_durable: bool) -> None:
-    """Warn of those options of a call that are nearly one of the outbox's, or that do not apply to it."""
+def check_call_options(app: Any, task_name: str, options: Iterable[str], *, is_durable: bool) -> None:
+    """Check for options of a call that are nearly one of the outbox's, or that do not apply to it."""
     for name in options:
-        _warn_of_call_option(task_name, name, is_durable=is_durable)
+        if problem := _call_option_problem(name, is_durable=is_durable):
+            checks_of(app).fail(Check.UNKNOWN_CALL_OPTION, task_name, f"task {task_name}: {problem}")
 
 
-@lru_cache(maxsize=10_000)
-def _warn_of_call_option(task_name: str, name: str, *, is_durable: bool) -> None:
+@lru_cache(maxsize=1_000)
+def _call_option_problem(name: str, *, is_durable: bool) -> str:
     if name == "tenant" and not is_durable:
-        _logger.warning("task %s: tenant has no effect, because the task is not durable", task_name)
-    elif name in _CALL_OPTIONS:
-        return
-    elif name in _TASK_OPTIONS:
-        _logger.warning("task %s: %s has no effect on a call; pass it to the task's decorator", task_name, name)
-    elif near := _nearest(name, (*_CALL_OPTIONS, *(_CELERY_CALL_OPTIONS if is_durable else ()))):
-        _logger.warning("task %s: %s is not an option of a call; did you mean %s?", task_name, name, near)
+        return "tenant needs a durable task"
+    if name in _CALL_OPTIONS:
+        return ""
+    if name in _TASK_OPTIONS or (is_durable and name in {*_KIND_OF, "rate_limit"}):
+        return f"{name} is an option of a task, not of a call"
+    near = _nearest(name, (*_CALL_OPTIONS, *(_CELERY_CALL_OPTIONS if is_durable else ())))
+    return f"{name} is not an option of a call (did you mean {near}?)" if near else ""
 
 
 @lru_cache(maxsize=1_000)

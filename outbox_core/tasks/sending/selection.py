@@ -10,12 +10,17 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Task
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.errors import ConfigurationError
 from outbox_core.tasks.internals import change_class, registered_tasks
+from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.task import DurableTask, is_durable, prepare_task
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+
+    from outbox_core.common.checks import Checks
 
 _NEVER = ("celery.", "outbox.")
 
@@ -24,14 +29,16 @@ class _SelectingRegistry(dict[str, Any]):
     """Mixed into an app's task registry, which every way of defining a task passes through."""
 
     durable_patterns: Sequence[str] = ()
+    checks: Checks
 
     def __setitem__(self, name: str, task: Any) -> None:
         if _matches(self.durable_patterns, name):
-            _make_durable(task)
+            _make_durable(task, self.checks)
+        check_definition(type(task), self.checks, is_durable=is_durable(task))
         if getattr(task, "on", None) and not name.startswith(_NEVER):
             from outbox_core.tasks.declared import declaration_of  # noqa: PLC0415 - most senders do not need it
 
-            task.outbox_declared = declaration_of(task, is_durable=is_durable(task))
+            task.outbox_declared = declaration_of(task, self.checks, is_durable=is_durable(task))
         super().__setitem__(name, task)
 
 
@@ -50,6 +57,7 @@ def select_tasks(app: Any, patterns: Sequence[str]) -> None:
     if not isinstance(registry, _SelectingRegistry):
         cls = type(registry)
         change_class(registry, type(cls.__name__, (_SelectingRegistry, cls), {}))
+    registry.checks = checks_of(app)
     registry.durable_patterns = list(dict.fromkeys([*registry.durable_patterns, *patterns]))
     for name, task in list(registry.items()):
         registry[name] = task
@@ -86,14 +94,15 @@ def _matches(patterns: Sequence[str], name: str) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns) and not name.startswith(_NEVER)
 
 
-def _make_durable(task: Any) -> None:
+def _make_durable(task: Any, checks: Checks) -> None:
     """Insert DurableTask after the task's own base classes, so that their overrides still come first."""
     if isinstance(task, DurableTask):
         return
     cls = type(task)
     if _has_own_strategy(cls):
-        warn_once(f"task {task.name} stays ordinary, because its own Strategy needs messages from the broker")
+        checks.fail_definition(Check.TASK_STAYS_ORDINARY, task.name, f"task {task.name} has its own Strategy", cls.run)
         return
+    checks.forget(Check.OPTION_NEEDS_DURABLE, task.name)  # An earlier `install` may have had other patterns.
     attributes = {"__module__": cls.__module__, "__doc__": cls.__doc__, "outbox_selected": True}
     change_class(task, type(cls.__name__, (cls, DurableTask), attributes))
     prepare_task(task)
@@ -122,9 +131,11 @@ def _has_own_strategy(cls: Any) -> bool:
     return not is_default or cls.start_strategy is not Task.start_strategy
 
 
-def with_own_strategy(app: Any) -> list[str]:
-    """Return the names of the tasks that match a pattern, but are ordinary."""
-    return sorted(name for name, task in app.tasks.items() if is_selected(app, name) and not is_durable(task))
+def check_ordinary_tasks(app: Any) -> None:
+    """Check them again, because Celery applies `task_annotations` only after it has registered a task."""
+    for task in list(app.tasks.values()):
+        if not is_durable(task):
+            check_definition(type(task), checks_of(app), is_durable=False)
 
 
 @cache

@@ -10,11 +10,15 @@ from celery.backends.base import DisabledBackend
 from celery.utils.nodenames import anon_nodename
 from kombu.utils.uuid import uuid
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.model import ACCUMULATE, DEFAULT_TENANT
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks import framework
+from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
 from outbox_core.tasks.builtins import MAP, STARMAP, register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
@@ -34,12 +38,12 @@ from outbox_core.tasks.internals import (
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
-from outbox_core.tasks.sending.misspelt import warn_of_call_options
+from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.notices import send_sent_event
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError
-from outbox_core.tasks.sending.selection import is_selected, warn_once
-from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, expect_merge, refuse_unique
+from outbox_core.tasks.sending.selection import is_selected
+from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, is_in_memory, outbox_of, remote_task
 
@@ -86,9 +90,9 @@ def send_task(
             raise InvalidInputError(f"task {name} cannot join a transaction, because it is not durable")
         if options.get("ordering_key") is not None:
             raise InvalidInputError(f"task {name} cannot have an ordering key, because it is not durable")
-        refuse_unique(name, options.get("task_type"), options)
+        refuse_unique(name, options)
         if canvas is None:
-            warn_of_call_options(name, options, is_durable=False)
+            _check_ordinary_call(app, name, options)
             return publish(name, args, kwargs, *rest, **options)
     options = {**dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
     if task is None and canvas is not None:
@@ -99,8 +103,18 @@ def send_task(
     except SeveralQueuesError as error:
         if not task.outbox_selected or canvas or any(map(options.get, _NEEDS_STORING)):
             raise
-        warn_once(f"{error!s}. Its calls on this route are ordinary messages")
+        detail = str(error)
+    checks_of(app).fail(Check.TASK_STAYS_ORDINARY, name, detail)
     return publish(name, args, kwargs, **options)
+
+
+def _check_ordinary_call(app: Any, name: str, options: dict[str, Any]) -> None:
+    """A retry is meant to outlast the rollback that its exception causes."""
+    check_call_options(app, name, options, is_durable=False)
+    if options.get("retries") or name.startswith("outbox."):
+        return
+    if transaction_of(None, None) is not None or framework.unjoined_block():
+        checks_of(app).fail(Check.ORDINARY_CALL_IN_TRANSACTION, name, f"task {name} is called in a transaction")
 
 
 def _durable_task(app: Any, name: str, options: dict[str, Any]) -> Any:
@@ -162,6 +176,7 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
         options["reply_to"] = options.get("reply_to") or app.thread_oid
     publication = Publication(task)
     chosen_id = options.get("task_id") not in (None, getattr(canvas_of(app), "own_id", None))
+    check_merging(task, options, has_arguments=bool(args or kwargs), chosen_id=chosen_id)
     call = build_call(task, tenant, args, kwargs, options, chosen_id=chosen_id, publication=publication)
     result = (options.get("result_cls") or task.AsyncResult)(call.task_id)
     if call.unique:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-import logging
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import require_synchronous
@@ -59,7 +59,7 @@ class UniqueOptions:
     def for_call(self, options: Mapping[str, Any], *, chosen_id: bool) -> UniqueOptions | None:
         """Apply a call's options. Returns None if it must be a task of its own, because something waits for its id."""
         given = {name: options[name] for name in UNIQUE_OPTIONS if name in options}
-        if chosen_id or any(options.get(name) for name in _AWAITED_BY):
+        if _is_awaited(options, chosen_id=chosen_id):
             if given:
                 raise InvalidInputError(
                     f"{next(iter(given))}: a call with a task_id or links, or in a chain, group or chord, "
@@ -87,6 +87,27 @@ class UniqueOptions:
         )
 
 
+def _is_awaited(options: Mapping[str, Any], *, chosen_id: bool) -> bool:
+    return chosen_id or any(options.get(name) for name in _AWAITED_BY)
+
+
+def check_merging(task: Any, options: Mapping[str, Any], *, has_arguments: bool, chosen_id: bool) -> None:
+    """Check for a call that is merged with unrelated ones, or that can run beside one that it should exclude."""
+    own: UniqueOptions = task.outbox_unique
+    is_debounced = options.get("debounce") is not None and own.debounce is None
+    is_exclusive = own.unique_key is not None and own.unique_until == "finished"
+    if not (is_debounced or is_exclusive) or task.outbox_flow.ordering_key or options.get("ordering_key") is not None:
+        return
+    if is_debounced and has_arguments and options.get("unique_key", own.unique_key) is None:
+        detail = f"task {task.name}: a call has arguments and debounce, but no unique_key"
+        checks_of(task.app).fail(Check.DEBOUNCE_WITHOUT_KEY, task.name, detail)
+    is_retry = bool(options.get("retries"))
+    if is_exclusive and not is_retry and task.concurrency != 1 and _is_awaited(options, chosen_id=chosen_id):
+        checks_of(task.app).fail(
+            Check.UNIQUE_CALL_NOT_MERGED, task.name, f'task {task.name} is unique until "finished"'
+        )
+
+
 def _called(function: Any, args: Any, kwargs: Any) -> object:
     try:
         return function(*args, **kwargs)
@@ -109,24 +130,11 @@ def _duration(value: Any, name: str) -> timedelta:
     return as_duration(value, name)
 
 
-def refuse_unique(name: str, task: object, options: Mapping[str, Any]) -> None:
-    """Raise InvalidInputError if the call of an ordinary task has one of the options.
-
-    An attribute of the task may be the application's own, so it only causes a warning, unless a base class declares it.
-    """
-    cls = type(task)
+def refuse_unique(name: str, options: Mapping[str, Any]) -> None:
+    """Raise InvalidInputError if the call of an ordinary task has one of the options."""
     for option in UNIQUE_OPTIONS:
         if options.get(option) is not None:
             raise InvalidInputError(f"task {name} cannot have {option}, because it is not durable")
-        if vars(cls).get(option) is not None and not any(hasattr(base, option) for base in cls.__bases__):
-            _warn_of_attribute(name, option)
-
-
-@cache
-def _warn_of_attribute(name: str, option: str) -> None:
-    logging.getLogger("outbox.run").warning(
-        "task %s: %s does not merge its calls, because it is not durable", name, option
-    )
 
 
 def expect_merge(result: Any) -> None:

@@ -29,7 +29,7 @@ from outbox_core.errors import (
     UnreachableError,
 )
 from outbox_core.events.transaction import OutboxTransaction
-from outbox_core.tasks.api import enqueue_tasks, transaction_of
+from outbox_core.tasks.api import check_outside_transactions, enqueue_tasks, transaction_of
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal, text_of_signals, texts_about
 
@@ -72,6 +72,8 @@ class SignalMethods(OutboxBase):
         signal = Signal(signal_id, require_name(name, "a signal's name"), text)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
         within = transaction_of(session, self)
+        if within is None:
+            check_outside_transactions(self, [signal.name])
         sent = SqlSignal(target, signal, tenant_id, current_tenant.get())
         if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
             return

@@ -44,6 +44,11 @@ def is_requested(shutdown: object) -> bool:
     return shutdown is not None and shutdown is not False
 
 
+def can_end_runs(pool_class: Any) -> bool:
+    """Return whether a kind of pool can end a run, as time limits need."""
+    return issubclass(pool_class, prefork.TaskPool) or bool(pool_class.is_green)
+
+
 class PoolFeeder:
     """The `Pool` of a Celery worker.
 
@@ -71,7 +76,7 @@ class PoolFeeder:
         self._woken = False
         pool = consumer.pool
         self.has_processes = isinstance(pool, prefork.TaskPool)
-        self.has_limits = self.has_processes or pool.is_green
+        self.has_limits = can_end_runs(type(pool))
         self.is_solo = isinstance(pool, solo.TaskPool)
         self._prefetches = not consumer.app.conf.get("worker_disable_prefetch")
         self._polls_to_skip = 0

@@ -15,27 +15,28 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import billiard
 from celery import Celery, bootsteps, signals
+from celery.concurrency import get_implementation
 from celery.utils.imports import symbol_by_name
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.terminal import report_error
 from outbox_core.effects.hints import NoHints
-from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
+from outbox_core.errors import ConfigurationError, OutboxError, StrictModeError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
 from outbox_core.tasks.internals import after_purge, default_app, extend_flower, on_finalize
 from outbox_core.tasks.running.app_tasks import AppTasks
-from outbox_core.tasks.sending.misspelt import warn_of_task_options
 from outbox_core.tasks.sending.selection import (
+    check_ordinary_tasks,
     durable_names,
     parse_patterns,
     patterns_of,
     select_tasks,
     unused_patterns,
-    with_own_strategy,
 )
 from outbox_core.tasks.sending.send import extend_sending
-from outbox_core.tasks.task import DurableTask, is_in_memory
+from outbox_core.tasks.task import is_in_memory
 from outbox_core.worker.celery.beat import has_tick_queue, register_tasks, tick_queue, ticks
 from outbox_core.worker.celery.broker import client_conflict, consumed_queues, missing_settings
 from outbox_core.worker.celery.scope import task_scope
@@ -229,12 +230,12 @@ class Installation:
         return task_scope(self.app, name, run_id)
 
     def connect(self, signal: Any, handler: Callable[[Any], object]) -> None:
-        """Call `handler` with the signal's sender. A ConfigurationError stops the process with a one-line message."""
+        """Call `handler` with the signal's sender. A wrong setting or definition stops the process in one line."""
 
         def receiver(sender: Any, **_kwargs: object) -> None:
             try:
                 handler(sender)
-            except ConfigurationError as error:
+            except (ConfigurationError, StrictModeError) as error:
                 # SystemExit passes through Celery's signals, which swallow and log any other exception.
                 raise SystemExit(report_error(error)) from None
 
@@ -272,6 +273,11 @@ class Installation:
             return missing_settings(self.app)
         except (ImportError, KeyError, ValueError):
             return []
+
+    def load_tasks(self) -> None:
+        """Import and check the app's tasks, in a process that is not a worker."""
+        self.app.loader.import_default_modules()
+        check_ordinary_tasks(self.app)
 
     def load_handlers(self) -> None:
         """Import and check the bots and observers, in a worker and in each of its pool processes."""
@@ -311,6 +317,8 @@ class Installation:
         self.tasks.share_shutdown()
         os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
         self._start()
+        check_ordinary_tasks(self.app)
+        self._check_pool(worker)
         if self.settings.health_file:
             self._health = HealthFile(self.app, self.settings)
         for module in _WORKER_MODULES:
@@ -322,6 +330,21 @@ class Installation:
         # Otherwise each pool process copies the pages of the imported modules when it collects garbage.
         gc.collect()
         gc.freeze()
+
+    def _check_pool(self, worker: Any) -> None:
+        from outbox_core.worker.celery.feeder import can_end_runs
+
+        if not self.settings.limits.end_unrenewed_runs or can_end_runs(get_implementation(worker.pool_cls)):
+            return
+        runtime = self.outbox.runtime
+        consumed = set(self.app.amqp.queues.consume_from)
+        for name in (*self.tasks.keys(), *registry.ids()):
+            flow = runtime.flow(name)
+            handler = self.tasks.get(name)
+            queue = handler.route.queue if handler else flow.queue or self.duty_queues.effects
+            if (flow.limited or flow.ordering_key or runtime.limits.tenant_slots) and queue in consumed:
+                detail = f"{name} is limited or ordered, and this worker ignores OUTBOX_END_UNRENEWED_RUNS"
+                self.tasks.checks.fail_definition(Check.UNRENEWED_RUNS_CONTINUE, name, detail)
 
     def _consume_ticks(self) -> None:
         if has_tick_queue(self.app):
@@ -388,13 +411,8 @@ class Installation:
             _logger.warning(
                 "this worker has only PostgreSQL, so it neither relays nor runs durable tasks; set OUTBOX_MONGO_URL"
             )
-        if ordinary := with_own_strategy(self.app):
-            _logger.warning("these tasks stay ordinary, because they have their own Strategy: %s", ", ".join(ordinary))
         for pattern in unused_patterns(self.app):
             _logger.warning("durable=%r matches none of this worker's tasks", pattern)
-        for name, task in self.app.tasks.items():
-            if not isinstance(task, DurableTask) and not name.startswith(("celery.", "outbox.")):
-                warn_of_task_options(type(task), is_durable=False)
         if missing := self.missing_settings():
             _logger.warning("this worker can exit or hang when Redis fails; set %s", ", ".join(missing))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,8 +18,6 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.worker.pool import Pool
-
-_log = logging.getLogger("outbox.dispatcher")
 
 
 class Leases:
@@ -39,8 +36,6 @@ class Leases:
         self.loops = [self.renewer, self._releaser, self._finished_renewer, self.recovery.loop]
         if runtime.limits.end_unrenewed_runs and pool.has_limits:
             self.loops += Cutoff(store.maintenance.leases, runtime, held, pool).loops
-        elif runtime.limits.end_unrenewed_runs:
-            _log.warning("OUTBOX_END_UNRENEWED_RUNS is ignored: this pool cannot end a run; use prefork or gevent")
 
     def _renew(self) -> float:
         is_stopping = self._pool.is_stopping()

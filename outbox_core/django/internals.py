@@ -1,0 +1,45 @@
+"""The two methods of Django that are wrapped, because it has no signals for transactions."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from functools import cache, wraps
+from typing import Any
+
+from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from outbox_core.common.django_threads import disregarding_open_blocks
+
+_entered: ContextVar[tuple[tuple[Any, object], ...]] = ContextVar("outbox_atomic", default=())
+"""The connections on which this context has entered `atomic()`, each with that transaction's list of hooks."""
+
+
+def entered_connections() -> list[Any]:
+    """Return the connections in whose present transactions the caller began, even in another thread or a loop."""
+    return [one for one, hooks in _entered.get() if one.run_on_commit is hooks]
+
+
+@cache
+def watch_transactions() -> None:
+    """Record which `atomic()` blocks enclose a caller, and when a database's `on_commit` functions are running."""
+    enter = transaction.Atomic.__enter__
+    run_hooks = BaseDatabaseWrapper.run_and_clear_commit_hooks
+
+    @wraps(enter)
+    def enter_and_record(block: Any) -> None:
+        enter(block)
+        connection = connections[block.using or "default"]
+        others = [entry for entry in _entered.get() if entry[0].alias != connection.alias]
+        _entered.set((*others, (connection, connection.run_on_commit)))
+
+    @wraps(run_hooks)
+    def run_hooks_outside_other_blocks(connection: Any) -> None:
+        if not connection.run_on_commit:
+            run_hooks(connection)
+            return
+        with disregarding_open_blocks():  # A later rollback of another database must not undo their calls.
+            run_hooks(connection)
+
+    transaction.Atomic.__enter__ = enter_and_record
+    BaseDatabaseWrapper.run_and_clear_commit_hooks = run_hooks_outside_other_blocks

@@ -1,0 +1,53 @@
+"""Apps for the tests of checks, and the assertion that a check fails in both of their modes."""
+
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+from celery import Celery
+
+from outbox_core import OutboxWarning, StrictModeError, install
+from outbox_core.settings import Settings
+from outbox_core.testing import OutboxTest
+from tests.tasks.deployment import published
+
+
+class Shop:
+    """An app in the test kit. Its tasks are durable if their names begin with "shop."."""
+
+    def __init__(self, stack, *, strict, allow=()):
+        self.app = Celery("shop", broker="memory://", backend="outbox", set_as_current=False)
+        self.is_strict = strict
+        settings = Settings(mongo_url="mongodb://127.0.0.1:1", hints=False)
+        self.outbox = stack.enter_context(
+            closing(install(self.app, settings, durable="shop.*", strict=strict, allow=allow))
+        )
+        self.kit = stack.enter_context(OutboxTest(app=self.app, tenant="default"))
+        self.runs = []
+        published(self.app)
+
+    def task(self, name="shop.work", function=None, **options):
+        def work(user_id=None):
+            self.runs.append(user_id)
+
+        return self.app.task(name=name, shared=False, lazy=False, **options)(function or work)
+
+    @contextmanager
+    def failing(self, entry, says=""):
+        """Expect the check with this entry of `allow` to raise or, without `strict`, to warn."""
+        with pytest.raises(StrictModeError) if self.is_strict else pytest.warns(OutboxWarning) as caught:
+            yield
+        text = str(caught.value if self.is_strict else caught[0].message)
+        assert text.endswith(f"[{entry}]")
+        assert says in text
+
+
+@pytest.fixture(params=[False, True], ids=["default", "strict"])
+def shop(request):
+    with ExitStack() as stack:
+        yield Shop(stack, strict=request.param)
+
+
+@pytest.fixture
+def make_shop():
+    with ExitStack() as stack:
+        yield lambda **options: Shop(stack, **options)

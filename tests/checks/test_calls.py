@@ -1,0 +1,148 @@
+"""Calls that are not made as they are written."""
+
+import pytest
+from celery import chain, group
+
+from tests.tasks.deployment import published
+
+pytestmark = pytest.mark.promise("T29")
+
+EXCLUSIVE = {"unique_key": lambda user_id=None: user_id, "unique_until": "finished"}
+
+
+def in_transaction(shop, body):
+    shop.outbox.run_in_transaction("default", lambda _: body())
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "says"),
+    [
+        ("shop.work", {"concurrency": 1}, "an option of a task"),
+        ("shop.work", {"rate_limit": "1/s"}, "an option of a task"),
+        ("shop.work", {"uniqe_key": "a"}, "did you mean unique_key?"),
+        ("shop.work", {"coutdown": 5}, "did you mean countdown?"),
+        ("plain", {"tenant": "acme"}, "tenant needs a durable task"),
+    ],
+)
+def test_unknown_call_option_fires(shop, name, options, says):
+    with shop.failing(f"unknown-call-option:{name}", says):
+        shop.task(name).apply_async((1,), **options)
+    assert len(shop.kit.effects()) + len(published(shop.app)) == (not shop.is_strict)
+
+
+def test_unknown_call_option_passes_for_a_property(shop):
+    shop.task().apply_async((1,), MessageGroupId="g", countdown=5, tenant="acme")
+    shop.kit.run_to_the_end()
+    assert shop.runs == [1]
+
+
+@pytest.mark.parametrize("call", [lambda task: task.delay(1), lambda task: chain(task.si(1), task.si(2)).delay()])
+def test_ordinary_call_in_transaction_fires(shop, call):
+    ping = shop.task("ping")
+    with shop.failing("ordinary-call-in-transaction:ping"):
+        in_transaction(shop, lambda: call(ping))
+    assert len(published(shop.app)) == (not shop.is_strict)
+
+
+def test_ordinary_call_in_transaction_passes_outside_it_and_for_what_waits_for_the_commit(shop):
+    ping = shop.task("ping")
+
+    def pay():
+        with shop.outbox.outside_transaction():
+            ping.delay("at once")
+        chain(ping.si("first"), shop.app.tasks["shop.work"].si()).delay()
+
+    shop.task()
+    shop.task("shop.pay", pay, transactional=True).apply_async(link=ping.si("linked"))
+    shop.kit.run_to_the_end()
+    assert sorted(message.decode()[0][0] for message in published(shop.app)) == ["at once", "first", "linked"]
+
+
+CHANGES = {
+    "append": lambda shop: shop.outbox.append("acme", type="order.placed"),
+    "subscribe": lambda shop: shop.outbox.subscribe("acme", "new", "shop.work", types=["order.paid"]),
+    "update_subscription": lambda shop: shop.outbox.update_subscription("acme", "old", types=["order.paid"]),
+    "schedule": lambda shop: shop.outbox.schedule("acme", "daily", "0 0 * * *"),
+    "unschedule": lambda shop: shop.outbox.unschedule("acme", "daily"),
+    "boards": lambda shop: shop.outbox.boards("acme").create_board("orders", ["New"]),
+}
+
+
+@pytest.mark.parametrize("method", CHANGES)
+def test_change_outside_transaction_fires(shop, method):
+    shop.outbox.subscribe("acme", "old", shop.task(), types=["order.placed"])
+    with shop.failing(f"change-outside-transaction:{method}"):
+        in_transaction(shop, lambda: CHANGES[method](shop))
+    if shop.is_strict:
+        assert [(one.sub_id, one.match.types) for one in shop.outbox.subscriptions("acme")] == [
+            ("old", ("order.placed",))
+        ]
+
+
+def test_change_outside_transaction_passes_if_that_is_stated(shop):
+    shop.outbox.subscribe("acme", "old", shop.task(), types=["order.placed"])
+
+    def change():
+        with shop.outbox.outside_transaction():
+            for call in CHANGES.values():
+                call(shop)
+
+    in_transaction(shop, change)
+    assert len(shop.outbox.subscriptions("acme")) == 2
+
+
+@pytest.mark.parametrize("options", [{"concurrency": 1}, {"ordering_key": str}])
+@pytest.mark.parametrize(
+    "canvas",
+    [
+        lambda task, _first: task.map([1]),
+        lambda task, _first: task.chunks([(1,)], 1),
+        lambda task, first: chain(first.si(), task.starmap([(1,)])),
+    ],
+)
+def test_map_ignores_options_fires(shop, options, canvas):
+    signature = canvas(shop.task(**options), shop.task("shop.first"))
+    with shop.failing("map-ignores-options:shop.work", next(iter(options))):
+        signature.apply_async()
+    assert bool(shop.kit.effects()) != shop.is_strict
+
+
+def test_map_ignores_options_passes_for_a_group_and_for_a_rate_limit(shop):
+    limited = shop.task(concurrency=1)
+    group(limited.s(1), limited.s(2)).delay()
+    shop.task("shop.rated", rate_limit="1/s").map([3]).apply_async()
+    shop.kit.run_to_the_end()
+    assert sorted(shop.runs) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda task, _other: task.apply_async((1,), task_id="chosen"),
+        lambda task, other: task.apply_async((1,), link_error=other.si()),
+        lambda task, _other: group(task.s(1), task.s(1)).delay(),
+        lambda task, other: chain(other.si(), task.si(1)).delay(),
+    ],
+)
+def test_unique_call_not_merged_fires(shop, call):
+    task = shop.task(**EXCLUSIVE)
+    other = shop.task("shop.other")
+    with shop.failing("unique-call-not-merged:shop.work"):
+        call(task, other)
+    assert bool(shop.kit.effects()) != shop.is_strict
+
+
+def test_unique_call_not_merged_passes_for_a_retry_a_subscriber_and_calls_that_cannot_overlap(shop):
+    def retried(self, user_id):
+        if not self.request.retries:
+            raise self.retry(countdown=1)
+        shop.runs.append(user_id)
+
+    shop.task("shop.retried", retried, bind=True, **EXCLUSIVE).delay(1)
+    shop.task("shop.ordered", ordering_key=str, **EXCLUSIVE).apply_async((2,), task_id="two")
+    shop.task("shop.waiting", unique_key=str).apply_async((3,), task_id="three")
+    subscriber = shop.task("shop.subscriber", unique_key="all", unique_until="finished")
+    shop.outbox.subscribe("default", "orders", subscriber, types=["order.placed"])
+    shop.outbox.publish("order.placed")
+    shop.kit.run_to_the_end()
+    assert len(shop.runs) == 4

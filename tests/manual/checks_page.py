@@ -1,0 +1,29 @@
+"""Generate the list in docs/reference/checks.md from the catalogue: `python -m tests.manual.checks_page`."""
+
+import textwrap
+from pathlib import Path
+
+from outbox_core.common.check_catalogue import Check, Stage
+
+PAGE = Path(__file__).parents[2] / "docs/reference/checks.md"
+MARKER = "<!-- The rest is generated from the catalogue by `python -m tests.manual.checks_page`. -->\n"
+HEADINGS = {
+    Stage.DEFINITION: "Checks of definitions",
+    Stage.CALL: "Checks of calls and runs",
+    Stage.REPORT: "Checks that are only reported",
+}
+
+
+def generated_page():
+    introduction = PAGE.read_text("utf-8").partition(MARKER)[0]
+    blocks = []
+    for stage, heading in HEADINGS.items():
+        blocks.append(f"## {heading}")
+        for check in sorted((one for one in Check if one.stage is stage), key=lambda one: one.id):
+            text = textwrap.fill(f"{check.consequence} {check.fix}", 120, break_on_hyphens=False)
+            blocks += [f"### {check.id}", text]
+    return introduction + MARKER + "\n" + "\n\n".join(blocks) + "\n"
+
+
+if __name__ == "__main__":
+    PAGE.write_text(generated_page(), "utf-8")
