@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.boards.projectors import Projection
 from outbox_core.common.user_code import require_finished
-from outbox_core.effects.outcomes import Delivered, Failed, PassedOver
+from outbox_core.effects.outcomes import THIS_WORKER, Delivered, Failed, PassedOver
 from outbox_core.effects.running import acting_for, attempt, outcome_from_exception, running
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def check_projection(runtime: Runtime, job: EventJob) -> Outcome | None:
     if isinstance(binding, str):
         return Failed(f"the binding of board {board!r} cannot be read: {binding}", error_class="UnreadableBinding")
     if runtime.projectors.get(binding.kind) is None:
-        return PassedOver(f"this worker does not know a projector of kind {binding.kind!r}")
+        return PassedOver(f"{THIS_WORKER} does not know a projector of kind {binding.kind!r}")
     return None
 
 

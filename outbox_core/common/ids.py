@@ -26,6 +26,9 @@ DEAD_EVENT = "#event"
 TASKS = "#task"
 """The second part of a task's key, and its subscription id."""
 
+LIBRARY_PREFIXES = ("celery.", "outbox.")
+"""The beginnings of the names of tasks that are not the application's."""
+
 OWN_TASKS = re.compile(r"^outbox\.(?!map$|starmap$)")
 """The names of the outbox's own tasks, except those that run the application's."""
 

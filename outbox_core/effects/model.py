@@ -63,6 +63,9 @@ DEFAULT_TENANT = "default"
 ACCUMULATE = "outbox.accumulate"
 """The task that takes over the id of one that a group has replaced. Its result is the list of the members' results."""
 
+MAP = "outbox.map"
+STARMAP = "outbox.starmap"
+PUBLISH = "outbox.publish"
 FAIL_CANVAS = "outbox.fail_canvas"
 """The task that is stored in place of a follow-on call whose id is taken."""
 
@@ -475,6 +478,8 @@ class NewTask:
     """Its ordering key."""
     unique: Unique | None = None
     """How it is merged with other calls."""
+    merged_calls: int = 0
+    """How many other calls of the same write were merged into it."""
     origin: Origin | None = None
     """The subscription and event that have made the call."""
     matched_at: datetime | None = None

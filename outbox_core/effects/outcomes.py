@@ -29,6 +29,9 @@ ENQUEUED = "enqueued"
 PASSED_OVER = "Unknown"
 """The error class of work that a worker has postponed, because it lacks the code."""
 
+THIS_WORKER = "this worker"
+"""Begins the error of such work. An application's exception can have the same class."""
+
 LONGEST_PASS_OVER = timedelta(minutes=10)
 
 DISCARDED = "discarded"
@@ -143,7 +146,7 @@ class Hung:
 
 @dataclass(frozen=True, slots=True)
 class PassedOver:
-    """This worker does not know the effect's kind, mode or bot."""
+    """This worker does not know the effect's kind, mode or bot. `error` begins with THIS_WORKER."""
 
     error: str
 

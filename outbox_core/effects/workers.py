@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Set as AbstractSet
 
     from outbox_core.effects.quotas import Quota
 
@@ -160,6 +161,17 @@ def service_has_task(workers: Sequence[Worker], queue: str, name: str) -> bool:
     consumers = [worker for worker in own if worker.alive and worker.consumes(queue)]
     newest = sorted(own, key=lambda worker: worker.started_at)[-1:]
     return any(name in worker.tasks for worker in consumers or newest)
+
+
+def belongs_to_sender(store: WorkerStore, name: str, senders_queue: str, own_queue: str) -> bool:
+    """Return whether a call's sender has another default queue than this process, and its workers have the task."""
+    return senders_queue not in {"", own_queue} and service_has_task(store.recent(), senders_queue, name)
+
+
+def queue_of_service_with(workers: Sequence[Worker], names: AbstractSet[str]) -> str:
+    """Return the default queue of a worker that has any of these tasks, or "". A live worker is preferred."""
+    having = [worker for worker in workers if not names.isdisjoint(worker.tasks)]
+    return max(having, key=lambda worker: worker.alive).default_queue if having else ""
 
 
 def node_name(workers: Sequence[Worker], worker_id: str) -> str:

@@ -14,6 +14,7 @@ from datetime import timedelta
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.pauses import holds
@@ -23,7 +24,7 @@ from outbox_core.events.retiring import Deployment, Handover
 from outbox_core.events.shared import shared_subscriptions
 from outbox_core.events.store import Declaration, DeclarationState
 from outbox_core.events.subscriptions import CatchUp, Match, with_all_tenants
-from outbox_core.events.succession import Succession, predecessors_of, was_succeeded
+from outbox_core.events.succession import Succession, overlapping, predecessors_of, was_succeeded
 from outbox_core.events.versions import declared_by, reporting, versions_of, without
 
 if TYPE_CHECKING:
@@ -84,6 +85,7 @@ class SubscriptionSync:
         self._has_more_to_do = False
         self._synced_state: object = None
         self._since: dict[str, float] = {}
+        self._overlaps: set[tuple[str, str]] = set()
         self.routes: Mapping[str, Route] = {}
         self.earlier: Sequence[Worker] = ()
 
@@ -133,11 +135,12 @@ class SubscriptionSync:
         current = dict(stored)
         for sub_id, own in sorted(self._storable(stored).items()):
             wanted = self._with_own(own, stored.get(sub_id), partial(deployment.catch_up_of, own, in_use))
-            wanted = self._with_predecessors(wanted, deployment, stored)
+            wanted = self._with_predecessors(wanted, deployment)
             # Another worker may be about to drop this version. A write makes it read the reports again.
             may_be_dropped = self._is_new and deployment.is_only_worker_with(own.version)
             if may_be_dropped or wanted != stored.get(sub_id):
                 current[sub_id] = self._put(wanted)
+        self._report_overlaps(current, deployment)
         lasted = partial(self._lasted, before)
         self._advance_predecessors(current, deployment, lasted)
         for old in current.values():
@@ -155,18 +158,26 @@ class SubscriptionSync:
         self._since[key] = before.get(key, now)
         return timedelta(seconds=now - self._since[key])
 
-    def _with_predecessors(
-        self, wanted: Declaration, deployment: Deployment, stored: Mapping[str, Declaration]
-    ) -> Declaration:
+    def _report_overlaps(self, current: Mapping[str, Declaration], deployment: Deployment) -> None:
+        for sub_id, own in self._own.items():
+            if sub_id not in current or current[sub_id].state not in IN_USE:
+                continue
+            for former in overlapping(own, deployment, current):
+                if (sub_id, former) not in self._overlaps:
+                    self._overlaps.add((sub_id, former))
+                    detail = f"Task {sub_id} takes events over from {former}, whose workers are still running"
+                    self._runtime.checks.report(Check.SUBSCRIBERS_OVERLAP, sub_id, detail)
+
+    def _with_predecessors(self, wanted: Declaration, deployment: Deployment) -> Declaration:
         """Return a declaration with the predecessors of this process's version, if that is the later one."""
         subscription = wanted.subscription
         own = self._own[subscription.sub_id]
-        old = stored.get(own.sub_id)
+        old = deployment.stored.get(own.sub_id)
         is_added = old is None or old.state not in IN_USE or own.match not in old.subscription.matches
-        if wanted.state not in IN_USE or not (is_added or (self._is_new and was_succeeded(own, stored))):
+        if wanted.state not in IN_USE or not (is_added or (self._is_new and was_succeeded(own, deployment.stored))):
             return wanted
         others = [one for one in subscription.predecessors if one.successor != own.match]
-        found = predecessors_of(own, self.routes.get(own.sub_id), deployment, stored)
+        found = predecessors_of(own, self.routes.get(own.sub_id), deployment)
         return replace(wanted, subscription=replace(subscription, predecessors=(*others, *found)))
 
     def _advance_predecessors(

@@ -31,6 +31,7 @@ from outbox_core.effects.model import PROJECTION, Origin
 from outbox_core.effects.outcomes import (
     ENQUEUED,
     PROMOTED,
+    THIS_WORKER,
     Delivered,
     Dropped,
     DropReason,
@@ -235,7 +236,7 @@ def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
     if subscription.mode == BOARD_MODE:
         return None
     if subscription.mode != DIRECT:
-        return PassedOver(f"this worker does not know the mode {subscription.mode!r}")
+        return PassedOver(f"{THIS_WORKER} does not know the mode {subscription.mode!r}")
     if not (runtime.bots.get(subscription.bot_id) or runtime.tasks.get(subscription.bot_id)):
         return _for_other_workers(runtime, job)
     return missing_event(job)
@@ -248,7 +249,7 @@ def _for_other_workers(runtime: Runtime, job: EventJob) -> Outcome:
     if is_elsewhere and job.effect.moved_to is None and not missing_event(job):
         placement = placement_of(runtime, subscription, job.event, keyed=not job.effect.ordering_key)
         return Rerouted(next_placement(job.effect, placement or Placement()))
-    return PassedOver(f"this worker does not know the bot {subscription.bot_id!r}")
+    return PassedOver(f"{THIS_WORKER} does not know the bot {subscription.bot_id!r}")
 
 
 def run_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Outcome | None:
@@ -522,7 +523,7 @@ def launch_task(runtime: Runtime, job: EventJob, *, provisional: bool = False) -
     subscription = job.subscription
     handler = runtime.tasks.get(subscription.bot_id)
     if handler is None:
-        return PassedOver(f"this worker does not know the task {subscription.bot_id!r}")
+        return PassedOver(f"{THIS_WORKER} does not know the task {subscription.bot_id!r}")
     task_id = call_id_of(effect.effect_id)
     now = job.now()
     args = [event_argument(job.event)] if subscription.declared else []

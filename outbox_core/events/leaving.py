@@ -4,7 +4,7 @@ A worker can claim the work for an event that its own `on` does not match, or fo
 work to a stored queue which is named after the code that is needed, and ignores that queue for a while. Each time that
 it looks again, it decides anew, so the work still runs if those workers have gone.
 
-A call that names no queue is moved to its sender's default queue, if that service has the task.
+A call that names no queue is moved to the default queue of the service that it belongs to.
 """
 
 from __future__ import annotations
@@ -13,17 +13,16 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import launch_key
 from outbox_core.effects.flow import Placement, broker_queue, left_queue, limited_bot, moved_queue
-from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import Attributes, Effect, Snapshot
 from outbox_core.effects.outcomes import Rerouted
-from outbox_core.effects.workers import service_has_task
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
+from outbox_core.events.moving import is_untouched
 from outbox_core.events.subscriptions import failing_term
 from outbox_core.events.versions import declares, reporting, versions_of
 from outbox_core.tasks.display import read_message
+from outbox_core.tasks.ownership import queue_of_owner
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -45,8 +44,8 @@ class Leaving:
     def outcome(self, job: Job) -> Rerouted | None:
         """Return the outcome that leaves a job to other workers, or None if it stays. May raise TransientError."""
         effect = job.effect
-        if self._belongs_to_sender(effect):
-            return Rerouted(Placement(moved_queue(effect.queue, effect.default_queue), effect.rank))
+        if owner := queue_of_owner(self._store, self._runtime, effect):
+            return Rerouted(Placement(moved_queue(effect.queue, owner), effect.rank))
         with suppress(AccessDeniedError):  # Without their reports, no other workers are known.
             if code := self._needed_code(job):
                 queue = left_queue(effect.queue, code)
@@ -58,11 +57,6 @@ class Leaving:
 
     def _ignore(self, queue: str, job: Job) -> None:
         self._runtime.controls.note_unknown(self._runtime.named_queue(queue), job.claimed_at)
-
-    def _belongs_to_sender(self, effect: Effect) -> bool:
-        if broker_queue(effect.queue) or effect.default_queue in {"", self._runtime.default_queue}:
-            return False
-        return service_has_task(self._store.workers.recent(), effect.default_queue, effect.name)
 
     def _needed_code(self, job: Job) -> str:
         """Return the token of the `on`, or else the name of the task, that the job needs and this worker lacks."""
@@ -91,23 +85,21 @@ class Leaving:
 
     def _succeeded_version(self, effect: Effect, attributes: Attributes) -> str:
         """A drain can store work just after its version was dropped. The next handover moves it."""
-        if self._may_stay(effect):
-            return ""
         for declaration in self._declarations.values():
             for predecessor in declaration.subscription.predecessors:
                 if predecessor.sub_id == effect.name and predecessor.moves(attributes):
-                    return predecessor.token
+                    return "" if self._may_stay(effect) else predecessor.token
         return ""
 
     def _may_stay(self, effect: Effect) -> bool:
-        """Return whether a handover may pass over a call, because it has begun, or may be merged or a copy."""
-        call = effect.call
-        if call is None or call.origin is None:
+        """Return whether a handover may pass over a call, now or once other calls have been merged into it."""
+        if effect.call is None:
             return False
         task = self._runtime.tasks.get(effect.name)
-        has_begun = call.retries or (call.workflow and call.workflow.steps)
-        is_copy = effect.task_id != call_id_of(launch_key(effect.tenant_id, call.origin.event_id, effect.name))
-        return bool(has_begun or is_copy or (task and task.is_unique))
+        if task and task.is_unique:
+            return True
+        stored = self._store.tenant(effect.tenant_id).effects.stored([effect.effect_id])
+        return not all(map(is_untouched, stored.values()))
 
     def _stored_version(self, effect: Effect, attributes: Attributes) -> str:
         declaration = self._declarations.get(effect.name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL, Service, Worker
 from outbox_core.events.subscriptions import CatchUp, Match, Route, Subscription, failing_term
@@ -61,7 +62,7 @@ class Deployment:
         """Read the reports, including those of the workers that have stopped during the last day."""
         workers = store.workers.all()
         self._store = store
-        self._stored = stored
+        self.stored = stored
         self._tasks = runtime.tasks
         self._own = own
         self._service = runtime.service
@@ -111,6 +112,18 @@ class Deployment:
             return False
         return self._shares_task_with(former) and subscription.route.queue == route.queue
 
+    def may_replace(self, declaration: Declaration, token: str) -> bool:
+        """Return whether this worker has started beside those with a version, and seems to be their later release."""
+        this = self._this_worker
+        subscription = declaration.subscription
+        if this is None or not self.is_served(subscription.sub_id, token):
+            return False
+        alike = [worker for worker in reporting(self.live, token) if not worker.service.differs_from(self._service)]
+        if not any(worker.started_at <= this.started_at for worker in alike):
+            return False
+        queue = subscription.route.queue if subscription.route else ""
+        return self._tasks.get(subscription.sub_id) is not None or this.consumes(queue)
+
     def is_only_worker_with(self, token: str) -> bool:
         """Return whether this process is a worker, and no other live one has a version."""
         return self._this_worker is not None and not reporting(self._others, token)
@@ -149,22 +162,24 @@ class Deployment:
         if not successors:
             return None
         cancels = self._tasks.get(sub_id) is not None or self._is_release_of(former)
+        return self.handover_to(successors, sub_id, token, remaining, cancels=cancels)
+
+    def handover_to(
+        self, successors: Sequence[Subscription], sub_id: str, token: str, remaining: Sequence[Match], *, cancels: bool
+    ) -> Handover:
+        """Return the handover of a version's work to successors that are known."""
         return Handover(
             sub_id=sub_id,
             token=token,
             successors=successors,
             remaining=remaining,
             cancels=cancels,
-            is_task_gone=self.is_task_gone(sub_id),
+            is_task_gone=self._tasks.get(sub_id) is None and not self._others_have(sub_id),
         )
-
-    def is_task_gone(self, name: str) -> bool:
-        """Return whether neither this process nor a live worker has a task."""
-        return self._tasks.get(name) is None and not self._others_have(name)
 
     def is_served(self, sub_id: str, token: str) -> bool:
         """Return whether a live worker with a version consumes its task's queue. One that is stopping consumes none."""
-        declaration = self._stored.get(sub_id)
+        declaration = self.stored.get(sub_id)
         route = declaration.subscription.route if declaration else None
         return any(worker.consumes(route.queue if route else "") for worker in reporting(self.live, token))
 
@@ -174,7 +189,7 @@ class Deployment:
         if not self.takes_over(own, sub_id, match) or reporting(former, own.version):
             return None
         recorded = self._store.tenant(DEFAULT_TENANT).subscriptions.versions(own.sub_id)
-        stored = [self._stored[own.sub_id].subscription] if own.sub_id in self._stored else []
+        stored = [self.stored[own.sub_id].subscription] if own.sub_id in self.stored else []
         versions = {key: terms for one in (*recorded, *stored) for key, terms in versions_of(one).items()}
         earlier = [replace(own, match=terms) for key, terms in versions.items() if reporting(former, key)]
         gained = without(own.match, earlier)
@@ -194,7 +209,7 @@ class Deployment:
         return any(worker.service.is_same_as(self._service) for worker in workers)
 
     def _shares_task_with(self, workers: Sequence[Worker]) -> bool:
-        own_names = {name for name in self._tasks.keys() if not name.startswith(("outbox.", "celery."))}  # noqa: SIM118 - not a dict
+        own_names = {name for name in self._tasks.keys() if not name.startswith(LIBRARY_PREFIXES)}  # noqa: SIM118 - not a dict
         return any(own_names.intersection(worker.tasks) for worker in workers)
 
     def takes_over(self, new: Subscription, sub_id: str, old: Match) -> bool:

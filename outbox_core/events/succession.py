@@ -12,38 +12,52 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.workers import GONE_AFTER, RECORD_INTERVAL
-from outbox_core.events.retiring import Handover
 from outbox_core.events.subscriptions import Predecessor
 from outbox_core.events.versions import reporting, versions_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import timedelta
 
-    from outbox_core.events.retiring import Deployment
+    from outbox_core.events.retiring import Deployment, Handover
     from outbox_core.events.store import Declaration
-    from outbox_core.events.subscriptions import Route, Subscription
+    from outbox_core.events.subscriptions import Match, Route, Subscription
 
 _REPEATED_FOR = GONE_AFTER + 3 * RECORD_INTERVAL
 """By then the predecessor's version has been dropped, even if it was its task's last."""
 
 
-def predecessors_of(
-    own: Subscription, route: Route | None, deployment: Deployment, stored: Mapping[str, Declaration]
-) -> list[Predecessor]:
+def predecessors_of(own: Subscription, route: Route | None, deployment: Deployment) -> list[Predecessor]:
     """Return the stored versions from which a version in this code takes events over. `route` is that of its task."""
     found = []
-    for declaration in stored.values():
-        earlier = declaration.subscription
-        if not earlier.enabled or declaration.is_task_deleted:
-            continue
-        for token, match in versions_of(earlier).items():
-            if not deployment.replaces(declaration, token, route):
-                continue
-            if gain := deployment.gain(own, earlier.sub_id, token, match):
-                kept = deployment.own_match(earlier.sub_id)
-                found.append(Predecessor(earlier.sub_id, token, match, own.match, gain.match, kept))
+    for declaration, token, match in _versions_in_use(deployment.stored):
+        sub_id = declaration.subscription.sub_id
+        if deployment.replaces(declaration, token, route) and (gain := deployment.gain(own, sub_id, token, match)):
+            found.append(Predecessor(sub_id, token, match, own.match, gain.match, deployment.own_match(sub_id)))
     return found
+
+
+def overlapping(own: Subscription, deployment: Deployment, stored: Mapping[str, Declaration]) -> Iterator[str]:
+    """Yield the tasks that still get the events which a version in this code takes over, for lack of a predecessor."""
+    for declaration, token, match in _versions_in_use(stored):
+        sub_id = declaration.subscription.sub_id
+        if not deployment.takes_over(own, sub_id, match) or not deployment.may_replace(declaration, token):
+            continue
+        is_recorded = _follows(stored, own.sub_id, token) or _follows(stored, sub_id, own.version)
+        if not is_recorded and deployment.gain(own, sub_id, token, match):
+            yield sub_id
+
+
+def _versions_in_use(stored: Mapping[str, Declaration]) -> Iterator[tuple[Declaration, str, Match]]:
+    for declaration in stored.values():
+        if declaration.subscription.enabled and not declaration.is_task_deleted:
+            for token, match in versions_of(declaration.subscription).items():
+                yield declaration, token, match
+
+
+def _follows(stored: Mapping[str, Declaration], sub_id: str, token: str) -> bool:
+    """Return whether a subscription has a version of another one as its predecessor."""
+    return sub_id in stored and any(one.token == token for one in stored[sub_id].subscription.predecessors)
 
 
 def was_succeeded(own: Subscription, stored: Mapping[str, Declaration]) -> bool:
@@ -79,7 +93,7 @@ class Succession:
         if not deployment.takes_over(own, predecessor.sub_id, predecessor.match):  # This code subscribes both tasks.
             return None
         is_reported = bool(reporting(deployment.live, token))
-        if is_reported and not predecessor.keeps_events and self._follows(predecessor.sub_id, own.version):
+        if is_reported and not predecessor.keeps_events and _follows(self._stored, predecessor.sub_id, own.version):
             return None  # The deploy is being rolled back.
         if deployment.is_served(predecessor.sub_id, token):
             return predecessor
@@ -88,10 +102,6 @@ class Succession:
             return replace(predecessor, keeps_events=not has_ended)
         is_last_time = not is_reported and self._lasted(f"{own.sub_id} after {token}") >= _REPEATED_FOR
         return None if self._is_handed_over(predecessor) and is_last_time else predecessor
-
-    def _follows(self, sub_id: str, token: str) -> bool:
-        declaration = self._stored.get(sub_id)
-        return declaration is not None and any(one.token == token for one in declaration.subscription.predecessors)
 
     def _is_handed_over(self, predecessor: Predecessor) -> bool:
         """Its waiting work goes to all of its successors, before it is cancelled."""
@@ -104,12 +114,7 @@ class Succession:
         earlier = self._stored.get(predecessor.sub_id)
         versions = earlier.subscription.matches if earlier and earlier.subscription.enabled else ()
         remaining = [match for match in (*versions, predecessor.kept) if match and match != predecessor.match]
-        handover = Handover(
-            sub_id=predecessor.sub_id,
-            token=predecessor.token,
-            successors=successors,
-            remaining=remaining,
-            cancels=True,
-            is_task_gone=self._deployment.is_task_gone(predecessor.sub_id),
+        handover = self._deployment.handover_to(
+            successors, predecessor.sub_id, predecessor.token, remaining, cancels=True
         )
         return self._hand_over(handover)

@@ -14,6 +14,7 @@ from outbox_core.effects.pauses import holds
 from outbox_core.effects.states import State
 from outbox_core.events.backfill import give_events
 from outbox_core.events.model import Event
+from outbox_core.events.moving import can_move
 from outbox_core.events.subscriptions import mismatch
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
@@ -78,9 +79,12 @@ class Handovers:
         is_paused = holds(tenant.subscriptions.pauses(), handover.sub_id, handover.sub_id)
         if is_paused or is_replaced:
             return True
-        movable = [row for row in rows if _can_move(row, handover)]
-        stored = tenant.log.get({row.origin_event_id for row in movable}).values()
-        events = [event for event in stored if isinstance(event, Event) and not handover.stays(event)]
+        stored = tenant.log.get({row.origin_event_id for row in rows})
+        readable = {event_id: event for event_id, event in stored.items() if isinstance(event, Event)}
+        with_event = [row for row in rows if row.origin_event_id in readable]
+        movable = [row for row in with_event if can_move(row, readable[row.origin_event_id], handover)]
+        movable_ids = {row.origin_event_id for row in movable}
+        events = [event for event in readable.values() if event.event_id in movable_ids]
         claimed_ids = {row.origin_event_id for row in movable if row.state == State.CLAIMED}
         free = [event for event in events if event.event_id not in claimed_ids]
         taken_ids: set[str] = set()
@@ -113,16 +117,6 @@ class Handovers:
         request = operator_request(_BY, _WHY_CANCELLED, self._runtime.entropy.token())
         changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
         return changer.change_unfinished(tenant, rows).settled
-
-
-def _can_move(work: StoredEffect, handover: Handover) -> bool:
-    """Return whether another task can take the event of a match or call. It must not repeat the steps of one."""
-    is_copy = work.is_task and work.first_call.task_id != work.task_id
-    if work.name != handover.sub_id or work.steps or work.is_replacement or is_copy or work.is_revoked:
-        return False
-    if work.merged_calls and len(handover.successors) > 1:  # It has only one of its events, and each may need another.
-        return False
-    return handover.is_task_gone or not (work.retries or work.merged_calls)
 
 
 def _was_handed_over(work: StoredEffect) -> bool:

@@ -7,7 +7,8 @@ from contextlib import suppress
 from itertools import combinations
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.common.ids import TASKS, join_key
+from outbox_core.common.ids import LIBRARY_PREFIXES, TASKS, join_key
+from outbox_core.effects.workers import service_has_task
 from outbox_core.errors import DefinitiveError
 from outbox_core.events.declaring import IN_USE
 from outbox_core.events.retiring import service_of_declaration
@@ -16,6 +17,8 @@ from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.saving import readable
 from outbox_core.tasks.periodic.stored import ENTRIES
 from outbox_core.tasks.periodic.syncing import MAX_ENTRIES
+from outbox_core.tasks.scan import TaskScan
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -24,7 +27,8 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
     from outbox_core.tasks.periodic.stored import Definition
 
-_OWN_PREFIXES = ("outbox.", "celery.")
+_UNFINISHED = (TaskState.WAITING, TaskState.SCHEDULED, TaskState.RETRYING)
+_SAMPLE = 1_000
 
 
 class Problem(NamedTuple):
@@ -44,6 +48,8 @@ class Services:
         self._store = store
         self._workers = workers
         self._live = [worker for worker in workers if worker.alive]
+        self._earlier = [worker for worker in self._live if not worker.broker]
+        """The live workers of release 0.5.0 or earlier, which store calls without their default queue's name."""
         self._own = own
         self.others = [worker for worker in workers if worker.service.differs_from(own)]
         """The workers of other services than `own`, including those that have stopped."""
@@ -57,6 +63,8 @@ class Services:
             yield _shared_queues(pairs)
             yield self._shared_names(pairs, entries)
             yield self._repeated_entries(entries)
+            yield self._earlier_workers()
+            yield self._calls_without_queue(pairs)
         if self.others:
             yield self._unserved_subscriptions()
 
@@ -93,6 +101,32 @@ class Services:
             "several services have these tasks, and share what is stored under their names:",
             "give the task another name in one service",
         )
+
+    def _earlier_workers(self) -> Problem:
+        return Problem(
+            "earlier workers",
+            sorted({worker.name for worker in self._earlier}),
+            "these workers of 0.5.0 or earlier can lose the chord bodies and ordinary next tasks of another service:",
+            "upgrade them; until then, list the patterns of all services in each `durable=`, which keeps chord bodies",
+            "warning",
+        )
+
+    def _calls_without_queue(self, pairs: Iterable[tuple[Worker, Worker]]) -> Problem:
+        """`_shared_queues` reports the tasks of services that have one default queue."""
+        separate = [(first, second) for first, second in pairs if first.default_queue != second.default_queue]
+        common = sorted({name for pair in separate for name in _common_tasks(*pair)})
+        return Problem(
+            "calls without a queue",
+            [name for name in common if self._earlier or self._waits_for_any_service(name)],
+            "several services have these tasks, and any of them can run a call that is stored without a queue's name:",
+            "upgrade the workers and senders of 0.5.0 or earlier, and give calls by name a queue; "
+            "move the waiting calls with `outbox tasks move`",
+        )
+
+    def _waits_for_any_service(self, name: str) -> bool:
+        scan = TaskScan(now=self._store.maintenance.now(), states=_UNFINISHED, name=name, queues=("",))
+        senders = {call.default_queue for call in self._store.search.tasks(scan, _SAMPLE)}
+        return not all(service_has_task(self._workers, queue, name) for queue in senders)
 
     def _subscribed(self) -> set[str]:
         ended = {sub_id for sub_id, one in self._store.declarations.all().items() if one.state not in IN_USE}
@@ -149,7 +183,7 @@ def _shared_queues(pairs: Iterable[tuple[Worker, Worker]]) -> Problem:
 
 
 def _common_tasks(first: Worker, second: Worker) -> set[str]:
-    return {name for name in set(first.tasks).intersection(second.tasks) if not name.startswith(_OWN_PREFIXES)}
+    return {name for name in set(first.tasks).intersection(second.tasks) if not name.startswith(LIBRARY_PREFIXES)}
 
 
 def _task_of(definition: Definition) -> str:

@@ -56,16 +56,16 @@ from outbox_core.effects.ending import (
     storing_revoked,
 )
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.model import ACCUMULATE, FAIL_CANVAS, id_taken
+from outbox_core.effects.model import ACCUMULATE, FAIL_CANVAS, MAP, PUBLISH, STARMAP, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
 from outbox_core.effects.staged import RELAY
 from outbox_core.effects.steps import DELIVER, Signal
 from outbox_core.effects.unread import report_unread_signals
+from outbox_core.effects.workers import queue_of_service_with
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import EXACT_ERROR
 from outbox_core.tasks.canvas.batches import STORE_CALLS, held_calls
-from outbox_core.tasks.canvas.collecting import PUBLISH
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, task_of, walk
@@ -94,9 +94,6 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantStore
     from outbox_core.tasks.current import CurrentAttempt
     from outbox_core.tasks.running.claimed import ClaimedTask
-
-MAP = "outbox.map"
-STARMAP = "outbox.starmap"
 
 _logger = logging.getLogger("outbox.run")
 _PUBLISH_ERRORS = (OperationalError, OSError, TransientError)
@@ -206,8 +203,10 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
 def _queue_of_other_service(task: _OwnTask, chord: Chord, body: Any) -> str:
     """Return the default queue of the service that has a chord's body, if this one lacks it and no queue is named."""
     run = task.attempt.run
+    if broker_queue(run.effect.queue):
+        return ""
     unknown = {task_bot_id(one["task"]) for one in walk(body) if task_of(task.app, one) is None}
-    if broker_queue(run.effect.queue) or not unknown:
+    if not unknown:
         return ""
     workers = outbox_of(task).store.workers.recent()
     others = [worker for worker in workers if worker.default_queue != run.runtime.default_queue]
@@ -215,7 +214,7 @@ def _queue_of_other_service(task: _OwnTask, chord: Chord, body: Any) -> str:
         member_ids = [task_key(run.effect.tenant_id, task_id) for task_id in islice(task_ids(chord.shape), 1)]
         members = run.store.effects.stored(member_ids).values()
         unknown.update(member.name for member in members if run.runtime.tasks.get(member.name) is None)
-    return next((worker.default_queue for worker in others if unknown.intersection(worker.tasks)), "")
+    return queue_of_service_with(others, unknown)
 
 
 def _latest_head(task: _OwnTask, chord_id: str, chord: Chord) -> ChordHead:

@@ -8,6 +8,7 @@ from itertools import pairwise
 from types import CodeType
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.common.user_code import is_async
 from outbox_core.effects.batches import Batch
 from outbox_core.effects.quotas import Limit
@@ -25,7 +26,7 @@ _NAMES = frozenset({"RetryLater", "scheduled_for", "outbox"})
 
 def dependencies(app: Any) -> Dependencies:
     """Read the app's settings, and its tasks' options and functions. The code that those call is not read."""
-    tasks = {name: task for name, task in app.tasks.items() if not name.startswith(("celery.", "outbox."))}
+    tasks = {name: task for name, task in app.tasks.items() if not name.startswith(LIBRARY_PREFIXES)}
     features = {name: found for name, task in sorted(tasks.items()) if (found := sorted(set(_features(task))))}
     settings = {
         'result_backend="outbox"': isinstance(app.backend, OutboxBackend),

@@ -12,7 +12,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects import model as effects
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.job import Job, Result
-from outbox_core.effects.outcomes import Delivered, Failed, Hung, PassedOver, Refused, Rerouted
+from outbox_core.effects.outcomes import THIS_WORKER, Delivered, Failed, Hung, PassedOver, Refused, Rerouted
 from outbox_core.effects.running import contended
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
 from outbox_core.events.backfill_launches import record_backfilled
@@ -207,7 +207,7 @@ def _check_event_job(runtime: Runtime, job: EventJob) -> Outcome | None:
         case effects.PROJECTION:
             return missing_event(job) or check_projection(runtime, job)
         case unknown:
-            return PassedOver(f"this worker does not know the kind {unknown!r}")
+            return PassedOver(f"{THIS_WORKER} does not know the kind {unknown!r}")
 
 
 def run_effect(stores: Stores, runtime: Runtime, job: Job) -> Result:

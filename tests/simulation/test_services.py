@@ -1,9 +1,12 @@
 """Simulated services that share a database, and deploys that move an event type within one of them."""
 
 import pytest
-from celery import chord
+from celery import Task, chain, chord
 
 from outbox_core import Batch
+from outbox_core.effects.ending import storing_revoked
+from outbox_core.effects.model import NewTask
+from outbox_core.effects.steps import plain_message
 from outbox_core.operations.metrics import exported
 from outbox_core.tasks.canvas.backend import DurableBackend
 from outbox_core.telemetry.task_runs import By, Series
@@ -99,8 +102,53 @@ def test_a_merged_call_is_kept_if_its_events_would_go_to_different_tasks(site):
         site.run_for(2)
     site.stop(old)
     site.run_for(30)
-    waiting = [row["bot_id"] for row in site.simulation.rows() if row["state"] != "done"]
-    assert (site.runs, waiting) == ([], ["index_debounced"])
+    assert (site.runs, unfinished(site)) == ([], ["index_debounced"])
+
+
+def unfinished(site):
+    return [row["bot_id"] for row in site.simulation.rows() if row["state"] != "done"]
+
+
+@pytest.mark.promise("E74")
+def test_a_call_is_kept_if_one_drain_has_merged_events_that_would_go_to_different_tasks(site):
+    old = {"other": set(), "index_debounced": {"edited", "paid"}}
+    site.stop(site.start(old))
+    for event_type in ("edited", "paid"):
+        site.publish(event_type)
+    site.stop(site.start(old))
+    site.start({"other": set(), "reindex": {"edited"}, "invoice": {"paid"}})
+    site.run_for(30)
+    assert (site.runs, unfinished(site)) == ([], ["index_debounced"])
+
+
+@pytest.mark.promise("E74")
+@pytest.mark.parametrize("is_direct_first", [False, True])
+def test_a_call_is_kept_if_a_direct_call_was_merged_with_it(site, is_direct_first):
+    old = site.start({"other": set(), "index_debounced": {"edited"}})
+    site.start({"other": set(), "reindex_debounced": {"edited"}})
+    task = old.release.app.tasks["index_debounced"]
+    calls = [lambda: site.publish("edited", tenant="default"), lambda: task.delay({**EVENT, "subject": "order"})]
+    for call in reversed(calls) if is_direct_first else calls:
+        call()
+        site.run_for(2)
+    site.stop(old)
+    site.run_for(30)
+    assert (site.runs, unfinished(site)) == ([], ["index_debounced"])
+
+
+@pytest.mark.promise("E74")
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [("send", {"args": [EVENT]}), ("send", {"kwargs": {"page": 2}}), ("send_debounced", {})],
+)
+def test_a_retry_is_kept_if_it_may_stand_for_more_than_its_event(site, name, changes):
+    old = site.start({"other": set(), name: {"placed"}})
+    site.start({"other": set(), "mail": {"placed"}})
+    event_id = site.publish("placed", retry_in=30, retry_with=changes)
+    site.run_for(15)
+    site.stop(old)
+    site.run_for(30)
+    assert (site.tasks_of(event_id), unfinished(site)) == ([name], [name])
 
 
 @pytest.mark.promise("E74")
@@ -264,6 +312,85 @@ def test_a_chord_without_a_queues_name_is_ended_by_the_service_that_has_its_body
     site.run_for(30)
     assert sorted(ended) == list(range(12))
     assert any(row["bot_id"] == "outbox.chord_end" and row["queue"] == "shop" for row in site.simulation.rows())
+
+
+def define_canvas_tasks(release):
+    release.app.conf.result_backend = "outbox"
+
+    @release.app.task(name="notify", shared=False, base=Task)
+    def notify(_result):
+        pass
+
+    @release.app.task(name=f"refuse_{release.service}", shared=False, throws=(KeyError,))
+    def refuse():
+        raise KeyError
+
+
+def publish_after_parent(_site, tasks):
+    chain(tasks["send"].s(EVENT), tasks["notify"].s()).delay()
+
+
+def publish_before_chain(_site, tasks):
+    send = tasks["send"]
+    member = chain(send.app.signature("remote"), send.si(EVENT))
+    chord([member, send.si(EVENT)], send.si(EVENT), app=send.app).delay()
+
+
+def store_result(_site, tasks):
+    chain(tasks["refuse_shop"].s(), tasks["send"].si(EVENT)).delay()
+
+
+def call_map(_site, tasks):
+    tasks["send"].map([EVENT]).delay()
+
+
+def fail_canvas(site, _tasks):
+    call = NewTask(tenant_id="default", task_id="lost", bot_id="send", message=plain_message())
+    site.outbox.store.tenant("default").effects.enqueue([call.failing_canvas("failing", "it was discarded")])
+
+
+def copy_result(site, tasks):
+    message = plain_message(tasks["send"].delay(EVENT).id, "send", "merged")
+    call = NewTask(tenant_id="default", task_id="copying", bot_id="outbox.copy_result", message=message)
+    site.outbox.store.tenant("default").effects.enqueue([call])
+
+
+def store_revoked(site, tasks):
+    task_id = tasks["send"].delay(EVENT).id
+    call = storing_revoked(site.simulation.entropy, "default", "", [[task_id, "", ""]])
+    site.outbox.store.tenant("default").effects.enqueue([call])
+
+
+@pytest.mark.promise("T28")
+@pytest.mark.parametrize("has_sender", [False, True])
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("outbox.publish", publish_after_parent),
+        ("outbox.publish", publish_before_chain),
+        ("outbox.store_result", store_result),
+        ("outbox.copy_result", copy_result),
+        ("outbox.map", call_map),
+        ("outbox.fail_canvas", fail_canvas),
+        ("outbox.store_revoked", store_revoked),
+    ],
+)
+def test_an_own_task_without_a_queues_name_waits_for_the_service_that_it_acts_for(site, name, cause, has_sender):
+    def states():
+        return [(row["state"], row["queue"]) for row in site.simulation.rows() if row["bot_id"] == name]
+
+    shop = site.start({"send": set()}, "shop", "shop", prepare=define_canvas_tasks)
+    cause(site, shop.release.app.tasks)
+    site.run_for(6)
+    site.stop(shop)
+    unnamed = {"state": "pending", "queue": None, "default_queue": "shop" if has_sender else None}
+    site.outbox.store.database["trigger_effects"].update_one({"bot_id": name}, {"$set": unnamed})
+    site.start({"invoice": set()}, "billing", "billing", prepare=define_canvas_tasks)
+    site.run_for(30)
+    assert states() == [("pending", "shop")]
+    site.start({"send": set()}, "shop", "shop", prepare=define_canvas_tasks)
+    site.run_for(3)
+    assert states() == [("done", "shop")]
 
 
 @pytest.mark.promise("O19")

@@ -129,6 +129,35 @@ def test_doctor_accepts_services_with_their_own_queues_and_a_common_plain_task(s
     assert services.findings(shop) == services.findings(billing) == {}
 
 
+@pytest.mark.parametrize("has_common_task", [False, True])
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_doctor_reports_what_a_worker_of_0_5_0_does_to_another_service(services, has_common_task, is_stopped):
+    shop = services.add("shop", "shop", {"common": {}})
+    tasks = {"common" if has_common_task else "invoice": {}}
+    services.add("billing", "billing", tasks)
+    services.add("billing", "billing", tasks, worker_id="earlier", broker="", stopped=is_stopped)
+    expected = {"earlier workers": "warning", **({"calls without a queue": "error"} if has_common_task else {})}
+    assert {name: one.status for name, one in services.findings(shop).items()} == ({} if is_stopped else expected)
+
+
+def test_doctor_accepts_a_worker_of_0_5_0_in_the_only_service(services):
+    shop = services.add("shop", "shop", {"send": {}})
+    services.add("shop", "shop", {"send": {}}, worker_id="earlier", broker="")
+    assert services.findings(shop) == {}
+
+
+@pytest.mark.parametrize(("sender", "is_reported"), [(None, True), ("web", True), ("shop", False)])
+def test_doctor_reports_a_waiting_call_that_either_service_could_run(services, sender, is_reported):
+    shop = services.add("shop", "shop", {"common": {}})
+    services.add("billing", "billing", {"common": {}})
+    task_id = shop.tasks["common"].apply_async(countdown=600).id
+    unnamed = {"queue": None, "default_queue": sender}
+    shop.outbox.store.database["trigger_effects"].update_one({"event_id": task_id}, {"$set": unnamed})
+    assert list(services.findings(shop)) == ["calls without a queue"] * is_reported
+    assert shop.outbox.find_tasks(name="common").change("move", to="shop", by="ada", why="test").settled == 1
+    assert services.findings(shop) == {}
+
+
 def test_doctor_reports_a_task_that_two_services_have_in_one_queue(services):
     shop = services.add("shop", "celery", {"common": {}, "send": {}})
     services.add("billing", "celery", {"invoice": {}})

@@ -6,7 +6,7 @@ import re
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import split_key
+from outbox_core.common.ids import LIBRARY_PREFIXES, split_key
 from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot, queue_label
 from outbox_core.effects.limits import TENANT_LIMIT
 from outbox_core.effects.pauses import PauseKind
@@ -29,7 +29,6 @@ _MAX_AHEAD = 1_000
 _MAX_LISTED = 5
 _LONGEST_WAIT_S = 3_650 * 86_400
 _CONCURRENCY = re.compile(r"concurrency=(\d{1,9})")
-_BUILT_IN = ("celery.", "outbox.")
 _UNLISTED = "workers of an earlier release, or without the privilege to report, are not listed"
 
 
@@ -166,7 +165,7 @@ def _able(workers: Iterable[Worker], effect: StoredEffect) -> list[Worker]:
     name = effect.name
     queue = broker_queue(effect.queue)
     consumers = [worker for worker in workers if worker.alive and worker.consumes(queue)]
-    return [worker for worker in consumers if name in worker.tasks or name.startswith(_BUILT_IN)]
+    return [worker for worker in consumers if name in worker.tasks or name.startswith(LIBRARY_PREFIXES)]
 
 
 def _unknown_name(name: str, live: Sequence[Worker]) -> str:

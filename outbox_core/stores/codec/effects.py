@@ -209,6 +209,8 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document |= task.key.fields(position, task.rank)
     if task.unique:
         document |= key_fields(task, now)
+    if task.merged_calls:
+        document["merged_calls"] = task.merged_calls
     if task.place:
         document |= task.place.fields()
     document |= _cause_fields(task)

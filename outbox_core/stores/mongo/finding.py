@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import split_key
 from outbox_core.effects.flow import limited_queue, unlimited_queue
 from outbox_core.effects.model import TASK
-from outbox_core.effects.outcomes import LONGEST_PASS_OVER, PASSED_OVER, TransitionValues
+from outbox_core.effects.outcomes import LONGEST_PASS_OVER, PASSED_OVER, THIS_WORKER, TransitionValues
 from outbox_core.effects.states import PAUSE_DUE, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.base import prefix_range
@@ -81,7 +81,7 @@ class WorkFinder:
             "tenant_id": {"$gt": ""},
             "bot_id": {"$in": list(names)},
             "error_class": PASSED_OVER,
-            "last_error": prefix_range("this worker ")["_id"],  # An application's exception can have the same name.
+            "last_error": prefix_range(f"{THIS_WORKER} ")["_id"],
             "waits_for": None,  # A suspension keeps the error of an earlier claim.
         }
         fields = {"not_before": "$due_at", **dict.fromkeys(("error_class", "last_error"), "$$REMOVE")}

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from celery.canvas import group
 
 from outbox_core.common.ids import as_id
+from outbox_core.effects.model import PUBLISH
 from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
@@ -30,8 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.effects.model import NewTask
-
-PUBLISH = "outbox.publish"
 
 
 def send_canvas(canvas: Canvas, session: object, *, follows: bool) -> None:

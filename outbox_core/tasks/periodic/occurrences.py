@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID, uuid5
 
 from outbox_core.common.cron import time_zone
-from outbox_core.effects.workers import service_has_task
+from outbox_core.effects.workers import belongs_to_sender
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.tasks.periodic.stored import MAX_RECENT, Outcome, Record
 from outbox_core.tasks.sql.rows import decode_row
@@ -113,8 +113,7 @@ def routed_call(definition: Definition, runtime: Runtime, workers: WorkerStore) 
     if handler is None or handler.usual_queue is None or not json.loads(definition.call).get(FOLLOWS_ROUTES):
         return call
     try:
-        is_from_elsewhere = call.default_queue not in {"", runtime.default_queue}
-        if is_from_elsewhere and service_has_task(workers.recent(), call.default_queue, call.bot_id):
+        if belongs_to_sender(workers, call.bot_id, call.default_queue, runtime.default_queue):
             return call
     except TransientError:
         return call

@@ -31,7 +31,8 @@ def own_router(app: Any) -> Any:
 def default_queue_of(app: Any) -> str:
     """Return the name under which the calls of an app's default queue are stored."""
     installation = getattr(app, "outbox_installation", None)
-    return str(installation.duty_queues.effects if installation else app.conf.task_default_queue)
+    dedicated = installation and installation.dedicated_queues
+    return str(dedicated.effects if dedicated else app.conf.task_default_queue)
 
 
 def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[str, Any]:

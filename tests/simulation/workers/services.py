@@ -66,10 +66,10 @@ class Release:
         options = {**OPTIONS, "debounced": DEBOUNCED}.get(name.rpartition("_")[2], {})
 
         @self.app.task(name=name, bind=True, shared=False, on=on, **options)
-        def subscriber(task, event):
+        def subscriber(task, event, **_kwargs):
             self._site.runs.append(Run(event["event_id"], name, self.worker, self._site.now))
             if "retry_in" in event["data"] and len(self._site.runs_of(event["event_id"])) == 1:
-                raise task.retry(countdown=event["data"]["retry_in"])
+                raise task.retry(countdown=event["data"]["retry_in"], **event["data"].get("retry_with", {}))
             self.scheduler.sleep(event["data"].get("seconds", 0.02))
 
 

@@ -325,4 +325,5 @@ def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
         origin=origin,
         trace=document["trace"],
         rank=document["rank"],
+        merged_calls=document.get("merged_calls", 0),
     )
