@@ -91,6 +91,7 @@ class ServiceWorker(Worker):
             app=self.entries.app,
             default_queue=release.queue,
             queues=queues,
+            tasks=tuple(release.app.outbox.tasks.keys()),
             periodic=self.entries.is_periodic,
             schedules=self.entries.tokens,
         )
