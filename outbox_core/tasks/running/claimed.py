@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 from outbox_core.effects.causes import caused_by, caused_by_batch, current_cause
 from outbox_core.effects.flow import Placement, broker_queue, is_left_queue, limited_bot, limited_queue, unlimited_queue
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
+from outbox_core.effects.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.running import acting_for, assigned, contended, current_batch_effects, running
 from outbox_core.effects.unique import expiry
@@ -133,7 +133,7 @@ def is_stored_call_expired(effect: StoredEffect, now: datetime) -> bool:
 
 
 def _unknown(name: str) -> PassedOver:
-    return PassedOver(f"this worker has no durable task {name!r}")
+    return PassedOver(f"{THIS_WORKER} has no durable task {name!r}")
 
 
 class ClaimedTask:

@@ -8,6 +8,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.common.user_code import signature_of
 from outbox_core.effects.quotas import Limit
 from outbox_core.errors import ConfigurationError
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 def check_definition(cls: Any, checks: Checks, *, is_durable: bool) -> None:
     """Check a task's class. Raises ConfigurationError, and with `strict` StrictModeError."""
-    if str(cls.name).startswith(("celery.", "outbox.")):
+    if str(cls.name).startswith(LIBRARY_PREFIXES):
         return
     limit = getattr(cls, "limit", None)
     if is_durable and not isinstance(limit, Limit) and objects_in(limit, Limit):

@@ -12,6 +12,7 @@ from celery import Task
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
+from outbox_core.common.ids import LIBRARY_PREFIXES
 from outbox_core.errors import ConfigurationError
 from outbox_core.tasks.internals import change_class, registered_tasks
 from outbox_core.tasks.sending.definition import check_definition
@@ -21,8 +22,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from outbox_core.common.checks import Checks
-
-_NEVER = ("celery.", "outbox.")
 
 
 class _SelectingRegistry(dict[str, Any]):
@@ -35,7 +34,7 @@ class _SelectingRegistry(dict[str, Any]):
         if _matches(self.durable_patterns, name):
             _make_durable(task, self.checks)
         check_definition(type(task), self.checks, is_durable=is_durable(task))
-        if getattr(task, "on", None) and not name.startswith(_NEVER):
+        if getattr(task, "on", None) and not name.startswith(LIBRARY_PREFIXES):
             from outbox_core.tasks.declared import declaration_of  # noqa: PLC0415 - most senders do not need it
 
             task.outbox_declared = declaration_of(task, self.checks, is_durable=is_durable(task))
@@ -76,7 +75,9 @@ def is_selected(app: Any, name: str) -> bool:
 def stored_names(app: Any) -> list[str]:
     """Return the names of the durable tasks, and of the ordinary ones of which this process has met a stored call."""
     return sorted(
-        name for name, task in app.tasks.items() if isinstance(task, DurableTask) and not name.startswith(_NEVER)
+        name
+        for name, task in app.tasks.items()
+        if isinstance(task, DurableTask) and not name.startswith(LIBRARY_PREFIXES)
     )
 
 
@@ -91,7 +92,7 @@ def unused_patterns(app: Any) -> list[str]:
 
 
 def _matches(patterns: Sequence[str], name: str) -> bool:
-    return any(fnmatchcase(name, pattern) for pattern in patterns) and not name.startswith(_NEVER)
+    return any(fnmatchcase(name, pattern) for pattern in patterns) and not name.startswith(LIBRARY_PREFIXES)
 
 
 def _make_durable(task: Any, checks: Checks) -> None:
@@ -115,7 +116,7 @@ def can_run_stored(task: Any) -> bool:
     cls = type(task)
     if is_durable(task):
         return True
-    if task.name.startswith(_NEVER) or (_has_own_strategy(cls) and not isinstance(task, DurableTask)):
+    if task.name.startswith(LIBRARY_PREFIXES) or (_has_own_strategy(cls) and not isinstance(task, DurableTask)):
         return False
     if not isinstance(task, DurableTask):
         attributes = {"__module__": cls.__module__, "__doc__": cls.__doc__, "outbox_ordinary": True}

@@ -14,13 +14,13 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.ending import STORE_RESULT
-from outbox_core.effects.model import ACCUMULATE, DEFAULT_TENANT
+from outbox_core.effects.model import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks import framework
 from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
-from outbox_core.tasks.builtins import MAP, STARMAP, register_builtins
+from outbox_core.tasks.builtins import register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, store_calls
 from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, chord_members, require_mappable, with_tenant
