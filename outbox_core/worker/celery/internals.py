@@ -325,7 +325,7 @@ def hide_own_tasks(worker: Any) -> None:
     listed = getattr(worker, "tasklist", None)
 
     def tasklist(include_builtins: bool = True, sep: str = "\n") -> str:  # noqa: FBT001, FBT002 - Celery's signature
-        return str(listed(include_builtins, sep, LIBRARY_PREFIXES))  # type: ignore[misc]
+        return str(listed(include_builtins, sep, ("celery.", "outbox.")))  # type: ignore[misc]
 
     if listed is not None:
         worker.tasklist = tasklist
