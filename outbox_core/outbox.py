@@ -132,12 +132,15 @@ class Outbox(
         """Return a context manager in which this process observes a tenant's deletions and restores, in order.
 
         `reconcile` is called before the block begins, and its errors then propagate. It is called again if events
-        were missed or `observe` has raised. Nothing is stored, so any number of processes can follow.
+        were missed, if `observe` has raised, and in a forked child. Nothing is stored, so any number of processes can
+        follow.
         """
-        from outbox_core.lifecycle.following import Follower
+        from outbox_core.lifecycle.following import FollowBlock, Follower
 
-        follower = Follower(lambda: self.lifecycle.tenant(as_id(tenant)), self.runtime, observe, reconcile)
-        return self._own_followers.following(follower)
+        def new_follower() -> Follower:
+            return Follower(lambda: self.lifecycle.tenant(as_id(tenant)), self.runtime, observe, reconcile)
+
+        return FollowBlock(lambda: self._own_followers, new_follower).opened()
 
     def follow_events(
         self,

@@ -22,7 +22,7 @@ from outbox_core.cli.output import counted, echo, instant_text, print_json, prin
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.terminal import say
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
-from outbox_core.errors import ConsumerNotFoundError
+from outbox_core.errors import ConsumerNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.stores.mongo.admin import bots_in_use
@@ -41,6 +41,7 @@ pause_options = stacked(
     by_or_login_option,
     json_option,
 )
+_yes_option = click.option("--yes", "-y", is_flag=True, help="Pause even if the name is unknown, as before a deploy.")
 resume_options = stacked(
     click.option("--why", default="", metavar="TEXT", help=f"Reason for the audit log.  [default: {NO_REASON}]"),
     by_or_login_option,
@@ -63,10 +64,11 @@ def pause() -> None:
 
 @pause.command("tenant")
 @click.argument("tenant", metavar="TENANT")
+@_yes_option
 @pause_options
-def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
+def pause_tenant(*, tenant: str, yes: bool, why: str, by: str, as_json: bool) -> None:
     """Pause a tenant's event matching and calls. Events can still be published, and consumers keep running."""
-    _pause([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json)
+    _pause([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json, yes=yes)
 
 
 @pause.command("subscription")
@@ -85,10 +87,11 @@ def pause_subscription(*, tenant: str | None, sub_id: str, why: str, by: str, as
 @pause.command("bot")
 @click.option("--tenant", metavar="TENANT", help="Pause only for this tenant.  [default: all]")
 @click.argument("bot_id", metavar="BOT")
+@_yes_option
 @pause_options
-def pause_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
+def pause_bot(*, tenant: str | None, bot_id: str, yes: bool, why: str, by: str, as_json: bool) -> None:
     """Pause all calls of a task or bot. This includes subscriptions added later."""
-    _pause([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
+    _pause([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json, yes=yes)
 
 
 @pause.command("consumer")
@@ -192,11 +195,23 @@ def _describe(outbox: Outbox, scope: Scope) -> str:
     return scope.as_tasks if is_task else str(scope)
 
 
-def _warn_if_unknown(outbox: Outbox, scope: Scope) -> None:
-    if scope.kind in {PauseKind.BOT, PauseKind.TENANT}:
-        bots = bots_in_use(mongo_database(outbox)) if scope.kind is PauseKind.BOT else ()
-        if problem := unknown_scope(outbox.store, scope, bots):
-            say(f"warning: {problem}")
+def _confirm_if_unknown(outbox: Outbox, scope: Scope, *, yes: bool) -> None:
+    """Ask on a terminal. A script may pause ahead of a deploy, so it is refused only if the app is strict."""
+    if scope.kind not in {PauseKind.BOT, PauseKind.TENANT}:
+        return
+    bots = bots_in_use(mongo_database(outbox)) if scope.kind is PauseKind.BOT else ()
+    problem = unknown_scope(outbox.store, scope, bots)
+    if not problem:
+        return
+    if not yes and outbox.runtime.checks.is_strict:
+        raise InvalidInputError(f"nothing was paused (--yes overrides this): {problem}")
+    say(f"warning: {problem}")
+    if not yes and _can_ask():
+        click.confirm("Pause it anyway?", abort=True, err=True)
+
+
+def _can_ask() -> bool:
+    return sys.stdin.isatty() and _on_a_terminal()
 
 
 def _resume_command(scope: Scope) -> str:
@@ -212,13 +227,14 @@ def pause_document(item: Pause) -> Mapping[str, Any]:
     return {**scope_document(item.scope), "at": item.at, "by": item.by, "why": item.why, "until": item.until}
 
 
-def _pause(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
+def _pause(targets: _Targets, why: str, by: str, *, as_json: bool, yes: bool = False) -> None:
     require_why(why)
     with opened() as outbox:
-        changed = {scope: outbox.pause(scope, by=by, why=why) for scope in _scopes(outbox, targets)}
+        scopes = _scopes(outbox, targets)
+        for scope in scopes:
+            _confirm_if_unknown(outbox, scope, yes=yes)
+        changed = {scope: outbox.pause(scope, by=by, why=why) for scope in scopes}
         names = {scope: _describe(outbox, scope) for scope in changed}
-        for scope in changed:
-            _warn_if_unknown(outbox, scope)
     if as_json:
         print_json({"paused": [{**scope_document(scope), "changed": item} for scope, item in changed.items()]})
         return

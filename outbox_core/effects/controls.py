@@ -36,12 +36,16 @@ class Hold(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Override:
-    """The `values` of OVERRIDABLE that replace the code's. None removes that part of the limit."""
+    """The `values` of OVERRIDABLE that replace the code's. None removes that part of the limit.
+
+    `replaced` has the value that the code had when each was set. Release 0.5.0 did not store it.
+    """
 
     values: Mapping[str, Any]
     by: str
     why: str
     at: datetime
+    replaced: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import as_duration
 from outbox_core.common.payload import result_as_json
 from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.effects.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
 from outbox_core.effects.batches import BatchCall, Fails, Retries, Succeeds, mark_rest, size_after_error
 from outbox_core.effects.causes import caused_by_batch, current_cause
 from outbox_core.effects.coroutines import run_coroutine
@@ -28,6 +29,7 @@ from outbox_core.errors import (
     EventConflictError,
     OutboxError,
     RetryLater,
+    StrictModeError,
     TransientError,
 )
 from outbox_core.events.bots import launch_arguments
@@ -96,7 +98,8 @@ class _BotBatch:
             reraise_shutdown(error)
             if is_transactional and isinstance(error, TransientError):
                 raise
-            if isinstance(error, BotOverstayedError) and len(self._launches) > 1:  # One call may be the slow one.
+            is_of_one_call = isinstance(error, BotOverstayedError | StrictModeError)
+            if is_of_one_call and len(self._launches) > 1:  # Smaller batches find it.
                 return dict.fromkeys(self._launches, Crashed(str(error)))
             for job in () if isinstance(error, RetryLater) else self._launches:
                 is_last = job.effect.attempts + 2 >= (job.retries or DEFAULT_RETRIES).attempts(self._runtime.limits)
@@ -106,8 +109,10 @@ class _BotBatch:
         return outcomes
 
     def _call(self, transaction: BotTransaction | None) -> None:
+        call_class = BatchCall if transaction is None else TransactionalCall
+        writes = BatchWrites()
         for job, launch in self._launches.items():
-            self._calls[job] = BatchCall(
+            self._calls[job] = call_class(
                 id=job.effect.effect_id,
                 kwargs=launch_arguments(launch.subscription, launch.event),
                 retries=job.effect.attempts,
@@ -122,11 +127,13 @@ class _BotBatch:
             acting_for(effect.tenant_id),
             assigned(current_cause, cause),
             assigned(current_batch_effects, effects),
+            assigned(current_batch_writes, writes),
         ):
             returned = self._bot.function(list(self._calls.values()))
             if transaction is None and inspect.iscoroutine(returned):
                 returned = run_coroutine(returned)
             result_as_json(returned)  # It refuses a generator, whose code has not run.
+            writes.check(self._runtime.checks, self._bot.bot_id)
         mark_rest(list(self._calls.values()), Succeeds())
 
     def _outcomes(self) -> dict[Job, Outcome]:

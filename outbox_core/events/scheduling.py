@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.errors import InvalidInputError, OutboxError, TransientError
 from outbox_core.events.append import append_events
 from outbox_core.events.schedules import Schedule
@@ -96,6 +97,9 @@ def _fire(store: Store, runtime: Runtime, schedule: Schedule, now: datetime) -> 
             schedule.next_at.isoformat(),
             earliest.isoformat(timespec="seconds"),
         )
+        first_missed = f"{schedule.event(schedule.next_at).event_id} of tenant {schedule.tenant_id}"
+        detail = f"schedule {schedule.schedule_id} has skipped an event"
+        runtime.checks.report(Check.MISSED_SCHEDULED_EVENT, schedule.schedule_id, detail, example=first_missed)
     due: list[datetime] = []
     while at <= now and len(due) < _PAGE:
         due.append(at)

@@ -7,8 +7,11 @@ import os
 import threading
 import time
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.common.after_fork import resume_in_child
+from outbox_core.common.system import SystemClock
 from outbox_core.common.user_code import log_failure, require_finished, require_synchronous
 from outbox_core.effects.running import acting_for
 from outbox_core.errors import OutboxError
@@ -25,12 +28,13 @@ if TYPE_CHECKING:
 
 _NAME = "follower"
 _FIRST_RETRY_S = 0.25
+_RESUME_RETRY_S = 5.0
 _log = logging.getLogger("outbox.lifecycle")
-_open: set[Follower] = set()
+_open: set[FollowBlock] = set()
 
 
 class Follower:
-    """One `outbox.follow` block. It writes nothing. `due_at` is the monotonic time of its next read."""
+    """The cursor of an `outbox.follow` block. It writes nothing. `due_at` is the monotonic time of its next read."""
 
     def __init__(
         self,
@@ -123,14 +127,13 @@ class Followers:
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
+        self._pid = os.getpid()
         self._followers: list[Follower] = []
         self._changed = threading.Condition()
         self._is_running = False
 
-    @contextmanager
-    def following(self, follower: Follower) -> Iterator[None]:
-        """Reconcile in this thread, and then deliver in the shared one until the block ends."""
-        follower.reconcile()
+    def add(self, follower: Follower) -> None:
+        """Deliver to a follower in the shared thread."""
         with self._changed:
             if not self._is_running:
                 stop_watching = self._watch(self._wake)
@@ -138,16 +141,13 @@ class Followers:
                 self._is_running = True
             self._followers.append(follower)
             self._changed.notify()
-        _open.add(follower)
-        try:
-            yield
-        finally:
-            if follower in _open:  # A forked process has no thread, and may have inherited held locks.
-                _open.remove(follower)
-                follower.close()
-                with self._changed:
-                    self._followers.remove(follower)
-                    self._changed.notify()
+
+    def remove(self, follower: Follower) -> None:
+        """Close a follower. It may have been removed already."""
+        follower.close()
+        with self._changed:
+            self._followers = [one for one in self._followers if one is not follower]
+            self._changed.notify()
 
     def catch_up(self) -> None:
         """Deliver what is stored, in this thread."""
@@ -156,6 +156,8 @@ class Followers:
                 pass
 
     def _wake(self, tenant_id: str | None) -> None:
+        if self._pid != os.getpid():  # A forked child inherits this listener, and perhaps its lock while it is held.
+            return
         with self._changed:
             for follower in self._followers:
                 if tenant_id in (None, follower.tenant_id):
@@ -182,10 +184,55 @@ class Followers:
             return None
 
 
-def _warn_after_fork() -> None:
-    if _open:
-        _open.clear()
-        _log.warning("this process was forked inside outbox.follow(), and gets no events; call it after the fork")
+class FollowBlock:
+    """An `outbox.follow` block. It continues in a forked child, which has a copy of the cache that it maintains."""
+
+    def __init__(self, followers: Callable[[], Followers], new_follower: Callable[[], Follower]) -> None:
+        self._find_followers = followers
+        self._new_follower = new_follower
+        self._follower = new_follower()
+        self._remove: Callable[[], None] | None = None
+
+    @contextmanager
+    def opened(self) -> Iterator[None]:
+        """Reconcile in this thread, and then deliver in the shared one until the block ends."""
+        self._follower.reconcile()
+        self._add(self._follower)
+        _open.add(self)
+        try:
+            yield
+        finally:
+            self._close()
+
+    def resume_after_fork(self) -> None:
+        """Replace the parent's follower, whose locks may be held for ever. The new one reconciles first."""
+        self._remove = None
+        resume_in_child(self._resume)
+
+    def _resume(self) -> None:
+        while self in _open and self._remove is None:
+            try:
+                self._add(self._new_follower())
+            except OutboxError as error:
+                _log.warning("tenant %s: a follower will try again: %s", self._follower.tenant_id, error)
+                SystemClock().sleep(_RESUME_RETRY_S)
+        if self not in _open:
+            self._close()
+
+    def _add(self, follower: Follower) -> None:
+        followers = self._find_followers()
+        followers.add(follower)
+        self._remove = partial(followers.remove, follower)
+
+    def _close(self) -> None:
+        _open.discard(self)
+        if self._remove is not None:
+            self._remove()
 
 
-os.register_at_fork(after_in_child=_warn_after_fork)
+def _resume_after_fork() -> None:
+    for block in list(_open):
+        block.resume_after_fork()
+
+
+os.register_at_fork(after_in_child=_resume_after_fork)

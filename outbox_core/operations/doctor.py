@@ -17,6 +17,9 @@ from outbox_core.events.shared import shared_subscriptions
 from outbox_core.events.versions import declared_by
 from outbox_core.handlers import load_bots, registry
 from outbox_core.operations.events.unmatched import unmatched_types
+from outbox_core.operations.limits.reading import KnownLimits
+from outbox_core.operations.limits.stale import stale_overrides
+from outbox_core.operations.observer_checks import observers_without_consumers, unobserved_deletes
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.operations.services import Services
 from outbox_core.stores.mongo.admin import (
@@ -214,18 +217,29 @@ class Doctor:
             yield "services", CheckResult("warning", f"they cannot be compared: {error}", "check the server")
 
     def _checks(self) -> Iterator[tuple[str, CheckResult]]:
-        """Yield a result for each check that fails. Those that workers have counted are among the alarms."""
+        """Yield one result for the checks that fail. Those that workers have counted are among the alarms."""
         checks = self._outbox.runtime.checks
-        status = "error" if checks.is_strict else "warning"
+        fixes: dict[str, str] = {}
         try:
             for finding in self._findings():
                 if not checks.allows(finding.check, finding.subject):
-                    yield "checks", CheckResult(status, f"{finding.problem} [{finding.key}]", finding.check.fix)
+                    fixes[f"{finding.problem} [{finding.key}]"] = finding.check.fix
         except OutboxError as error:
-            yield "checks", CheckResult("warning", f"not all of them could be made: {error}", "check the server")
+            yield "further checks", CheckResult("warning", f"they cannot be made: {error}", "check the server")
+        if fixes:
+            status = "error" if checks.is_strict else "warning"
+            yield "checks", CheckResult(status, " ".join(fixes), " ".join(dict.fromkeys(fixes.values())))
 
     def _findings(self) -> Iterator[Finding]:
-        yield from list(self._outbox.runtime.checks.standing)
+        outbox = self._outbox
+        yield from list(outbox.runtime.checks.standing)
+        if outbox.settings.uses_mongo:
+            with suppress(AccessDeniedError):  # Not every role may read the limits.
+                limits = KnownLimits(outbox.store, outbox.runtime)
+                yield from stale_overrides(limits.controls, limits.in_code())
+        with suppress(AccessDeniedError):
+            yield from observers_without_consumers(outbox)
+        yield from unobserved_deletes(outbox)
 
     @cached_property
     def _overview(self) -> Overview:

@@ -11,6 +11,7 @@ from outbox_core.effects.workers import RECORD_INTERVAL
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
 from outbox_core.operations.letter_retention import discard_old_letters
+from outbox_core.operations.limits.stale import stale_overrides
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
@@ -28,8 +29,9 @@ from outbox_core.worker.upkeep.ticker import Ticker
 from outbox_core.worker.upkeep.ticks import unblock_tenants
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.effects.controls import Override
     from outbox_core.effects.retention import Pass
     from outbox_core.effects.staged import StagedKey
     from outbox_core.outbox import Outbox
@@ -63,6 +65,8 @@ class WorkerService:
         self.ticker = Ticker(outbox, pool)
         outbox.runtime.checks.on_failure = outbox.runtime.meters.failed_check
         self.ticker.add("checks", self._keep_alarms_of_checks, ALARM_ACTIVE_FOR / 3)
+        self.ticker.add("overrides", self._report_stale_overrides, ALARM_ACTIVE_FOR / 3)
+        self._overrides: Mapping[str, Override] = {}
         self._polls = ConsumerPolls(outbox, pool)
         self._loops: list[Loop | Watcher[Any]] = [self.ticker.loop, self._polls.loop]
         self._stop_listening: Callable[[], None] = lambda: None
@@ -76,6 +80,7 @@ class WorkerService:
             self.dispatcher.oversight.url_database = settings.url_database
             self._loops += self.dispatcher.loops
             self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
+            self.dispatcher.poller.on_polled.append(self._note_overrides)
             if outbox.tasks.keys():
                 self.ticker.add("subscriptions", self.dispatcher.drainer.subscriptions.sync, RECORD_INTERVAL)
             self.dispatcher.poller.app = entries.app
@@ -127,6 +132,19 @@ class WorkerService:
         runtime = self.outbox.runtime
         for finding in list(runtime.checks.standing):
             runtime.meters.alarm_of_check(finding)
+
+    def _note_overrides(self, _polled: object) -> None:
+        overrides = self.outbox.runtime.controls.stored.overrides
+        if overrides != self._overrides:
+            self._overrides = overrides
+            self.ticker.receive("overrides")
+
+    def _report_stale_overrides(self) -> None:
+        """The polls keep a copy of the overrides, so this needs no command."""
+        runtime = self.outbox.runtime
+        in_code = (runtime.flow(name).quota(name) for name in (*runtime.bots.ids(), *runtime.tasks.keys()))
+        for finding in stale_overrides(runtime.controls.stored, in_code):
+            runtime.checks.report(finding.check, finding.subject, finding.detail)
 
     def _locate_consumers(self) -> float:
         """This has its own thread, so that an outage of PostgreSQL delays no tick."""

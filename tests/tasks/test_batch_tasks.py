@@ -1,13 +1,23 @@
 """Batch tasks and bots, in the test's own process."""
 
 import asyncio
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
 from celery import chord, group
 from celery.exceptions import MaxRetriesExceededError, Retry, SoftTimeLimitExceeded
 
-from outbox_core import Batch, BatchCall, ConfigurationError, DurableTask, InvalidInputError, Limit, RetryLater
+from outbox_core import (
+    Batch,
+    BatchCall,
+    ConfigurationError,
+    DurableTask,
+    InvalidInputError,
+    Limit,
+    OutboxWarning,
+    RetryLater,
+)
 from outbox_core.effects.flow import Flow
 from outbox_core.events.bots import Bot
 from outbox_core.testing import OutboxTest
@@ -223,7 +233,8 @@ def test_a_transaction_commits_the_writes_with_all_outcomes(app, define, mongo_h
     index = define(body, transactional=True, on_success=on_success)
     after = app.task(name="after")(lambda value: value)
     results = [index.apply_async(("a",), task_id="a", link=after.s()), *send(index, "bc")]
-    app.outbox.run_slice("default", queue="#limit:index")
+    with nullcontext() if raises else pytest.warns(OutboxWarning, match="failed-call-commits"):
+        app.outbox.run_slice("default", queue="#limit:index")
     written = mongo_harness.database["indexed"].count_documents({})
     links = len(mongo_harness.raw("trigger_effects", bot_id="after"))
     if raises:

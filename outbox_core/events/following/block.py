@@ -6,18 +6,17 @@ import asyncio
 import inspect
 import itertools
 import os
-import sys
 import threading
 from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING
 
+from outbox_core.common.after_fork import resume_in_child
 from outbox_core.common.system import SystemClock
 from outbox_core.common.user_code import is_async
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.events.following.follower import Follower
 from outbox_core.events.following.reader import STALL_S
-from outbox_core.events.following.shared_thread import start_thread
 from outbox_core.events.model import wrong_type
 from outbox_core.events.subscriptions import Match
 
@@ -30,8 +29,6 @@ if TYPE_CHECKING:
 _CALLS_PER_TURN = 100
 """After this many calls, the event loop's other tasks get a turn, even if the handler never waits."""
 
-_AFTER_FORK_S = 0.25
-"""A child waits this long before it connects, because it may be about to close its files or run another program."""
 
 _clock = SystemClock()
 
@@ -108,7 +105,6 @@ class _InThread:
 
     def resume(self) -> None:
         """Follow in a child, as soon as MongoDB answers."""
-        _clock.sleep(_AFTER_FORK_S)
         self._prepare()
         while self in _open_blocks:
             try:
@@ -129,18 +125,7 @@ _open_blocks: set[_InThread] = set()
 
 def _resume_after_fork() -> None:
     for block in list(_open_blocks):
-        if _uses_gevent():
-            sys.modules["gevent"].spawn(block.resume)
-        else:
-            start_thread(block.resume, "outbox-follow-resume")
-
-
-def _uses_gevent() -> bool:
-    """Gunicorn patches only after the fork. A thread that began before that could not share the patched sockets."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None:
-        return False
-    return "gunicorn.workers.ggevent" in sys.modules or bool(monkey.is_module_patched("threading"))
+        resume_in_child(block.resume)
 
 
 os.register_at_fork(after_in_child=_resume_after_fork)

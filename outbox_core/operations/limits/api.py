@@ -53,7 +53,7 @@ class LimitMethods(Wiring):
     def set_limit(self, name: str, tenant: Id | None = None, *, by: str, why: str, **values: object) -> bool:
         """Override `rate_limit`, `burst` or `concurrency` until `reset_limit`. None removes one.
 
-        Returns False if the override had these values already.
+        Returns False if the override had these values already, and the code's have not changed since.
         """
         if not values or values.keys() - set(OVERRIDABLE):
             raise InvalidInputError(f"give one or more of {', '.join(OVERRIDABLE)}")
@@ -68,9 +68,10 @@ class LimitMethods(Wiring):
 
         def change(override: Override | None, hold: Hold | None) -> Operated:
             merged = {**(override.values if override else {}), **{name: getattr(wanted, name) for name in values}}
-            if override and merged == override.values:
+            replaced = {**(override.replaced if override else {}), **{name: getattr(quota, name) for name in values}}
+            if override and merged == override.values and replaced == override.replaced:
                 return override, hold
-            return Override(merged, request.by, request.why, now), hold
+            return Override(merged, request.by, request.why, now, replaced), hold
 
         return self._operate(quota, tenant_id, "set", request, change, to=wanted.text())
 

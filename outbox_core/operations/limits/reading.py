@@ -128,6 +128,10 @@ class KnownLimits:
             return None
         return former if former.limiter_key(tenant_id) in self.controls.overrides else None
 
+    def in_code(self) -> list[Quota]:
+        """Return the limit of each task and bot without its overrides. That of a durable task may have no values."""
+        return [self._by_task.get(name) or Quota(name) for name in {*self._tasks, *self._by_task}]
+
     def all(self, tenant_id: str) -> list[Quota]:
         """Return the limits by name. For a tenant, return only those that are per tenant."""
         found = (quota for quota in self._by_key.values() if quota.per_tenant or not tenant_id)

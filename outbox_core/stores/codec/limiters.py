@@ -181,7 +181,14 @@ def decode_override(document: Mapping[str, Any]) -> Override | None:
     values = {name: value for name, value in stored["values"].items() if name in OVERRIDABLE}
     if decode_quota({"key": "", **values}) is None or not isinstance(stored.get("at"), datetime):
         return None
-    return Override(values, stored_text(stored, "by"), stored_text(stored, "why"), stored["at"])
+    replaced = _decode_replaced(stored.get("replaced"), values)
+    return Override(values, stored_text(stored, "by"), stored_text(stored, "why"), stored["at"], replaced)
+
+
+def _decode_replaced(stored: object, values: Mapping[str, Any]) -> dict[str, Any]:
+    if not isinstance(stored, dict) or decode_quota({**stored, "key": ""}) is None:
+        return {}
+    return {name: value for name, value in stored.items() if name in values}
 
 
 def decode_quota(stored: Mapping[str, Any]) -> Quota | None:

@@ -24,6 +24,7 @@ from outbox_core.common.system import SystemClock
 from outbox_core.errors import ConfigurationError
 from outbox_core.stores.mongo.errors import NothingListensError, translated
 from outbox_core.stores.mongo.internals import Client
+from outbox_core.stores.mongo.write_checks import checked_write
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -108,6 +109,7 @@ def connect(
             )
     except (ValueError, OSError, ConfigurationError) as error:  # An invalid port, option or TLS file.
         raise ConfigurationError(f"OUTBOX_MONGO_URL: {' '.join(str(error).split())}") from None
+    client.around_write = checked_write
     if is_default:
         client.before_selecting = partial(_require_listener, parse_uri(url)["nodelist"][0])
     _warn_if_ignored(client.get_default_database(db_name).name, db_name)

@@ -31,12 +31,25 @@ class Client(MongoClient[dict[str, Any]]):
 
     before_selecting: Callable[[], None] | None = None
     """Called before each server selection."""
+    around_write: Callable[[Client, object, str, Callable[[], Any]], Any] | None = None
+    """Makes each write. It gets the client, the session, the name of the operation, and a function that writes."""
     _inherited: tuple[object, ...] = ()
 
     def _get_topology(self) -> Any:
         if self.before_selecting is not None:
             self.before_selecting()
         return super()._get_topology()
+
+    def _retryable_write(
+        self, retryable: Any, func: Any, session: Any, operation: str, *args: Any, **kwargs: Any
+    ) -> Any:
+        """All acknowledged writes pass here. A command listener could not stop one, and would slow every command."""
+        write = partial(super()._retryable_write, retryable, func, session, operation, *args, **kwargs)
+        if self.around_write is None:
+            return write()
+        if session is None and hasattr(MongoClient, "_get_bound_session"):
+            session = self._get_bound_session()
+        return self.around_write(self, session, operation, write)
 
     @contextmanager
     def _checkout(self, server: Any, session: Any) -> Iterator[Any]:  # type: ignore[override]

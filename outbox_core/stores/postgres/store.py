@@ -20,6 +20,7 @@ from outbox_core.stores.postgres.receipts import PostgresReceipts
 from outbox_core.stores.postgres.schema import CALLS_MIGRATIONS, migrate, pending, schema_sql, table_access
 from outbox_core.stores.postgres.stream import PostgresStream
 from outbox_core.stores.postgres.table import OBSERVED, ObservedTable, PostgresWriter, TableNames, TableRows
+from outbox_core.stores.postgres.table_problems import table_problems
 from outbox_core.telemetry.meters import REST
 from outbox_core.telemetry.metrics import (
     ALARM_ACTIVE_FOR,
@@ -201,6 +202,10 @@ class PostgresMaintenance:
         statement = f"""SELECT DISTINCT tenant_id FROM OUTBOX.{table} WHERE {condition} AND tenant_id > %(after)s
             ORDER BY tenant_id LIMIT %(limit)s"""
         return [row["tenant_id"] for row in self._query(statement, after=after, limit=limit)]
+
+    def table_problems(self) -> list[str]:
+        """Describe how rows of the observed table can vanish without an event."""
+        return table_problems(self._query, self._names)
 
     def holds_consumers(self) -> bool:
         """Return whether the schema has an observed table, a consumer or a stream. Any role may ask."""

@@ -51,7 +51,7 @@ _INTEGER_BITS = {"int2": 15, "int4": 31, "int8": 63}
 _ID_TYPES = ("text", "varchar", "uuid", *_INTEGER_BITS)
 _TIME_TYPES = ("timestamptz", "timestamp")
 
-_IS_CONFIGURED = """c.relname = %(table)s
+IS_CONFIGURED = """c.relname = %(table)s
     AND (n.nspname = %(table_schema)s OR %(table_schema)s = '' AND pg_table_is_visible(c.oid))"""
 
 # These read only catalogues, so they cannot fail and abort a caller's transaction.
@@ -62,13 +62,13 @@ SELECT n.nspname, a.attname, coalesce(base.typname, t.typname) AS type, current_
     has_column_privilege(c.oid, a.attnum, 'UPDATE') AS "UPDATE"
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_attribute a ON a.attrelid = c.oid
     JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_type base ON base.oid = t.typbasetype
-WHERE {_IS_CONFIGURED}"""
+WHERE {IS_CONFIGURED}"""
 
 # This changes with the role, the table that the name resolves to, its columns and the outbox's tables.
 _FINGERPRINT = f"""concat_ws(' ', current_user, (
     SELECT array_agg((c.oid, n.nspname, ARRAY(
         SELECT (attname, atttypid) FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum
-    ))) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE {_IS_CONFIGURED}
+    ))) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE {IS_CONFIGURED}
 ), (
     SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE c.relname = 'observed_table' AND n.nspname = %(schema)s

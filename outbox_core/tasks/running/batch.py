@@ -16,6 +16,7 @@ from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded, TimeLimitExc
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.redaction import hidden_values, redact_text
 from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.effects.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
 from outbox_core.effects.batches import BatchCall, Fails, Succeeds, mark_rest, size_after_error
 from outbox_core.effects.cancellation import StopCheck
 from outbox_core.effects.causes import caused_by, current_cause
@@ -150,7 +151,8 @@ class BatchMember:
             if names is None
             else {one: fields[one] for one in (*names, SCHEMA_HEADER) if one in fields}
         )
-        self.call = BatchCall(
+        call_class = TransactionalCall if attempt.task.transactional else BatchCall
+        self.call = call_class(
             id=request["id"],
             args=tuple(request["args"]),
             kwargs=request["kwargs"],
@@ -178,6 +180,7 @@ class BatchRun:
         self._function = RunningBatch(task)
         self._wrappers = RunningBatch(task)
         """What came out of `autoretry_for` and the class's `__call__`."""
+        self._writes = BatchWrites()
         self._to_commit: dict[Job, Outcome] = {}
         self._fault: Exception | None = None
 
@@ -256,7 +259,7 @@ class BatchRun:
         with assigned(instead_of_function, None), assigned(current_transaction, None):
             self._calls[:] = filter(self._may_start, self._calls)
         if self._calls:
-            with suppress(Exception):  # It is in the mark.
+            with assigned(current_batch_writes, self._writes), suppress(Exception):  # It is in the mark.
                 self._wrappers.call(lambda _: self._call_limited(body), ())
         mark = self._mark
         if isinstance(mark, Succeeds):
@@ -321,8 +324,9 @@ class BatchRun:
 
     def _prepare_commit(self) -> None:
         """Build the follow-on tasks of the calls that have succeeded."""
-        mark_rest(self._calls, Succeeds())
         try:
+            self._writes.check(self._first.runtime.checks, self._task.name)
+            mark_rest(self._calls, Succeeds())
             for member in self._members:
                 if isinstance(mark := member.call.mark, Succeeds):
                     self._to_commit[member.job] = member.attempt.succeed_in_transaction(member.request, mark.value)

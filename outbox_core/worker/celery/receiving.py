@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -24,6 +25,7 @@ from outbox_core.tasks.running.attempt import Attempt, time_limits
 from outbox_core.tasks.running.claimed import ClaimedTask, handler_of
 from outbox_core.tasks.running.handler import unreadable
 from outbox_core.worker.celery.batch_request import BatchRequest, call_id
+from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
 from outbox_core.worker.celery.request import CallRequest, EffectRequest, request_class
 from outbox_core.worker.celery.scope import handler_task
 
@@ -46,6 +48,7 @@ class Receiver:
         self._feeder = feeder
         self._outbox = outbox
         self._tasks = tasks
+        self._started = time.monotonic()
 
     def receive_call(self, call: PoolCall) -> CallRequest:
         """Return the request for a drain or a poll."""
@@ -109,10 +112,17 @@ class Receiver:
                 expired = fields.reason is DropReason.EXPIRED
                 feeder.send_event("task-revoked", job.effect.task_id, terminated=False, signum=None, expired=expired)
             return fields
+        if is_from_beat(fields) and self._is_new(job):  # Beat may have stored an older one before the switch.
+            check_beat_call(task, fields)
         request: EffectRequest = request_class(task.Request).build(feeder, job, task, fields)
         request.on_time_limit = partial(self._fail_task, handler, run, fields)
         self._limit_task(request, job, task)
         return request
+
+    def _is_new(self, job: Job) -> bool:
+        """Return whether a call was stored after this worker started."""
+        age = job.now() - job.effect.created_at
+        return age.total_seconds() < time.monotonic() - self._started
 
     def _limit_task(self, request: EffectRequest, job: Job, task: Any) -> None:
         feeder = self._feeder

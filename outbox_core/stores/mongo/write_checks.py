@@ -1,0 +1,57 @@
+"""Check the writes that the application makes through the outbox's client, in the body of a transaction."""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.check_catalogue import Check
+from outbox_core.effects.batch_writes import note_batch_write
+from outbox_core.effects.running import current_transaction
+from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.telemetry.context import log_context
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_CHANGES_OF_DATA = frozenset({"insert", "update", "delete", "findAndModify", "bulkWrite"})
+_HOOKS = frozenset({__name__, "outbox_core.stores.mongo.internals"})
+
+
+def checked_write(client: object, session: object, operation: str, write: Callable[[], Any]) -> Any:  # noqa: ANN401
+    """Make a write, and return the driver's result. Raises StrictModeError before one that lacks its session."""
+    transaction = current_transaction.get()
+    if not isinstance(transaction, OutboxTransaction) or operation not in _CHANGES_OF_DATA:
+        return write()
+    own_session = transaction.session
+    if own_session is None or own_session.client is not client:
+        return write()
+    if session is None and not _is_called_by_store():
+        context = log_context()
+        name = context.get("bot") or context.get("consumer", "")
+        detail = f"{name or 'the body of a transaction'} writes to MongoDB without the session of its transaction"
+        transaction.checks.fail(Check.WRITE_WITHOUT_SESSION, name, detail, example=context.get("event_id", ""))
+    result = write()
+    if session is own_session and _has_changed_data(operation, result):
+        note_batch_write()
+    return result
+
+
+def _is_called_by_store() -> bool:
+    """The store writes beside a transaction on purpose. Frames of other packages are skipped, as tracers add some."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if module.startswith("outbox_core.") and module not in _HOOKS:
+            return bool(module.startswith("outbox_core.stores."))
+        frame = frame.f_back
+    return False
+
+
+def _has_changed_data(operation: str, result: object) -> bool:
+    """A conditional write that matches nothing is a common way to find that a call must fail."""
+    if operation == "findAndModify":
+        return result is not None
+    if isinstance(result, dict):
+        return bool(result.get("nModified", result.get("n")) or result.get("upserted"))
+    return True

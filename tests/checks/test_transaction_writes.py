@@ -1,0 +1,212 @@
+"""Writes that lack their transaction's session, and writes for a call that a transactional batch then fails."""
+
+from contextlib import ExitStack
+
+import pytest
+from pymongo import InsertOne
+
+from outbox_core import Batch, OutboxWarning, StrictModeError
+from outbox_core.effects.flow import Flow
+from outbox_core.events.bots import Bot
+from outbox_core.testing import OutboxTest
+from tests.checks.installed import installed
+
+WRITES = {
+    "insert_one": lambda rows: rows.insert_one({"n": 1}),
+    "insert_many": lambda rows: rows.insert_many([{"n": 1}]),
+    "update_one": lambda rows: rows.update_one({}, {"$set": {"n": 1}}, upsert=True),
+    "update_many": lambda rows: rows.update_many({}, {"$set": {"n": 1}}, upsert=True),
+    "delete_one": lambda rows: rows.delete_one({}),
+    "find_one_and_update": lambda rows: rows.find_one_and_update({}, {"$set": {"n": 1}}, upsert=True),
+    "bulk_write": lambda rows: rows.bulk_write([InsertOne({"n": 1})]),
+}
+
+
+@pytest.fixture
+def make_app(app_settings):
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(installed(app_settings, **options))
+
+
+@pytest.fixture
+def rows(mongo_harness):
+    mongo_harness.database.drop_collection("rows")
+    return mongo_harness.database.create_collection("rows")
+
+
+def define_writer(app, write):
+    @app.task(name="write", bind=True, transactional=True, shared=False)
+    def task(self):
+        write(self.transaction.database["rows"])
+
+    return task
+
+
+@pytest.mark.quick
+def test_write_without_session_fires(make_app, rows):
+    app = make_app()
+    result = define_writer(app, WRITES["insert_one"]).delay()
+    with pytest.warns(OutboxWarning, match=r"\[write-without-session:write\]") as caught:
+        app.outbox.run_slice("default")
+    assert (result.state, rows.count_documents({}), caught[0].filename) == ("SUCCESS", 1, __file__)
+
+
+@pytest.mark.parametrize("method", WRITES)
+def test_write_without_session_fires_before_the_write_if_strict(make_app, rows, method):
+    app = make_app(strict=True)
+    result = define_writer(app, WRITES[method]).delay()
+    app.outbox.run_slice("default")
+    assert (result.state, type(result.result), rows.count_documents({})) == ("FAILURE", StrictModeError, 0)
+
+
+def test_write_without_session_fires_in_a_direct_call_and_in_a_step(make_app, rows):
+    app = make_app(strict=True)
+
+    @app.task(name="stepped", bind=True, shared=False)
+    def stepped(self):
+        self.step.transaction("write", lambda transaction: transaction.database["rows"].insert_one({}) and None)
+
+    with pytest.raises(StrictModeError, match="write-without-session:write"):
+        define_writer(app, WRITES["insert_one"])()
+    result = stepped.delay()
+    app.outbox.run_slice("default")
+    assert "write-without-session:stepped" in str(result.result)
+    assert rows.count_documents({}) == 0
+
+
+def test_write_without_session_passes_for_deliberate_writes_and_those_of_the_outbox(make_app, rows):
+    app = make_app(strict=True, allow=["write-without-session:write"])
+
+    @app.task(name="ordered", ordering_key=lambda: "key", shared=False)
+    def ordered(): ...
+
+    @app.task(name="correct", bind=True, transactional=True, shared=False)
+    def correct(self):
+        own = self.transaction.database["rows"]
+        own.find_one()
+        own.insert_one({}, session=self.transaction.session)
+        with app.outbox.outside_transaction():
+            own.insert_one({})
+        self.update_state(state="PROGRESS")
+        ordered.delay()
+        app.outbox.publish("written", {})
+
+    results = [correct.delay(), define_writer(app, WRITES["insert_one"]).delay()]
+    app.outbox.run_slice("default")
+    assert ([one.state for one in results], rows.count_documents({})) == (["SUCCESS"] * 2, 3)
+
+
+def write_then_fail(calls, write, _update):
+    for call in calls:
+        write([call.args[0]])
+        if call.args[0] == "bad":
+            call.fail(ValueError(call.args[0]))
+
+
+def write_all_then_retry(calls, write, _update):
+    write([call.args[0] for call in calls])
+    for call in calls:
+        if call.args[0] == "bad":
+            call.retry(countdown=600)
+
+
+def fail_or_write(calls, write, _update):
+    for call in calls:
+        if call.args[0] == "bad":
+            call.fail(ValueError())
+        else:
+            write([call.args[0]])
+
+
+def read_all_then_fail_or_write(calls, write, update):
+    assert [call.args for call in calls]
+    fail_or_write(calls, write, update)
+
+
+def fail_if_nothing_matches(calls, write, update):
+    for call in calls:
+        if call.args[0] != "bad":
+            write([call.args[0]])
+        elif not update("bad").modified_count:
+            call.fail(ValueError())
+
+
+def fail_then_write_the_rest(calls, write, _update):
+    calls[1].fail(ValueError())
+    write([call.args[0] for call in calls if call.args[0] != "bad"])
+
+
+def run_batch(app, body):
+    """Return the states of three calls, of which the second is bad."""
+
+    @app.task(name="index", bind=True, transactional=True, batch=Batch(size=3, wait=0), shared=False)
+    def index(self, calls):
+        own = self.transaction.database["rows"]
+        session = self.transaction.session
+        body(
+            calls,
+            lambda names: own.insert_many([{"_id": name} for name in names], session=session),
+            lambda name: own.update_one({"_id": name}, {"$set": {"n": 1}}, session=session),
+        )
+
+    results = [index.apply_async((name,), task_id=str(number)) for number, name in enumerate(["a", "bad", "c"])]
+    while app.outbox.run_slice("default", queue="#limit:index").claimed:
+        pass
+    return results
+
+
+@pytest.mark.parametrize("body", [write_then_fail, write_all_then_retry])
+def test_failed_call_commits_fires(make_app, rows, body):
+    with pytest.warns(OutboxWarning, match=r"\[failed-call-commits:index\]"):
+        run_batch(make_app(), body)
+    assert rows.distinct("_id") == ["a", "bad", "c"]
+
+
+@pytest.mark.parametrize("body", [write_then_fail, write_all_then_retry])
+def test_failed_call_commits_fires_for_that_call_alone_if_strict(make_app, rows, body):
+    results = run_batch(make_app(strict=True), body)
+    assert [one.state for one in results] == ["SUCCESS", "FAILURE", "SUCCESS"]
+    assert (type(results[1].result), rows.distinct("_id")) == (StrictModeError, ["a", "c"])
+
+
+@pytest.mark.parametrize(
+    "body", [fail_or_write, read_all_then_fail_or_write, fail_if_nothing_matches, fail_then_write_the_rest]
+)
+def test_failed_call_commits_passes_if_nothing_was_written_for_the_call(make_app, rows, body):
+    app = make_app()
+    failures = []
+    app.outbox.runtime.checks.on_failure = failures.append
+    results = run_batch(app, body)
+    assert [one.state for one in results] == ["SUCCESS", "FAILURE", "SUCCESS"]
+    assert (failures, rows.distinct("_id")) == ([], ["a", "c"])
+
+
+@pytest.mark.parametrize("what", ["call", "event"])
+def test_failed_call_commits_fires_for_calls_and_events(what):
+    with installed(None) as app, OutboxTest(app=app, bots={}) as kit:
+
+        @app.task(name="notify", shared=False)
+        def notify(_names): ...
+
+        @app.task(name="index", transactional=True, batch=Batch(wait=0), shared=False)
+        def index(calls):
+            write = notify.delay if what == "call" else lambda names: app.outbox.publish("indexed", {"names": names})
+            write_then_fail(calls, write, None)
+
+        index.delay("bad")
+        with pytest.warns(OutboxWarning, match="failed-call-commits:index"):
+            kit.drain_and_run_all()
+
+
+def test_failed_call_commits_fires_for_a_bot():
+    def index(calls):
+        for call in calls:
+            call.run.transaction.append(type="indexed")
+            call.fail(ValueError())
+
+    bot = Bot(bot_id="index", function=index, transactional=True, flow=Flow(batch=Batch(wait=0)))
+    kit = OutboxTest(bots=[bot])
+    kit.subscribe("pages", "index", types=["saved"])
+    kit.publish("saved", {})
+    with pytest.warns(OutboxWarning, match="failed-call-commits:index"):
+        kit.drain_and_run_all()
