@@ -54,7 +54,7 @@ def test_entry_fired_twice_fires_for_a_message(shop):
 
 def test_stale_override_fires_in_a_worker(shop):
     worker = shop.worker(RATE="10/s")
-    wait_until(lambda: shop.app.outbox.limits())
+    wait_until(shop.app.outbox.limits)
     shop.app.outbox.set_limit("mark", rate_limit="50/s", by="operator", why="incident")
     worker.stop()
     shop.worker(RATE="2/s")
