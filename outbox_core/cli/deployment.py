@@ -205,6 +205,8 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     services         only if found: services that share a queue or a task's
                      name, periodic entries that two apps run, and URLs that
                      name different databases
+    checks           only if found: failed checks of docs/reference/checks.md;
+                     an error if the app is strict
     broker client    a redis-py that kombu cannot use
     broker settings  Celery settings that workers need to outlast Redis faults
     app              without -A: workers run an app that is not loaded, so

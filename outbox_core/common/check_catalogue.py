@@ -65,7 +65,7 @@ class Check(Enum):
     )
     MODEL_WITH_ALIASES = (
         "model-with-aliases",
-        Stage.DEFINITION,
+        Stage.CALL,
         "A model is stored under its field names, so a field that is read only by its alias gets its default.",
         "Set `populate_by_name=True` in the model's configuration.",
     )
@@ -169,13 +169,13 @@ class Check(Enum):
         "missed-scheduled-event",
         Stage.REPORT,
         "No worker ran when a scheduled event was due, so it was never published.",
-        "Publish the event by hand, or use a periodic task, which runs its latest occurrence late.",
+        "Publish the event by hand. Give the schedule `catch_up=True` to publish such events late.",
     )
     ENTRY_FIRED_TWICE = (
         "entry-fired-twice",
         Stage.REPORT,
         "Beat sends an entry that workers also fire, so its occurrences run twice.",
-        "Restart beat with `periodic=True`.",
+        "Restart beat with `periodic=True`, or all workers without it.",
     )
     OBSERVER_WITHOUT_CONSUMER = (
         "observer-without-consumer",

@@ -15,7 +15,7 @@ from outbox_core.errors import ConfigurationError, OutboxWarning, StrictModeErro
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-_LIBRARIES = frozenset({"outbox_core", "celery", "kombu", "vine", "contextlib", "functools", "asyncio"})
+_LIBRARIES = frozenset({"outbox_core", "celery", "kombu", "pymongo", "vine", "contextlib", "functools", "asyncio"})
 _IDS = frozenset(check.id for check in Check)
 
 is_too_late: ContextVar[bool] = ContextVar("outbox_too_late", default=False)

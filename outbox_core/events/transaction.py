@@ -11,6 +11,7 @@ from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.common.system import retry_transient
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
+from outbox_core.effects.batch_writes import note_batch_write
 from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES
 from outbox_core.effects.job import Finished
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import timedelta
 
+    from outbox_core.common.checks import Checks
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome
@@ -119,6 +121,11 @@ class OutboxTransaction:
         return None if is_in_memory(self._transaction) else self._transaction.database
 
     @property
+    def checks(self) -> Checks:
+        """The app's response to failed checks. Only the outbox uses it."""
+        return self._runtime.checks
+
+    @property
     def published(self) -> Mapping[str, Appended]:
         """The appended events by id, available after the commit."""
         return self._appends[self._store.tenant_id].published
@@ -138,6 +145,7 @@ class OutboxTransaction:
             appends.must_be_new.add(event.event_id)
         with self._runtime.spans.append(store.tenant_id, [event]) as carrier:
             appends.events += traced([event], carrier)
+        note_batch_write()
 
     def append(self, **event: Any) -> str:  # noqa: ANN401 - the keywords of new_event
         """Buffer an event built from the keywords of `new_event`, and return its id."""

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import timedelta
+from fnmatch import fnmatchcase
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import Finding
 from outbox_core.common.ids import TASKS
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.flow import broker_queue
@@ -38,7 +41,6 @@ from outbox_core.tasks.periodic.stored import beat_key
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-    from outbox_core.common.checks import Finding
     from outbox_core.effects.workers import Worker
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.tasks.periodic.firing import Entries
@@ -51,6 +53,7 @@ LOAD_APP = "run `celery -A APP outbox doctor`"
 _SAFE_MEMBERS = 3
 _LATE = timedelta(minutes=1)
 _MAX_LISTED = 5
+_MAX_FINDINGS = 20
 _MAX_COUNTED = 1_000
 
 
@@ -228,18 +231,28 @@ class Doctor:
             yield "further checks", CheckResult("warning", f"they cannot be made: {error}", "check the server")
         if fixes:
             status = "error" if checks.is_strict else "warning"
-            yield "checks", CheckResult(status, " ".join(fixes), " ".join(dict.fromkeys(fixes.values())))
+            listed = list(fixes)[:_MAX_FINDINGS]
+            more = f" {len(fixes) - len(listed)} more are not listed." if len(fixes) > len(listed) else ""
+            distinct_fixes = dict.fromkeys(fixes[problem] for problem in listed)
+            yield "checks", CheckResult(status, " ".join(listed) + more, " ".join(distinct_fixes))
 
     def _findings(self) -> Iterator[Finding]:
         outbox = self._outbox
         yield from list(outbox.runtime.checks.standing)
         if outbox.settings.uses_mongo:
+            yield from self._unused_patterns()
             with suppress(AccessDeniedError):  # Not every role may read the limits.
                 limits = KnownLimits(outbox.store, outbox.runtime)
                 yield from stale_overrides(limits.controls, limits.in_code())
         with suppress(AccessDeniedError):
             yield from observers_without_consumers(outbox)
         yield from unobserved_deletes(outbox)
+
+    def _unused_patterns(self) -> Iterator[Finding]:
+        """A pattern may name the tasks of another service, which this app calls by name."""
+        for pattern in self._code.unused_patterns if self._code else ():
+            if not any(fnmatchcase(name, pattern) for worker in self._services.others for name in worker.tasks):
+                yield Finding(Check.PATTERN_MATCHES_NO_TASK, "", f"durable= has {pattern!r}")
 
     @cached_property
     def _overview(self) -> Overview:

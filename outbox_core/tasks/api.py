@@ -25,6 +25,7 @@ from outbox_core.common.django_threads import mongo_sessions
 from outbox_core.common.ids import Id, as_id, is_built_in, is_event_id
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.system import retry_transient
+from outbox_core.effects.batch_writes import note_batch_write
 from outbox_core.effects.chords import ChordStarted
 from outbox_core.effects.hints import hint_tasks, hint_when
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
@@ -246,6 +247,7 @@ def enqueue_tasks(
         stored = effects.enqueue(tasks, within.transaction, in_application=True)
         within.on_commit(partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, partial(_is_current, ref(within)))
+        note_batch_write()
         on_commit = within.on_commit
     else:
         with tenant.transactions.adopt(within) as transaction:

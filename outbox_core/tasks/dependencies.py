@@ -14,7 +14,7 @@ from outbox_core.effects.batches import Batch
 from outbox_core.effects.quotas import Limit
 from outbox_core.tasks.registry import Dependencies
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.sending.selection import durable_names
+from outbox_core.tasks.sending.selection import durable_names, unused_patterns
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,7 +32,8 @@ def dependencies(app: Any) -> Dependencies:
         'result_backend="outbox"': isinstance(app.backend, OutboxBackend),
         "periodic=True": app.outbox_installation.is_periodic,
     }
-    return Dependencies(durable_names(app), features, [name for name, is_set in settings.items() if is_set])
+    used_settings = [name for name, is_set in settings.items() if is_set]
+    return Dependencies(durable_names(app), features, used_settings, unused_patterns(app))
 
 
 def _features(task: Any) -> Iterator[str]:

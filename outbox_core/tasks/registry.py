@@ -79,3 +79,5 @@ class Dependencies(NamedTuple):
     durable: Sequence[str]
     features: Mapping[str, Sequence[str]]
     settings: Sequence[str]
+    unused_patterns: Sequence[str] = ()
+    """The patterns in `durable=` that match none of its tasks."""

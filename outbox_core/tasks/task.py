@@ -29,6 +29,7 @@ from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.settings import parse_task_retention
 from outbox_core.tasks import framework
+from outbox_core.tasks.aliases import watch_aliases
 from outbox_core.tasks.awaiting import apply_in_thread, replies_by_message
 from outbox_core.tasks.batched import for_batches, instead_of_function, running_batch
 from outbox_core.tasks.current import current_attempt
@@ -38,6 +39,7 @@ from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
 from outbox_core.tasks.threads import call_as_run, value_in_run
+from outbox_core.telemetry.context import bound
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -398,6 +400,7 @@ def prepare_task(task: Any) -> None:
     """Let a claimed run surround the task's body, and make an `async def` body block while it runs as a task."""
     name = body_name(task)  # `autoretry_for` must see the coroutine's exceptions.
     function = getattr(task, name)
+    watch_aliases(task, function)
     if is_async(inspect.unwrap(function, stop=is_async)):
         if task.transactional:
             raise ConfigurationError(f"task {task.name}: a transactional task cannot be async; use `def`")
@@ -492,7 +495,8 @@ def _wrap_call(cls: Any) -> None:
             return run_body(body)
         if self.transactional and not isinstance(current_transaction.get(), OutboxTransaction):
             outbox = outbox_of(self)
-            return run_in_transaction(outbox.tenant(current_tenant.get()), outbox.runtime, lambda _: body())
+            with bound(bot=self.name):
+                return run_in_transaction(outbox.tenant(current_tenant.get()), outbox.runtime, lambda _: body())
         return body()
 
     vars(call)["is_override"] = own is not None and getattr(own, "is_override", True)

@@ -55,7 +55,7 @@ def test_a_worker_reports_failed_checks_to_operators(deploy):
     wait_until(lambda: outbox.overview().counts.get(("failed_checks", "unknown-call-option")) == 1)
     assert "OutboxWarning" in worker.log.read_text()
     findings = doctors_findings(site)
-    assert "did you mean concurrency?" in findings["unknown-option"]["text"]
+    assert "did you mean concurrency?" in findings["checks"]["text"]
     assert "unknown-call-option:shop.work" in findings["alarms"]["text"]
 
 
@@ -92,14 +92,16 @@ def test_pattern_matches_no_task_fires_in_doctor(deploy):
     site = deploy()
     site.app.outbox.ensure_schema()
     write_app(site, "", strict=False, patterns=["moved.*"])
-    assert "moved.*" in doctors_findings(site)["pattern-matches-no-task"]["text"]
+    assert "durable= has 'moved.*'" in doctors_findings(site)["checks"]["text"]
 
 
 def test_pattern_matches_no_task_passes_for_the_tasks_of_another_service(deploy):
     site = deploy()
     write_app(site, "", strict=True)
     (site.folder / "tasks.py").write_text((site.folder / "tasks.py").read_text().replace("shop.", "billing."))
+    with (site.folder / "tasks.py").open("a") as module:
+        module.write("app.conf.task_default_queue = 'billing'\n")
     site.worker()
     wait_until(site.app.outbox.workers)
     write_app(site, "", strict=True, patterns=["billing.*"])
-    assert "pattern-matches-no-task" not in doctors_findings(site)
+    assert "checks" not in doctors_findings(site)
