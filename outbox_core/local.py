@@ -33,6 +33,7 @@ from outbox_core.settings import Settings
 from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.tasks.periodic.firing import Entries, Firing
+from outbox_core.tasks.sending.staged import unblock_and_relay
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 
@@ -118,7 +119,7 @@ class LocalOutbox(Outbox):
             progressed |= fire_schedules(self.store, self.runtime) > 0
             progressed |= Firing(self.store, self.runtime, self.entries).fire_all() > 0
             for tenant in maintenance.tenants_to_unblock():
-                unblock(self.tenant(tenant).effects, self.runtime.hints)
+                unblock_and_relay(self.store, self.runtime, [tenant])
             for tenant in sorted({*maintenance.undrained_tenants("", _ALL_TENANTS), *maintenance.due_tenants()}):
                 self.before_draining()
                 drained = self.drain_tenant(tenant)

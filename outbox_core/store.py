@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
     from outbox_core.tasks.data import TaskData
+    from outbox_core.tasks.parameters import KnownParameters
     from outbox_core.tasks.periodic.stored import TaskScheduleStore
     from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, Stretch, TaskScan
 
@@ -141,6 +142,10 @@ class Store(Protocol):
     @property
     def workers(self) -> WorkerStore:
         """What workers report about themselves."""
+
+    @property
+    def parameters(self) -> KnownParameters:
+        """The parameters of tasks, which `search`, `effects.get` and `effects.stored` add to the calls they read."""
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""

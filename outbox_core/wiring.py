@@ -59,6 +59,10 @@ class ProcessResources:
     finder: WorkFinder | None = None
     card_listener: SharedListener | None = None
 
+    def __post_init__(self) -> None:
+        if self.store is not None:
+            self.store.parameters.tasks = self.runtime.tasks
+
     def require_store(self) -> Store:
         """Return the store, or raise ConfigurationError if there is none."""
         if self.store is None:

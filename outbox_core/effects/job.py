@@ -83,6 +83,8 @@ class Job:
     """When the job started, on the monotonic clock. It is 0 until then."""
     pool_limits: bool = False
     """Whether the worker's pool enforces the task's time limits, so that the running process does not."""
+    gives_keys: bool = False
+    """Whether it gives a call by name its keys, instead of running it."""
     has_rate: bool = False
     """Whether its batch has a rate limit. The permit is then for one call of the function."""
     keep: timedelta | None = None

@@ -193,7 +193,7 @@ class OutcomeWriter:
         for one in written:
             effect = one.job.effect
             settled = one.settlement
-            if effect.ordering_key or (settled.placement and settled.placement.key):
+            if effect.ordering_key or one.job.gives_keys or (settled.placement and settled.placement.key):
                 with_keys.append(one.job)
             if settled.placement and not settled.placement.key:
                 hint_queue(runtime.hints, effect.tenant_id, settled.placement.queue)
@@ -209,8 +209,8 @@ class OutcomeWriter:
             if effect.ordering_key and settled.outcome == DropReason.REPLACED:
                 hint_unblock(runtime.hints, effect.tenant_id)  # Another effect of its key may carry its flag now.
         if with_keys:
-            # An ordered launch has also settled others, and has stored their tasks.
-            has_group = any(job.effect.ordering_key.startswith(LAUNCH_KEYS) for job in with_keys)
+            # An ordered launch has also settled others and stored their tasks. Many calls get their keys at once.
+            has_group = any(job.gives_keys or job.effect.ordering_key.startswith(LAUNCH_KEYS) for job in with_keys)
             effect_ids = [] if has_group else [job.effect.effect_id for job in with_keys]
             self.unblocked_queues |= unblock(self.effects_of(with_keys), runtime.hints, effect_ids)
 

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import Chord, ChordCheck, ChordHead
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
+    from outbox_core.effects.flow import OrderingKey
     from outbox_core.effects.leases import Held, Renewal
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.model import (
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
         Reservation,
         Revoked,
         Unblocked,
+        Unique,
     )
     from outbox_core.effects.outcomes import Settlement, TransitionValues
     from outbox_core.effects.pauses import Scope, Unrunnable
@@ -70,6 +72,14 @@ class EffectPage:
     rows: Sequence[Mapping[str, Any]]
     next_after: str
     looked: int
+
+
+@dataclass(frozen=True, slots=True)
+class CallKeys:
+    """The keys that a task gives to a call by name."""
+
+    ordering: OrderingKey | None = None
+    unique: Unique | None = None
 
 
 class EffectWriter(Protocol):
@@ -276,6 +286,14 @@ class EffectStore(EffectWriter, Protocol):
 
     def newer_call(self, task_id: str, key: str) -> str | None:
         """Return the message of a debounced key's newest later task that has run or soon will, and is not stopped."""
+
+    def without_keys(
+        self, names: Collection[str], skipped_ids: Collection[str], spared_workers: Collection[str]
+    ) -> Sequence[StoredEffect]:
+        """Return these tasks' first calls by name that lack their keys, and that no spared worker has claimed."""
+
+    def give_keys(self, calls: Sequence[tuple[StoredEffect, CallKeys]], spared_workers: Collection[str]) -> None:
+        """Make those of these calls that still lack their keys wait for them, in order. This ends their claims."""
 
     def count_in_key(self, key: str) -> int:
         """Count the effects that hold an ordering key or wait for it, up to about MAX_SIGNALS."""

@@ -153,6 +153,7 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
             "bots",
             "following",
             "deliveries",
+            "named",
         ]
         site.progress()
         new_worker = psutil.Process(site.worker().pid)

@@ -70,10 +70,7 @@ def test_messages_obey_a_hold_and_keep_their_order(shop, pool, protocol):
         outbox.release_limit("erp", **OPERATOR)
         assert [shop.app.AsyncResult(one.id).get(30) for one in sent] == [*range(20), -1]
         assert [one for one in noted(shop, "sync") if one[0] >= 0] == [[number, "acme"] for number in range(20)]
-        assert "stored without its key, which raised ZeroDivisionError" in worker.log.read_text()
-        sender.send_task("tasks.sync", (50,), group_id="ordinary")
-        wait_until(lambda: [50, None] in noted(shop, "sync"))
-    assert "a broker message runs outside its limit" in worker.log.read_text()
+        assert "its key function raised ZeroDivisionError" in worker.log.read_text()
 
 
 def test_a_batch_ends_when_all_its_calls_are_terminated_and_a_thread_at_its_hard_limit(shop):

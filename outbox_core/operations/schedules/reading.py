@@ -127,10 +127,10 @@ def describe(store: Store, documents: Sequence[Document]) -> list[TaskSchedule]:
     schedules = filter(None, map(readable, documents))
     ids = {task_key(one.definition.tenant, record.task_id) for one in schedules for record in one.recent}
     tasks = store.task_schedules.outcomes(ids)
-    return [_describe(document, tasks, now) for document in documents]
+    return [_describe(store, document, tasks, now) for document in documents]
 
 
-def _describe(document: Document, tasks: Mapping[str, StoredEffect], now: datetime) -> TaskSchedule:
+def _describe(store: Store, document: Document, tasks: Mapping[str, StoredEffect], now: datetime) -> TaskSchedule:
     identity: dict[str, Any] = {
         "schedule_id": str(document["_id"]),
         "name": one_line(stored_text(document, "name")),
@@ -155,7 +155,7 @@ def _describe(document: Document, tasks: Mapping[str, StoredEffect], now: dateti
         state=state,
         note=one_line(redact_text(note)),
         task=call.bot_id,
-        arguments=one_line(message_arguments_text(call.message)),
+        arguments=one_line(message_arguments_text(store.parameters.in_message(call.bot_id, call.message))),
         when=when,
         catch_up=definition.catch_up,
         next_times=next_times,

@@ -62,7 +62,9 @@ class ArgumentSearch:
         self._terms = [re.compile(_term_pattern(term), re.IGNORECASE) for term in terms if not _PAIR.fullmatch(term)]
         self._numbers = [re.compile(_term_pattern(term)) for term in terms if term.isdigit()]
         whole = {value for term in terms if (value := term.rpartition("=")[2]).isdigit()}
-        words = (word for term in terms for word in _WORD.findall(term))
+        # A call by name is stored without the names of its parameters.
+        values = (pair[2] if (pair := _PAIR.fullmatch(term)) else term for term in terms)
+        words = (word for value in values for word in _WORD.findall(value))
         self.patterns = tuple(
             f"{_STORED_START}{word}(?![A-Za-z0-9])" if word in whole else _SPELLINGS.get(word, word) for word in words
         )

@@ -22,7 +22,9 @@ WORKERS = "workers"
 
 def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list[dict[str, Any]]:
     """Return the update that stores a report in the document with its `worker_id`."""
-    lists = {name: list(getattr(report, name)) for name in ("queues", "tasks", "topics", "schedules", "unique", "bots")}
+    listed = ("queues", "tasks", "topics", "schedules", "unique", "keyed", "bots")
+    lists = {name: list(getattr(report, name)) for name in listed}
+    lists["parameters"] = [[bot_id, *names] for bot_id, names in report.parameters.items()]
     lists["limits"] = [{"task": bot_id, **asdict(quota)} for bot_id, quota in report.limits.items()]
     lists["batches"] = [[bot_id, *batch] for bot_id, batch in report.batches.items()]
     values = asdict(report) | lists
@@ -61,6 +63,8 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         app_name=stored_text(document, "app_name"),
         broker=stored_text(document, "broker"),
         unique=_names(document.get("unique")),
+        keyed=_names(document.get("keyed")),
+        parameters=_parameters(document.get("parameters")),
         bots=_names(document.get("bots")),
         url_database=stored_text(document, "url_database"),
         started_at=document["started_at"],
@@ -83,6 +87,11 @@ def _limits(stored: object) -> dict[str, Quota]:
 def _batches(stored: object) -> dict[str, tuple[int, float]]:
     entries = [one for one in stored if isinstance(one, list)] if isinstance(stored, list) else []
     return {one[0]: (max(1, one[1]), one[2]) for one in entries if list(map(type, one)) == [str, int, float]}
+
+
+def _parameters(stored: object) -> dict[str, tuple[str, ...]]:
+    entries = map(_names, stored) if isinstance(stored, list) else ()
+    return {one[0]: one[1:] for one in entries if one}
 
 
 def _names(stored: object) -> tuple[str, ...]:

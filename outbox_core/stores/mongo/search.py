@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.effects.outcomes import RunRecord
+    from outbox_core.tasks.parameters import KnownParameters
     from outbox_core.tasks.scan import TaskScan
 
 _MAX_ERROR_GROUPS = 2_000
@@ -44,7 +45,8 @@ _MAX_ERROR_GROUPS = 2_000
 class MongoSearch:
     """A `Search` on MongoDB."""
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
+    def __init__(self, database: Database[dict[str, Any]], parameters: KnownParameters) -> None:
+        self._parameters = parameters
         self._database = database.with_options(codec_options=TOLERANT)
         self._matches = MongoMatches(database)
 
@@ -87,7 +89,7 @@ class MongoSearch:
                 found = effects.find(scan_filter(part), sort=scan_order(part), hint=scan_index(part))
                 rows += map(readable, found.limit(limit).batch_size(limit))
         rows.sort(key=lambda row: (row["updated_at"], str(row["_id"])), reverse=not scan.oldest_first)
-        return [StoredEffect(row).with_subscribed(scan.subscribed) for row in rows[:limit]]
+        return [self._parameters.in_effect(StoredEffect(row)).with_subscribed(scan.subscribed) for row in rows[:limit]]
 
     def count_tasks(self, scan: TaskScan) -> int:
         count = self._database[EFFECTS].count_documents
@@ -98,7 +100,7 @@ class MongoSearch:
         query = {**scan_filter(replace(scan, kinds=(TASK,))), "event_id": task_id}
         with translated():
             found = raw(self._database[EFFECTS]).find(query, hint="by_task_id") if TASK in scan.kinds else ()
-            tasks = [StoredEffect(readable(document)) for document in found]
+            tasks = [self._parameters.in_effect(StoredEffect(readable(document))) for document in found]
         if tasks or MATCH not in scan.kinds:
             return tasks
         launch_ids = {match.effect_id for match in self.matches([task_id], scan.tenant_id)}

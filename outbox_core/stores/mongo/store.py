@@ -35,6 +35,7 @@ from outbox_core.stores.mongo.tenant_data import MongoTenantData
 from outbox_core.stores.mongo.transactions import MongoTransactions
 from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.stores.mongo.workflows import MongoWorkflows
+from outbox_core.tasks.parameters import KnownParameters
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -66,7 +67,9 @@ class MongoStore:
         self._entropy = entropy
         self._transactions = MongoTransactions(database, limits, callers or CallersSessions(database, clock))
         self._history = SubscriptionHistory(database, clock)
-        self.search = MongoSearch(database)
+        self.workers = MongoWorkers(database, clock)
+        self.parameters = KnownParameters(self.workers, clock)
+        self.search = MongoSearch(database, self.parameters)
         self.events = MongoEventSearch(database)
         self.results = MongoResults(database)
         self.event_feed = MongoEventFeed(database)
@@ -75,7 +78,6 @@ class MongoStore:
         self.schedules = MongoSchedules(database)
         self.task_schedules = MongoTaskSchedules(database)
         self.declarations = MongoDeclarations(database)
-        self.workers = MongoWorkers(database, clock)
         self.maintenance = MongoMaintenance(database, limits)
         self.metrics = MongoMetricsStore(database)
         self.pauses = MongoPauses(database, limits, clock, entropy, self._transactions)
@@ -92,7 +94,9 @@ class MongoStore:
             log=MongoEventLog(database, tenant_id),
             staged=MongoStagedEvents(database, [tenant_id], self._entropy),
             progress=MongoDrainProgress(database, tenant_id),
-            effects=MongoEffectStore(database, tenant_id, self._limits, self._clock, self._entropy),
+            effects=MongoEffectStore(
+                database, tenant_id, self._limits, self._clock, self._entropy, parameters=self.parameters
+            ),
             subscriptions=MongoSubscriptions(database, tenant_id, self._history, self.pauses),
             boards=MongoBoards(database, tenant_id),
             cards=MongoCards(database, tenant_id),

@@ -11,7 +11,7 @@ from outbox_core.base import OutboxBase
 from outbox_core.common.ids import Id, as_id, require_id
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.running import current_tenant
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.sql.rows import is_sql_transaction
@@ -60,6 +60,8 @@ class ScheduleMethods(OutboxBase):
             definition = signature.app.outbox.tasks.define_schedule(  # type: ignore[attr-defined]
                 name, signature, tenant_id=tenant_id, cron=cron, every=every, zone=timezone, catch_up=catch_up
             )
+        except StrictModeError:
+            raise
         except InvalidInputError as error:
             raise InvalidInputError(f"schedule {name}: {error}") from None
         saved = self._write_schedule(tenant_id, session, partial(save, self.store, self.runtime, definition))

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from celery.utils.functional import maybe_list
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.common.django_schemas import schema_headers
 from outbox_core.effects.chunks import is_large
 from outbox_core.errors import InvalidInputError
@@ -19,7 +21,7 @@ from outbox_core.tasks.periodic.stored import Definition, schedule_key
 from outbox_core.tasks.periodic.timing import timing_of
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.publishing import PUBLISH_SIGNALS, Publication
-from outbox_core.tasks.sending.selection import is_selected, warn_once
+from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sql.rows import encode_row
 from outbox_core.tasks.task import is_durable, overrides, remote_task
 
@@ -46,11 +48,8 @@ def define(  # noqa: PLR0913 - the arguments of `schedule_task`
 ) -> Definition:
     """Return the definition of a schedule that is set at run time. Raises InvalidInputError."""
     task = _durable_task(app, signature)
-    if skipped := skipped_code(task):
-        warn_once(
-            f"the scheduled calls of task {task.name} skip {' and '.join(skipped)}; "
-            "set their headers and options on the signature, or schedule a task that calls it"
-        )
+    if detail := skipped_by_schedules(task):
+        checks_of(app).fail(Check.OVERRIDE_SKIPPED, task.name, detail)
     for option in ("eta", "expires"):
         if isinstance(signature.options.get(option), datetime | str):
             raise InvalidInputError(
@@ -68,6 +67,12 @@ def define(  # noqa: PLR0913 - the arguments of `schedule_task`
         call=encode_row([call], **({FOLLOWS_ROUTES: True} if follows else {})),
         catch_up=catch_up_count(catch_up),
     )
+
+
+def skipped_by_schedules(task: Any) -> str:
+    """Return the detail of OVERRIDE_SKIPPED for a scheduled task, or "" if its occurrences skip nothing."""
+    skipped = " and ".join(skipped_code(task))
+    return skipped and f"the scheduled calls of task {task.name} skip {skipped}"
 
 
 def skipped_code(task: Any) -> list[str]:

@@ -112,7 +112,7 @@ def _entry(app: Any, name: object, given: Mapping[str, Any], stored: Callable[[]
         deadline_s=app.conf.beat_cron_starting_deadline if timing.cron else None,
         is_local=is_lazy or bool(timing.solar),
     )
-    return Entry(definition, build if is_lazy else None, [*skipped_code(task), *_sentry_monitor(str(name))])
+    return Entry(definition, build if is_lazy else None, [*skipped_code(task), *_sentry_monitor(str(name))], task.name)
 
 
 def _stored_keys(app: Any) -> set[str]:

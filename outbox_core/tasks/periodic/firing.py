@@ -52,6 +52,12 @@ class Entry(NamedTuple):
     definition: Definition
     build: Callable[[], NewTask] | None = None
     skipped: Sequence[str] = ()
+    task_name: str = ""
+
+    @property
+    def warning(self) -> str:
+        """What its calls skip."""
+        return f"the calls of entry {self.definition.name!r} skip {' and '.join(self.skipped)}"
 
 
 @dataclass(frozen=True)
@@ -70,8 +76,7 @@ class Entries:
     @property
     def warnings(self) -> list[str]:
         """What the entries' calls skip."""
-        skipping = [entry for entry in self.by_key.values() if entry.skipped]
-        return [f"the calls of entry {one.definition.name!r} skip {' and '.join(one.skipped)}" for one in skipping]
+        return [entry.warning for entry in self.by_key.values() if entry.skipped]
 
 
 class Fired(NamedTuple):

@@ -58,12 +58,32 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
         return _unknown(effect.name)
     if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.
         return Hung()
+    return _check_place(runtime, handler, job)
+
+
+def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted | None:
+    """Return the outcome of a call that is in the wrong stored queue. Sets `job.gives_keys` if it lacks its keys."""
+    effect = job.effect
     has_permit = limited_bot(effect.queue) and not is_left_queue(effect.queue)
+    if _needs_keys(handler, job) and effect.attempts < runtime.limits.max_effect_attempts:
+        if has_permit:  # Giving keys must use no permit, and is not done in a batch.
+            return Rerouted(Placement(unlimited_queue(effect.queue), effect.rank))
+        job.gives_keys = True
+        return None
     if runtime.quota(effect.name) and not has_permit and not drop_reason(effect, job.now()):
         # The sender did not know the limit, or another worker has left the call. An expired call needs no permit.
         queue = runtime.named_queue(unlimited_queue(effect.queue))
         return Rerouted(Placement(limited_queue(queue, effect.name), effect.rank))
     return None
+
+
+def _needs_keys(handler: TaskHandler, job: Job) -> bool:
+    """Return whether a call by name must get its task's keys before it runs."""
+    effect = job.effect
+    if effect.call is None or not effect.call.lacks_keys:
+        return False
+    must_not_block = bool(effect.ordering_key) and handler.flow.on_dead_letter != "block"
+    return (handler.has_keys or must_not_block) and not drop_reason(effect, job.now())
 
 
 def is_paused(effect: Effect, handler: TaskHandler | None, pauses: frozenset[Scope]) -> bool:
@@ -83,11 +103,14 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
     if handler is None:
         return _unknown(job.effect.name)
     with acting_for(job.effect.tenant_id), assigned(current_cause, caused_by(job.effect)):
-        return handler.run(ClaimedTask(stores, runtime, job))
+        run = ClaimedTask(stores, runtime, job)
+        return handler.give_keys(run) if job.gives_keys else handler.run(run)
 
 
 def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence[Outcome]:
     """Run the jobs of a batch, which have passed `check_task`."""
+    if jobs[0].gives_keys:
+        return [run_task(stores, runtime, jobs[0])]
     effect = jobs[0].effect
     handler = cast("TaskHandler", runtime.tasks.get(effect.name))
     effects = [job.effect for job in jobs]

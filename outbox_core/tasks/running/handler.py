@@ -16,15 +16,17 @@ from celery.app.task import Context
 from celery.utils.collections import ConfigurationView
 from celery.utils.functional import maybe_list
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.user_code import signature_of
 from outbox_core.effects.chunks import is_large
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import Placement, broker_queue
 from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
-from outbox_core.effects.outcomes import Dropped, DropReason, Failed
+from outbox_core.effects.outcomes import Dropped, DropReason, Failed, Rerouted
 from outbox_core.effects.running import assigned
 from outbox_core.effects.unique import expiry
-from outbox_core.errors import InvalidInputError, RetryLater, TransientError
+from outbox_core.errors import InvalidInputError, RetryLater, StrictModeError, TransientError
 from outbox_core.tasks.canvas.collecting import send_canvas
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.display import PARAMETERS
@@ -34,10 +36,10 @@ from outbox_core.tasks.running.attempt import Attempt
 from outbox_core.tasks.running.batch import QUIET_TRACER, Tracers, run_batch
 from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.running.logs import adjust_tracer_record
+from outbox_core.tasks.running.named import KeyGiver, report_unmarked
 from outbox_core.tasks.sending.calls import build_call, rank_of
 from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
 from outbox_core.tasks.sending.routing import default_queue_of, usual_route
-from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
 from outbox_core.tasks.task import overrides
 
@@ -128,12 +130,13 @@ class Handler:
         if overrides(task, "apply_async") and not task.app.conf.task_always_eager:
             try:
                 return self._through_override(args, kwargs, options)
-            except RetryLater:
+            except (RetryLater, StrictModeError):
                 raise
             except Exception as error:  # noqa: BLE001 - it may need a web request
-                warn_once(
+                detail = (
                     f"task {task.name}: its subscription skips its apply_async, which raised {type(error).__name__}"
                 )
+                checks_of(task.app).fail(Check.OVERRIDE_SKIPPED, task.name, detail, example=task_id)
         return build_call(task, tenant_id, args, kwargs, {**default_options(task), **options})
 
     def _through_override(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> NewTask:
@@ -156,6 +159,24 @@ class Handler:
     def is_unique(self) -> bool:
         """Whether the task's options merge its calls."""
         return self.task.outbox_unique.unique_key is not None or self.task.debounce is not None
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether the task's options order or merge its calls."""
+        return self.flow.ordering_key is not None or self.is_unique
+
+    @property
+    def parameters(self) -> Sequence[str]:
+        """The names of the parameters that take positional arguments."""
+        return self.task.outbox_parameters
+
+    def give_keys(self, run: ClaimedTask) -> Outcome:
+        """Give a call by name its keys, instead of running it. Raises TransientError."""
+        refusal = KeyGiver(run, self.task.app.outbox.store.workers).give()
+        if refusal is not None:
+            return Attempt(self.task, run, self._worker).fail(self._with_reprs(self.request(run)), refusal)
+        run.job.result.committed = True
+        return Rerouted(Placement(run.effect.queue, run.effect.rank))
 
     def run(self, run: ClaimedTask) -> Outcome:
         """Run the task through Celery's tracer, and return its outcome."""
@@ -188,6 +209,7 @@ class Handler:
         if exchange is not None:
             request.update(exchange.headers)
         request = self._with_reprs(request)
+        self._report_skipped(run, request)
         attempt = Attempt(self.task, run, self._worker)
         if run.call.debounce_key and run.effect.claims > 1:
             workflow = run.call.workflow
@@ -206,6 +228,20 @@ class Handler:
             except Exception as error:  # noqa: BLE001 - decoders are user code
                 return unreadable(error)
         return attempt, request
+
+    def _report_skipped(self, run: ClaimedTask, request: Mapping[str, Any]) -> None:
+        """Report what should have happened when a call was made."""
+        task = self.task
+        if self.has_keys:
+            report_unmarked(task, run, request)
+        if "scheduled_for" in request and "periodic_task_name" in request and (detail := self._skipped_by_schedules):
+            checks_of(task.app).report(Check.OVERRIDE_SKIPPED, task.name, detail, example=run.effect.task_id)
+
+    @cached_property
+    def _skipped_by_schedules(self) -> str:
+        from outbox_core.tasks.periodic.defining import skipped_by_schedules  # noqa: PLC0415 - it loads cronsim
+
+        return skipped_by_schedules(self.task)
 
     def _latest_arguments(self, run: ClaimedTask) -> dict[str, Any]:
         """Return the arguments of a newer debounced call, whose work a repeated run would otherwise overwrite."""

@@ -15,6 +15,7 @@ from outbox_core.effects.causes import current_cause
 from outbox_core.effects.chunks import MOVED_BYTES
 from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.effects.model import NewTask
+from outbox_core.effects.named import Named
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.canvas.placing import place_of_call
 from outbox_core.tasks.canvas.signatures import chord_members, held_keys, require_mappable, task_of, walk
@@ -115,12 +116,12 @@ def _build(
     request = _request(task.app, options, due)
     embedded = _embedded_signatures(options)
 
-    key = _ordering_key(task, args, kwargs, options)
+    key = ordering_key(task, args, kwargs, options)
     _refuse_held_key(key, options)
     if new_keywords:
         kwargs = {**kwargs, **new_keywords}
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
-    unique = merging.unique(_unique_scope(task, request), args, kwargs, key) if merging else None
+    unique = merging.unique(unique_scope(task, request), args, kwargs, key) if merging else None
 
     results = _chord_results(args)
     if results:
@@ -131,7 +132,9 @@ def _build(
         embedded = {name: value for name, value in embedded.items() if value is not None}
     if results:
         request[RESULTS_OF] = results.chord_id
-    if parameters := task.outbox_parameters[: len(args)]:
+    parameters = task.outbox_parameters[: len(args)]
+    declines_key = task.outbox_flow.ordering_key and key is None  # A worker reports that, unless the field is set.
+    if parameters or declines_key:
         request[PARAMETERS] = parameters
 
     runtime = outbox_of(task).runtime
@@ -152,6 +155,7 @@ def _build(
             message=message,
             queue=task.outbox_flow.stored_queue(options["queue"], bot_id),
             default_queue=default_queue_of(task.app),
+            named=_named(options, may_merge=merging is not None) if task.outbox_remote else None,
             key=key,
             unique=unique,
             rank=options.get(RANK) or rank_of(task.app, options.get("priority", 0)),
@@ -179,12 +183,17 @@ def _embedded_signatures(options: Mapping[str, Any]) -> dict[str, Any]:
     return embedded
 
 
+def _named(options: Mapping[str, Any], *, may_merge: bool) -> Named:
+    own = tuple(name for name in ("ordering_key", *UNIQUE_OPTIONS) if name in options)
+    return Named(own, may_merge, tuple(held_keys(options)))
+
+
 def _refuse_held_key(key: OrderingKey | None, options: Mapping[str, Any]) -> None:
     if key and key.name in held_keys(options):
         raise InvalidInputError("a task that waits for this call holds this ordering key, so the call could never run")
 
 
-def _unique_scope(task: DurableTask, request: Mapping[str, Any]) -> str:
+def unique_scope(task: DurableTask, request: Mapping[str, Any]) -> str:
     """Return what calls must share to be merged: their task and, if they have one, their Django schema."""
     return f"{task.name}|{request[SCHEMA_HEADER]}" if SCHEMA_HEADER in request else task.name
 
@@ -277,7 +286,8 @@ def check_follow_ons(app: Any, tenant_id: str, given: Any) -> None:
             check_follow_ons(app, tenant_id, options.get("link_error"))
 
 
-def _ordering_key(task: DurableTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> OrderingKey | None:
+def ordering_key(task: DurableTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> OrderingKey | None:
+    """Return the key in a call's options, or else the one from the task's function."""
     flow = task.outbox_flow
     value = options.get("ordering_key")
     if value is None and flow.ordering_key:

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.app.task import Context
 
+from outbox_core.common.redaction import redact_text
 from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.effects.named import Named
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.headers import custom_headers
 from outbox_core.tasks.sending.calls import build_call
@@ -31,6 +33,7 @@ class Received(NamedTuple):
     """A message for a task. `text` has the fields of its request, encoded by `serializer`."""
 
     task_name: str
+    task_id: str
     queue: str
     serializer: str
     text: str
@@ -45,7 +48,8 @@ def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
             calls.append(_call(app, message))
             problems.append("")
         except Exception as error:  # noqa: BLE001 - decoders are user code
-            problems.append(f"{type(error).__name__}: {error}")
+            _logger.warning("the message for task %s cannot be stored: %s", message.task_id, redact_text(repr(error)))
+            problems.append(f"storing it raised {type(error).__name__}")
     if not calls:
         return problems
     outbox = app.outbox
@@ -74,10 +78,10 @@ def _call(app: Any, message: Received) -> NewTask:
     build = partial(build_call, task, DEFAULT_TENANT, fields["args"], fields["kwargs"], publication=publication)
     try:
         call = build(options)
-    except Exception as error:  # noqa: BLE001 - key functions are user code
-        own_key = fields["id"] if task.outbox_flow.ordering_key else None
-        call = build({**options, "ordering_key": own_key}, chosen_id=True)
-        _logger.error("task %s[%s] is stored without its key, which raised %r", task.name, call.task_id, error)  # noqa: TRY400 - one line
+    except Exception:  # noqa: BLE001 - a worker calls the key function again, and reports what it raises
+        call = build({**options, "ordering_key": ""}, chosen_id=True)
+        may_merge = task.outbox_unique.for_call(options, chosen_id=False) is not None
+        call = replace(call, named=Named(may_merge=may_merge))
     if call.unique:
         call = replace(call, unique=replace(call.unique, copies_result=copies_results(task, options)))
     return replace(call, relayed=True)  # As after a SQL transaction, its sender has an id, and may have revoked it.

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.worker import state, strategy
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.limits import MAX_CANVAS_BYTES
 from outbox_core.tasks.internals import serializer_name
 from outbox_core.tasks.sending.received import Received
 from outbox_core.tasks.sending.routing import delivered_queue
-from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.serialization import encode_message
 from outbox_core.worker.celery.pool_process import PoolCall
 from outbox_core.worker.loop import POLL_S
@@ -73,13 +74,15 @@ class Intake:
             fields = _fields(message, body)
             if fields["id"] in state.revoked:
                 return None
-            if queue is None or any(map(fields.get, ("chain", "group", "chord"))):
-                _warn(task.name, "it is a broadcast, or a member of a canvas that was sent without the outbox")
+            if queue is None:
+                self._report(task.name, "it is a broadcast", fields["id"])
                 return None
             serializer = serializer_name(message.content_type)
-            return Received(task.name, queue, serializer, encode_message(fields, serializer, MAX_CANVAS_BYTES))
+            return Received(
+                task.name, fields["id"], queue, serializer, encode_message(fields, serializer, MAX_CANVAS_BYTES)
+            )
         except Exception as error:  # noqa: BLE001 - Celery's handler reports a malformed message
-            _warn(task.name, f"it cannot be stored ({type(error).__name__})")
+            self._report(task.name, f"reading it raised {type(error).__name__}")
             return None
 
     def _submit(self) -> None:
@@ -104,10 +107,14 @@ class Intake:
                 self._submit()
         for one, problem in zip(ended, problems, strict=True):
             if problem:
-                _warn(one.message.task_name, f"it cannot be stored ({problem})")
+                self._report(one.message.task_name, problem, one.message.task_id)
                 self._consumer.call_soon(one.run_as_message)
             else:
                 one.acknowledge()
+
+    def _report(self, name: str, reason: str, task_id: str = "") -> None:
+        detail = f"task {name}: a broker message is not stored, because {reason}"
+        checks_of(self._consumer.app).report(Check.MESSAGE_BYPASSES_OPTIONS, name, detail, example=task_id)
 
 
 def _fields(message: Any, body: Any) -> dict[str, Any]:
@@ -126,7 +133,3 @@ def _fields(message: Any, body: Any) -> dict[str, Any]:
         "reply_to": message.properties.get("reply_to"),
         "delivery_info": {"priority": message.properties.get("priority") or None},
     }
-
-
-def _warn(name: str, reason: str) -> None:
-    warn_once(f"task {name}: a broker message runs outside its limit, key or batch, because {reason}")

@@ -438,6 +438,15 @@ class EffectRequest(OutboxRequest):
         return {**super().info(safe), "args": args, "kwargs": kwargs, "acknowledged": acknowledged}
 
 
+class KeysRequest(EffectRequest):
+    """The request that gives a call by name its keys. A monitor hears of it only if the call fails."""
+
+    def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's signature
+        """Send only a failure."""
+        if type == "task-failed":
+            super().send_event(type, **fields)
+
+
 @cache
 def request_class(configured: Any) -> type[EffectRequest]:
     """Return the class for a task's `Request` setting. A custom class's methods reach ours by `super`."""

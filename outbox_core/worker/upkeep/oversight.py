@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.effects.workers import RECORD_INTERVAL, SILENT_AFTER
 from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.events.versions import declared_by
+from outbox_core.tasks.registry import handlers_of
 from outbox_core.worker.loop import REST_S, Loop
 
 if TYPE_CHECKING:
@@ -123,12 +124,14 @@ class Oversight:
     def _describe_code(self) -> dict[str, Any]:
         """Return the fields of the report that do not come from the pool, and change only with its tasks."""
         runtime = self._runtime
-        handlers = {name: runtime.tasks.get(name) for name in runtime.tasks.keys()}  # noqa: SIM118 - not a dict
+        handlers = handlers_of(runtime.tasks)
         return {
             "limits": runtime.declared_quotas(),
             "batches": runtime.declared_batches(),
             "declared": tuple(one.version for one in declared_by(runtime.tasks).values()),
-            "unique": tuple(name for name, handler in handlers.items() if handler and handler.is_unique),
+            "unique": tuple(name for name, handler in handlers.items() if handler.is_unique),
+            "keyed": tuple(name for name, handler in handlers.items() if handler.has_keys),
+            "parameters": {name: handler.parameters for name, handler in handlers.items() if handler.parameters},
             "bots": tuple(sorted(runtime.bots.ids())),
             "app_name": runtime.service.name,
             "broker": runtime.service.broker,

@@ -72,6 +72,7 @@ def test_workers_wait_for_every_unique_index():
         "events",
         "following",
         "deliveries",
+        "named",
     }
 
 

@@ -79,6 +79,6 @@ def workflow_page(
         task = min(tasks, key=lambda one: states.index(one.state) if one.state in states else len(states))
         root = roots.get(key)
         name = root.name if root else task.name
-        arguments = one_line(arguments_text(root)) if root else task.arguments
+        arguments = one_line(arguments_text(store.parameters.in_effect(root))) if root else task.arguments
         workflows.append(ListedWorkflow(root_id=key[1], name=name, arguments=arguments, task=task, tasks=len(tasks)))
     return WorkflowPage(workflows, page.next_after)

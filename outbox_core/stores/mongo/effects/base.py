@@ -8,6 +8,7 @@ from pymongo import UpdateOne
 
 from outbox_core.common.ids import task_key
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.effects.states import Edge
+    from outbox_core.tasks.parameters import KnownParameters
 
 _T = TypeVar("_T")
 
@@ -44,11 +46,14 @@ class EffectCollections:
         clock: Clock,
         entropy: Entropy,
         others: Sequence[str] = (),
+        *,
+        parameters: KnownParameters | None = None,
     ) -> None:
         """The methods of `EffectWriter` also cover the tenants in `others`."""
         self._tenant = tenant_id
         self._others = others
         self._tenants: str | dict[str, Any] = {"$in": [tenant_id, *others]} if others else tenant_id
+        self._parameters = parameters
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
@@ -124,6 +129,10 @@ class EffectCollections:
         if writes:
             with translated():
                 self._in(transaction, collection).bulk_write(writes, session=session_of(transaction))
+
+    def _with_parameters(self, document: Mapping[str, Any]) -> StoredEffect:
+        effect = StoredEffect(document)
+        return self._parameters.in_effect(effect) if self._parameters else effect
 
     def _now(self) -> datetime:
         return estimated_now(self._database)

@@ -64,7 +64,7 @@ class Listing(EffectCollections):
         return self._by_ids(EFFECTS, effect_ids)
 
     def stored(self, effect_ids: Iterable[str]) -> Mapping[str, StoredEffect]:
-        return {effect_id: StoredEffect(document) for effect_id, document in self.rows(effect_ids).items()}
+        return {effect_id: self._with_parameters(document) for effect_id, document in self.rows(effect_ids).items()}
 
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         return self._by_ids(RUNS, effect_ids)

@@ -38,7 +38,7 @@ class Operations(EffectCollections):
             run = raw(self._runs).find_one(query)
         if effect is None:
             raise EffectNotFoundError(f"tenant {self._tenant} has no effect {effect_id[:200]!r}")
-        return {**readable(effect), "run": None if run is None else readable(run)}
+        return {**self._with_parameters(readable(effect)).document, "run": None if run is None else readable(run)}
 
     def next_due(self) -> datetime | None:
         times = []

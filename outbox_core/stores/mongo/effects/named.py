@@ -1,0 +1,60 @@
+"""Giving their keys to calls by name; see `effects/named.py`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from pymongo import UpdateOne
+
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.stored import StoredEffect
+from outbox_core.stores.codec.named import NAMED_POSITION, keys_update
+from outbox_core.stores.codec.staged import first_batch
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT
+from outbox_core.stores.mongo.effects.base import EffectCollections
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from outbox_core.effects.store import CallKeys
+
+_BATCH = 200
+
+
+class NamedCalls(EffectCollections):
+    """The methods of `EffectStore` for calls by name."""
+
+    def without_keys(
+        self, names: Collection[str], skipped_ids: Collection[str], spared_workers: Collection[str]
+    ) -> Sequence[StoredEffect]:
+        query = {**self._lacks_keys(spared_workers), "bot_id": {"$in": list(names)}, "_id": {"$nin": list(skipped_ids)}}
+        # A claim can find a call that is not on a majority yet.
+        effects = self._effects.with_options(codec_options=TOLERANT, read_concern=LOCAL)
+        in_order = [(NAMED_POSITION, 1), ("_id", 1)]
+        # There is no hint, because the index is missing until the schema is applied.
+        with translated(), effects.find(query, sort=in_order, limit=_BATCH, batch_size=_BATCH) as found:
+            return list(map(StoredEffect, first_batch(found, _BATCH).documents))
+
+    def give_keys(self, calls: Sequence[tuple[StoredEffect, CallKeys]], spared_workers: Collection[str]) -> None:
+        """The writes are ordered, so a crash or a concurrent worker never lets a call pass an earlier one."""
+        lacks_keys = self._lacks_keys(spared_workers)
+        writes = [
+            UpdateOne({"_id": call.effect_id, **lacks_keys}, keys_update(call.document, keys), hint=BY_ID)
+            for call, keys in calls
+        ]
+        if writes:
+            with translated():
+                self._effects.bulk_write(writes, ordered=True)
+
+    def _lacks_keys(self, spared_workers: Collection[str]) -> dict[str, Any]:
+        may_be_running = {"state": State.CLAIMED.value, "claimed_by": {"$in": list(spared_workers)}}
+        is_suspended = {"waits_for": {"$exists": True}}
+        return {
+            "tenant_id": self._tenant,
+            NAMED_POSITION: {"$gt": 0},
+            "state": {"$in": [state.value for state in UNFINISHED]},
+            "revoked": {"$ne": True},
+            "$nor": [may_be_running, is_suspended],
+        }

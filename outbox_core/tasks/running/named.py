@@ -1,0 +1,164 @@
+"""Give calls by name the keys of their tasks; see `effects/named.py`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
+from outbox_core.effects.flow import OrderingKey, broker_queue
+from outbox_core.effects.model import SUSPECT_ATTEMPTS
+from outbox_core.effects.named import read_named
+from outbox_core.effects.store import CallKeys
+from outbox_core.errors import AccessDeniedError, StrictModeError, TransientError
+from outbox_core.tasks.display import PARAMETERS
+from outbox_core.tasks.registry import handlers_of
+from outbox_core.tasks.sending.calls import ordering_key, unique_scope
+from outbox_core.tasks.sending.send import copies_results
+from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
+from outbox_core.tasks.serialization import decode_message
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.effects.model import Unique
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.effects.workers import Worker, WorkerStore
+    from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.running.handler import Handler
+    from outbox_core.tasks.task import DurableTask
+
+_DEFAULTS = UniqueOptions()
+
+
+class KeyGiver:
+    """Gives their keys to a claimed call and to at least the calls that were stored before it."""
+
+    def __init__(self, run: ClaimedTask, workers: WorkerStore) -> None:
+        self._run = run
+        self._workers = _reports(workers)
+        self._names = {name for name, handler in handlers_of(run.runtime.tasks).items() if handler.has_keys}
+        self._names.add(run.effect.name)  # It may no longer be durable.
+        self._skipped_ids: list[str] = []
+        self._refusal: StrictModeError | None = None
+
+    def give(self) -> StrictModeError | None:
+        """End the call's claim, or keep it and return why the call must fail. Raises TransientError."""
+        run = self._run
+        effects = run.store.effects
+        own_id = run.effect.effect_id
+        spared = [worker.worker_id for worker in self._workers if self._may_run_without_keys(worker)]
+        while calls := effects.without_keys(self._names, self._skipped_ids, spared):
+            effects.give_keys([(call, keys) for call in calls if (keys := self._keys_or_skip(call))], spared)
+            if any(call.effect_id == own_id for call in calls):
+                break
+        if self._refusal is None:  # A call that was revoked meanwhile is still claimed.
+            effects.release(run.claim, [own_id])
+        return self._refusal
+
+    def _may_run_without_keys(self, worker: Worker) -> bool:
+        """Return whether a worker has an earlier release or version of a task, and so must keep its claims."""
+        is_own = worker.worker_id == self._run.job.worker
+        return not is_own and not self._names.intersection(worker.tasks).issubset(worker.keyed)
+
+    def _keys_or_skip(self, call: StoredEffect) -> CallKeys | None:
+        """A call that `strict` refuses is skipped, and fails under its own claim."""
+        run = self._run
+        is_own = call.effect_id == run.effect.effect_id
+        is_suspect = run.effect.attempts >= SUSPECT_ATTEMPTS  # Another call's key function may end the process.
+        try:
+            if is_own or not (is_suspect or self._is_left_to_others(call)):
+                return _keys_of(cast("Handler", run.runtime.tasks.get(call.name)).task, call)
+        except StrictModeError as error:
+            if is_own:
+                self._refusal = error
+        self._skipped_ids.append(call.effect_id)
+        return None
+
+    def _is_left_to_others(self, call: StoredEffect) -> bool:
+        """Return whether the workers of a call's queue have a task of its name without keys, as another service may."""
+        queue = broker_queue(call.queue) or call.default_queue
+        having = [one for one in self._workers if one.alive and one.consumes(queue) and call.name in one.tasks]
+        return bool(having) and not any(call.name in worker.keyed for worker in having)
+
+
+def _reports(workers: WorkerStore) -> Sequence[Worker]:
+    from outbox_core.effects.workers import CODE_FIELDS  # noqa: PLC0415 - a sender does not need it
+
+    try:
+        return workers.all(without={*CODE_FIELDS} - {"tasks", "keyed"})
+    except AccessDeniedError:
+        return ()
+
+
+def _keys_of(task: DurableTask, call: StoredEffect) -> CallKeys:
+    """Raises StrictModeError or TransientError."""
+    try:
+        request = decode_message(call.message, task.app, task.serializer)
+    except TransientError:
+        raise
+    except Exception:  # noqa: BLE001 - the call's run reports what a decoder raises
+        return CallKeys()
+    key = None
+    try:
+        key = _ordering_key(task, call, request)
+        unique = _unique(task, call, request, key)
+    except StrictModeError:
+        raise
+    except Exception as error:  # noqa: BLE001 - key functions are user code
+        _fail(task, call, f"its key function raised {type(error).__name__}")
+        return CallKeys(key)
+    return CallKeys(key, unique)
+
+
+def _ordering_key(task: DurableTask, call: StoredEffect, request: Mapping[str, Any]) -> OrderingKey | None:
+    named = read_named(call.document)
+    if "ordering_key" in named.options:
+        return OrderingKey(call.ordering_key, task.on_dead_letter == "block") if call.ordering_key else None
+    key = ordering_key(task, request["args"], request["kwargs"], {})
+    if key and key.name in named.held_keys:
+        _fail(task, call, "a task that waits for the call holds its ordering key")
+        return None
+    return key
+
+
+def _unique(
+    task: DurableTask, call: StoredEffect, request: Mapping[str, Any], key: OrderingKey | None
+) -> Unique | None:
+    named = read_named(call.document)
+    options = task.outbox_unique
+    if set(named.options) & set(UNIQUE_OPTIONS):  # The sender has merged the call already.
+        declared = [name for name in UNIQUE_OPTIONS if getattr(options, name) != getattr(_DEFAULTS, name)]
+        if missing := [name for name in declared if name not in named.options]:
+            _fail(task, call, f"a call by name has its own options for merging, but not {' and '.join(missing)}")
+        return None
+    if not named.may_merge or call.retries or call.steps or call.has_received:
+        return None
+    unique = options.unique(unique_scope(task, request), request["args"], request["kwargs"], key)
+    ignores_result = {"ignore_result": request.get("ignore_result", task.ignore_result)}
+    return unique and replace(unique, copies_result=copies_results(task, ignores_result))
+
+
+def _fail(task: DurableTask, call: StoredEffect, reason: str) -> None:
+    checks_of(task.app).fail(Check.CALL_WITHOUT_KEY, task.name, f"task {task.name}: {reason}", example=call.task_id)
+
+
+def report_unmarked(task: DurableTask, run: ClaimedTask, request: Mapping[str, Any]) -> None:
+    """Report a call that lacks a key, because an earlier release has stored it by name or the key is newer than it.
+
+    The copy of an operator has no `origin`, and a sender that had the task has named the parameters.
+    """
+    call = run.call
+    if call.is_named or run.effect.ordering_key or PARAMETERS in call.message or '"origin":' not in call.message:
+        return
+    args = request["args"]
+    kwargs = request["kwargs"]
+    try:
+        key = ordering_key(task, args, kwargs, {})
+        unique = args and task.outbox_parameters and task.outbox_unique.unique(task.name, args, kwargs, key)
+    except Exception:  # noqa: BLE001 - key functions are user code
+        return
+    if key or unique:
+        detail = f"task {task.name}: a call was stored by an earlier release or version of the task"
+        checks_of(task.app).report(Check.CALL_WITHOUT_KEY, task.name, detail, example=run.effect.task_id)
