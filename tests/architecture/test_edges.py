@@ -58,6 +58,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/running/attempt.py",
     "outbox_core/tasks/running/batch.py",
     "outbox_core/tasks/running/handler.py",
+    "outbox_core/tasks/running/named.py",
     "outbox_core/tasks/running/lifespan.py",
     "outbox_core/tasks/running/logs.py",
     "outbox_core/tasks/running/revoking.py",
@@ -189,6 +190,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "declarations",
         "all_tenants",
         "workers",
+        "parameters",
         "tenant",
         "group",
     ]

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.named import Named
     from outbox_core.effects.store import CallKeys
+    from outbox_core.effects.stored import StoredEffect
 
 NAMED_POSITION = "named_position"
 """The field of a call by name that has not been given its keys."""
@@ -56,7 +57,7 @@ def lacks_keys(document: Mapping[str, Any]) -> bool:
     return isinstance(position, int) and not isinstance(position, bool) and position > 0
 
 
-def keys_update(document: Mapping[str, Any], keys: CallKeys) -> list[dict[str, Any]]:
+def keys_update(stored: StoredEffect, keys: CallKeys) -> list[dict[str, Any]]:
     """Return the update that ends any claim of a call, and makes it wait for its keys. A unique call is staged."""
     is_claimed = {"$eq": ["$state", State.CLAIMED.value]}
     fields: dict[str, Any] = {
@@ -66,15 +67,15 @@ def keys_update(document: Mapping[str, Any], keys: CallKeys) -> list[dict[str, A
     }
     values: dict[str, Any] = {}
     key = keys.ordering
-    if keys.unique:
+    called_at = stored.created_at
+    due = stored.due_at or stored.not_before
+    if keys.unique and called_at and due:  # The claim of a call with damaged times reports them.
         key = key or key_of_calls(keys.unique.key)
-        called_at = document["created_at"]
-        due = document.get("due_at") or document["not_before"]
         staged = replace(keys.unique, is_staged=True)
         call = NewTask(tenant_id="", task_id="", bot_id="", message="", due=due, unique=staged)
         values |= key_fields(call, called_at)
         values["not_before"] = called_at + call.delay(called_at)
     if key:
-        values |= key.fields(document.get("position") or document[NAMED_POSITION])
+        values |= key.fields(stored.document.get("position") or stored.document[NAMED_POSITION])
         fields |= {"state": State.BLOCKED.value, "key_held": "$$REMOVE"}
     return [{"$set": fields | {name: {"$literal": value} for name, value in values.items()}}]

@@ -41,7 +41,7 @@ class NamedCalls(EffectCollections):
         """The writes are ordered, so a crash or a concurrent worker never lets a call pass an earlier one."""
         lacks_keys = self._lacks_keys(spared_workers)
         writes = [
-            UpdateOne({"_id": call.effect_id, **lacks_keys}, keys_update(call.document, keys), hint=BY_ID)
+            UpdateOne({"_id": call.effect_id, **lacks_keys}, keys_update(call, keys), hint=BY_ID)
             for call, keys in calls
         ]
         if writes:
