@@ -144,14 +144,20 @@ class Check(Enum):
     OVERRIDE_SKIPPED = (
         "override-skipped",
         Stage.CALL,
-        "The task is called without the `apply_async` of its class, so what that method checks or adds is missing.",
-        "Move that code to `before_start`, or make it work in a worker.",
+        "A subscription or a schedule calls the task without its class's `apply_async` or a publish signal's receiver.",
+        'Move that code to `before_start`, or leave the schedule to beat with the option `"periodic": False`.',
     )
     MESSAGE_BYPASSES_OPTIONS = (
         "message-bypasses-options",
+        Stage.REPORT,
+        "The message cannot be stored, so it runs outside its task's limit, order, merging or batch.",
+        "Send it to one queue, or call `install` in the service that sends it.",
+    )
+    CALL_WITHOUT_KEY = (
+        "call-without-key",
         Stage.CALL,
-        "The call arrived through the broker, and runs outside its task's limit, order or merging.",
-        "Call `install` in the service that sends it.",
+        "The call runs without its task's ordering key or merging.",
+        "Correct the key function or the call's options, or import the task in the service that calls it.",
     )
     PATTERN_MATCHES_NO_TASK = (
         "pattern-matches-no-task",

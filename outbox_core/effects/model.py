@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import ChordMember, ChordWrite
     from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.flow import OrderingKey, Placement
+    from outbox_core.effects.named import Named
     from outbox_core.effects.places import Place
     from outbox_core.effects.staged import StagedKey
     from outbox_core.effects.states import Edge
@@ -474,6 +475,8 @@ class NewTask:
     """The members of chords that cannot succeed unless this call does."""
     chord_write: ChordWrite | None = None
     """A change to a chord that is stored together with it; see `effects/chords.py`."""
+    named: Named | None = None
+    """Set if its sender could not compute its task's keys; see `effects/named.py`."""
     key: OrderingKey | None = None
     """Its ordering key."""
     unique: Unique | None = None
@@ -548,6 +551,10 @@ class StoredCall:
     origin: Origin | None = None
     vars: Mapping[str, Any] | None = None
     """The subscription's current vars, which replace those of a provisional call."""
+    is_named: bool = False
+    """Whether its sender could not compute its task's keys; see `effects/named.py`."""
+    lacks_keys: bool = False
+    """Whether no worker has computed them yet."""
 
 
 @dataclass(frozen=True, slots=True)

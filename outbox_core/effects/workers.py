@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.quotas import Quota
 
-CODE_FIELDS = ("tasks", "limits", "batches", "schedules", "declared", "unique", "bots")
+CODE_FIELDS = ("tasks", "limits", "batches", "schedules", "declared", "unique", "bots", "keyed", "parameters")
 """The fields of a report that grow with the application. They are written only when they change."""
 
 RECORD_INTERVAL = timedelta(seconds=10)
@@ -82,6 +82,10 @@ class WorkerReport:
     """A digest of its broker's address and database."""
     unique: Sequence[str] = ()
     """Its tasks that merge their calls."""
+    keyed: Sequence[str] = ()
+    """Its tasks whose calls by name it gives their keys. Release 0.5.0 has none."""
+    parameters: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """The names of its tasks' positional parameters."""
     bots: Sequence[str] = ()
     """The ids of its bots."""
     url_database: str = ""

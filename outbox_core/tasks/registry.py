@@ -38,6 +38,17 @@ class TaskHandler(Protocol):
     def is_unique(self) -> bool:
         """Whether the task's options merge its calls."""
 
+    @property
+    def has_keys(self) -> bool:
+        """Whether the task's options order or merge its calls."""
+
+    @property
+    def parameters(self) -> Sequence[str]:
+        """The names of the parameters that take positional arguments."""
+
+    def give_keys(self, run: Any) -> Outcome:
+        """Give the call by name of a `ClaimedTask` its keys, instead of running it."""
+
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
 
@@ -71,6 +82,11 @@ class Tasks(Protocol):
 
     def keys(self) -> Collection[str]:
         """Return the bot ids of the application's tasks."""
+
+
+def handlers_of(tasks: Tasks) -> dict[str, TaskHandler]:
+    """Return the application's tasks by their bot ids."""
+    return {name: handler for name in tasks.keys() if (handler := tasks.get(name))}  # noqa: SIM118 - not a dict
 
 
 class Dependencies(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ from outbox_core.effects.chords import stored_members
 from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
+from outbox_core.effects.named import NAMED
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
@@ -24,6 +26,7 @@ from outbox_core.stores.codec.base import (
     chunk_fields,
     document_id,
 )
+from outbox_core.stores.codec.named import lacks_keys, named_fields
 from outbox_core.stores.codec.steps import decode_workflow
 from outbox_core.stores.codec.unique import key_fields
 
@@ -106,6 +109,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     if kind == TASK:
         workflow = decode_workflow(document)
         call = StoredCall(message, retries, revoked, members, workflow, place, debounce_key, continues, origin)
+        if NAMED in document:
+            call = replace(call, is_named=True, lacks_keys=lacks_keys(document))
 
     fields["call"] = call
     fields["owner"] = owner
@@ -205,6 +210,8 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
     }
     if task.default_queue:
         document["default_queue"] = task.default_queue
+    if task.named:
+        document |= named_fields(task.named, now)
     if task.key:
         document |= task.key.fields(position, task.rank)
     if task.unique:

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.app.task import Context
 
+from outbox_core.common.checks import is_too_late
 from outbox_core.common.redaction import redact_text
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.named import Named
+from outbox_core.effects.running import assigned
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.tasks.headers import custom_headers
 from outbox_core.tasks.sending.calls import build_call
@@ -45,7 +47,8 @@ def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
     problems = []
     for message in messages:
         try:
-            calls.append(_call(app, message))
+            with assigned(is_too_late, True):
+                calls.append(_call(app, message))
             problems.append("")
         except Exception as error:  # noqa: BLE001 - decoders are user code
             _logger.warning("the message for task %s cannot be stored: %s", message.task_id, redact_text(repr(error)))

@@ -15,6 +15,7 @@ from outbox_core.effects.chords import ChordMember, ChordStarted, MemberAdded
 from outbox_core.effects.chunks import Chunk, distinct, is_large, packed, split, unpacked
 from outbox_core.effects.flow import OrderingKey, broker_queue, large_queue
 from outbox_core.effects.model import NewTask
+from outbox_core.effects.named import NAMED, named_field, read_named
 from outbox_core.effects.places import Place
 from outbox_core.effects.staged import RELAY
 from outbox_core.effects.steps import Signal, plain_message, require_name
@@ -263,6 +264,7 @@ def _call_fields(task: NewTask) -> dict[str, Any]:
         "unique": task.unique and unique_fields(task.unique),
         "place": task.place and task.place._asdict(),
         "trace": dict(task.trace),
+        **named_field(task.named),
     }
     if task.unique and task.unique.debounce is not None and is_large(task.message):
         fields["large"] = {"unique": fields.pop("unique")}  # An earlier release would merge it into a small call.
@@ -336,6 +338,7 @@ def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
         relayed=True,
         members=tuple(ChordMember(*member) for member in fields.get("members", ())),
         chord_write=_chord_write(fields["chord"]) if "chord" in fields else None,
+        named=read_named(fields) if NAMED in fields else None,
         key=OrderingKey(*fields["key"]) if "key" in fields else None,
         unique=read_unique(fields["unique"]) if "unique" in fields else None,
         place=_place(fields["place"]) if "place" in fields else None,

@@ -207,14 +207,19 @@ class Installation:
 
     def _warn_of_entries(self) -> None:
         from outbox_core.tasks.periodic.entries import LEFT_TO_BEAT, NOT_DURABLE
-        from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 
-        entries, reasons = self.read_entries()
+        _entries, reasons = self.read_entries()
         for name, reason in reasons.items():
             level = logging.INFO if reason in {NOT_DURABLE, LEFT_TO_BEAT} else logging.WARNING
             _logger.log(level, "the entry %r of beat_schedule still depends on beat: %s", name, reason)
-        for warning in entries.warnings:
-            _logger.warning("%s; %s", warning, LEAVE_TO_BEAT)
+
+    def _check_entries(self) -> None:
+        from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
+
+        for entry in self.read_entries()[0].by_key.values():
+            if entry.skipped:
+                detail = f"{entry.warning}; {LEAVE_TO_BEAT}"
+                self.tasks.checks.fail_definition(Check.OVERRIDE_SKIPPED, entry.task_name, detail)
 
     def _report_purge(self, queues: Sequence[str] | None, exclude_queues: Sequence[str] | None, **_: object) -> None:
         import click
@@ -318,6 +323,7 @@ class Installation:
         os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
         self._start()
         check_ordinary_tasks(self.app)
+        self._check_entries()
         self._check_pool(worker)
         if self.settings.health_file:
             self._health = HealthFile(self.app, self.settings)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -17,6 +18,7 @@ from outbox_core.tasks.internals import serializer_name
 from outbox_core.tasks.sending.received import Received
 from outbox_core.tasks.sending.routing import delivered_queue
 from outbox_core.tasks.serialization import encode_message
+from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
 from outbox_core.worker.celery.pool_process import PoolCall
 from outbox_core.worker.loop import POLL_S
 
@@ -49,6 +51,9 @@ class Intake:
 
     def receive(self, task: Any, handle: Callable[..., None], message: Any, body: Any, ack: Any, *rest: Any) -> None:
         """Take a message, or pass it to Celery's handler."""
+        if is_from_beat(message.headers or {}):
+            with suppress(Exception):  # Celery's handler reports a malformed message.
+                check_beat_call(task, _fields(message, body))
         run_as_message = partial(handle, message, body, ack, *rest)
         received = self._read(task, message, body) if self._must_store(task) else None
         if received is None:

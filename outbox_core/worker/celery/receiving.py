@@ -26,7 +26,7 @@ from outbox_core.tasks.running.claimed import ClaimedTask, handler_of
 from outbox_core.tasks.running.handler import unreadable
 from outbox_core.worker.celery.batch_request import BatchRequest, call_id
 from outbox_core.worker.celery.beat_calls import check_beat_call, is_from_beat
-from outbox_core.worker.celery.request import CallRequest, EffectRequest, request_class
+from outbox_core.worker.celery.request import CallRequest, EffectRequest, KeysRequest, request_class
 from outbox_core.worker.celery.scope import handler_task
 
 if TYPE_CHECKING:
@@ -60,6 +60,8 @@ class Receiver:
 
     def receive_job(self, job: Job) -> EffectRequest | None:
         """Return the job's request, or finish the job if its call is unreadable, revoked or expired."""
+        if job.gives_keys:
+            return self._for_keys(job)
         try:
             request = self._request(job)
         except Exception as error:  # noqa: BLE001 - a custom request class is user code
@@ -77,6 +79,14 @@ class Receiver:
         if job.others:
             return self._for_batch(job)
         return self._for_handler(job) if isinstance(job, EventJob) else self._for_task(job)
+
+    def _for_keys(self, job: Job) -> KeysRequest:
+        name = "outbox.give_keys"
+        fields = {"id": job.effect.task_id, "task": name, "args": [], "kwargs": {}}
+        request: KeysRequest = KeysRequest.build(self._feeder, job, handler_task(self._tasks.app, name), fields)
+        request.on_time_limit = lambda error: Crashed(f"{type(error).__name__}: {error}")
+        request.hard_limit_s = self._outbox.runtime.limits.effect_time_limit.total_seconds()
+        return request
 
     def _for_batch(self, job: Job) -> BatchRequest:
         """Its calls are decoded in the pool. A hard time limit counts as a crash, so that smaller batches follow."""

@@ -20,6 +20,7 @@ from outbox_core.stores.mongo.effects.changes import Changes
 from outbox_core.stores.mongo.effects.chords import Chords, write_chords
 from outbox_core.stores.mongo.effects.claiming import Claiming
 from outbox_core.stores.mongo.effects.listing import Listing
+from outbox_core.stores.mongo.effects.named import NamedCalls
 from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering
 from outbox_core.stores.mongo.effects.pausing import Pausing
@@ -48,6 +49,7 @@ class MongoEffectStore(
     Reclaiming,
     OutcomeWrites,
     Ordering,
+    NamedCalls,
     Pausing,
     StagedCalls,
     StepWrites,
