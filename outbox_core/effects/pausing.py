@@ -13,9 +13,9 @@ from outbox_core.common.ids import TASKS, is_id
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.pauses import HOLDING_TASKS, PAUSE_COPY_AGE, PauseKind, holds
+from outbox_core.effects.pauses import HOLDING_TASKS, PAUSE_COPY_AGE, PauseKind, holds, may_have_workers
 from outbox_core.effects.workers import default_queue
-from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, OutboxError
+from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -57,7 +57,7 @@ def pause_work(
     changed = _with_retries(runtime, runtime.limits.gap_grace, write)
     if changed:
         _log.warning("%s is paused by %s: %s", _label(scope), request.by, request.why)
-    if scope.kind is not PauseKind.CONSUMER and _may_have_workers(store):
+    if scope.kind is not PauseKind.CONSUMER and may_have_workers(store):
         runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
     return changed
 
@@ -65,13 +65,6 @@ def pause_work(
 def _label(scope: Scope) -> str:
     """A pause by name does not record whether the name is a task's or a bot's."""
     return f"task or {scope}" if scope.kind is PauseKind.BOT else str(scope)
-
-
-def _may_have_workers(store: Store) -> bool:
-    try:
-        return any(worker.alive for worker in store.workers.all())
-    except OutboxError:
-        return True
 
 
 def _pause_consumer(store: Store, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:

@@ -141,6 +141,7 @@ class Recipient:
     """A task as the sender of a signal sees it. It is `open` unless it has ended, and nothing will take over its id.
 
     `signals` and `size` measure the signals that it holds, and `has_signal` is whether it has had the one in question.
+    `signal_name` is the name under which it has had that one, if that is still known.
     """
 
     tenant_id: str
@@ -152,6 +153,7 @@ class Recipient:
     signals: int
     size: int
     has_signal: bool
+    signal_name: str = ""
 
 
 @dataclass(frozen=True, slots=True)

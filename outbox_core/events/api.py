@@ -72,7 +72,12 @@ class EventMethods(TaskMethods):
         event = event_of_fields(runtime.entropy, {**fields, "type": type, "data": data}, "publish")
         check_event(event, runtime.limits)
         with runtime.spans.append(tenant_id, [event]) as carrier:
-            self._submit([TenantEvent(tenant_id, traced([event], carrier)[0])], session)
+            (event,) = traced([event], carrier)
+            if event.attributes.run_id:
+                from outbox_core.events.run_ids import check_run_id  # noqa: PLC0415 - it loads the subscriptions
+
+                check_run_id(runtime, event)
+            self._submit([TenantEvent(tenant_id, event)], session)
         return event.event_id
 
     async def apublish(

@@ -18,7 +18,7 @@ from outbox_core.effects.hints import hint_when
 from outbox_core.effects.model import APP, Attributes, Snapshot
 from outbox_core.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
 from outbox_core.events.model import Event, NewEvent
-from outbox_core.events.numbering import first_by_id, number_events, tombstone_unused_sequences, warn_if_reused
+from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
 from outbox_core.events.staged import allocate_after_staged, stage_if_others_wait
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def _append(
     if needs_hint:
         # If the tenant was already undrained, a drain is already pending.
         runtime.hints.turn(store.tenant_id)
-    warn_if_reused(store, events, duplicate_ids(appended))
+    check_reused(store, runtime.checks, events, duplicate_ids(appended))
     return [appended[event.event_id] for event in events]
 
 
@@ -227,7 +227,7 @@ def _append_in_session(
             transaction.on_end(failed=fill)
             appended |= as_appended({event.event_id: event.seq for event in numbered})
             hint_when(runtime.hints, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
-    warn_if_reused(store, events, duplicate_ids(appended))
+    check_reused(store, runtime.checks, events, duplicate_ids(appended))
     return [appended[event.event_id] for event in events]
 
 

@@ -1,4 +1,4 @@
-"""Tell operators about drained events that suggest a mistake: a type that nothing matches, or a loop."""
+"""Tell operators about drained events that suggest a mistake: a type that nothing matches, a loop or a `run_id`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.causes import MAX_DEPTH
 from outbox_core.effects.model import BOARD
 from outbox_core.events.model import Event
+from outbox_core.events.run_ids import report_run_id
 from outbox_core.tasks.display import one_line
 from outbox_core.telemetry.meters import Alarm
 
@@ -32,6 +33,8 @@ def report_drained(runtime: Runtime, entries: Sequence[LogEntry], matched: Match
     for event in events:
         if event.trace:
             _report_long_chain(runtime, event)
+        if event.attributes.run_id and event.attributes.source != BOARD:
+            report_run_id(runtime.checks, event, matched.context.enabled)
 
 
 def with_nearest(event_type: str, declared: Collection[str]) -> str:

@@ -6,12 +6,14 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from outbox_core.common.reused_ids import ReusedId
 from outbox_core.errors import OutboxError
 from outbox_core.events.model import Event, NewEvent
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
+    from outbox_core.common.checks import Checks
     from outbox_core.events.store import Allocation
     from outbox_core.store import TenantStore
 
@@ -58,24 +60,41 @@ def tombstone_unused_sequences(store: TenantStore, seqs: Sequence[int]) -> None:
         )
 
 
-def warn_if_reused(store: TenantStore, events: Sequence[NewEvent], stored_ids: Collection[str]) -> None:
-    """Log each event that was discarded as a duplicate although its content differs. Never raises a store error.
+def check_reused(store: TenantStore, checks: Checks, events: Sequence[NewEvent], stored_ids: Collection[str]) -> None:
+    """Fail the check for `reused_event_ids`."""
+    for reused in reused_event_ids(store, events, stored_ids).values():
+        reused.fail(checks)
 
-    `stored_ids` were in the log already.
+
+def reused_event_ids(
+    store: TenantStore, events: Sequence[NewEvent], stored_ids: Collection[str]
+) -> dict[int, ReusedId]:
+    """Return, by position, the duplicates of events of another name, and log those that differ in other ways.
+
+    `stored_ids` were in the log already. Never raises a store error.
     """
     if not stored_ids and len(first_by_id(events)) == len(events):
-        return
+        return {}
+    reused = {}
     originals: dict[str, object] = {}
     with suppress(OutboxError):
         originals.update(store.log.get(stored_ids) if stored_ids else {})
-    for event in events:
+    for position, event in enumerate(events):
         first = originals.setdefault(event.event_id, event)
-        if isinstance(first, Event) and first.erased:
+        if not isinstance(first, Event | NewEvent) or (isinstance(first, Event) and first.erased):
             continue
-        if isinstance(first, Event | NewEvent) and (first.attributes, first.data) != (event.attributes, event.data):
+        if _name(first) != _name(event):
+            reused[position] = ReusedId("event", event.event_id, _name(event), _name(first))
+        elif (first.attributes, first.data) != (event.attributes, event.data):
             _log.warning(
                 "tenant %s: event_id %r was reused with different content, which was not stored; "
                 "give each event its own id",
                 store.tenant_id,
                 event.event_id,
             )
+    return reused
+
+
+def _name(event: Event | NewEvent) -> str:
+    attributes = event.attributes
+    return f"{attributes.type}/{attributes.action}" if attributes.action else attributes.type

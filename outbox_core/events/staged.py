@@ -26,7 +26,7 @@ from outbox_core.effects.model import NewTask
 from outbox_core.effects.staged import EVENTS_KEY, RELAY
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.events.model import TenantEvent
-from outbox_core.events.numbering import first_by_id, number_events, tombstone_unused_sequences, warn_if_reused
+from outbox_core.events.numbering import first_by_id, number_events, reused_event_ids, tombstone_unused_sequences
 from outbox_core.tasks.sql.rows import decode_row, describe_event, encode_event
 
 if TYPE_CHECKING:
@@ -133,13 +133,20 @@ class EventRelay:
         _log.warning("a published event could not be stored, and is kept in %s", effect_label(staged.effect_id))
 
     def _new(
-        self, tenant_id: str, events: Mapping[StagedEvent, NewEvent], *, may_exist: bool
+        self, tenant_id: str, events: dict[StagedEvent, NewEvent], *, may_exist: bool
     ) -> dict[StagedEvent, NewEvent]:
-        """Leave out the events whose ids are used by an earlier one."""
+        """Leave out the events whose ids are used by an earlier one. Those that are set aside also leave `events`."""
         store = self._stores(tenant_id)
         first = first_by_id(events.values())
         stored = store.log.find(first) if may_exist else {}
-        warn_if_reused(store, list(events.values()), list(stored))
+        checks = self._runtime.checks
+        in_order = list(events)
+        for position, reused in reused_event_ids(store, list(events.values()), list(stored)).items():
+            if reused.is_refused(checks):
+                self._set_aside(in_order[position])
+                del events[in_order[position]]
+            else:
+                reused.report(checks)
         return {
             staged: event
             for staged, event in events.items()

@@ -17,19 +17,25 @@ from outbox_core.effects.job import Finished
 from outbox_core.effects.outcomes import settlement
 from outbox_core.effects.running import acting_for, assigned, current_transaction
 from outbox_core.effects.settling import settle_with
-from outbox_core.errors import ClaimLostError, ContentionError, EventConflictError, InvalidInputError
+from outbox_core.errors import (
+    ClaimLostError,
+    ContentionError,
+    EventConflictError,
+    InvalidInputError,
+    OutboxWarning,
+    StrictModeError,
+)
 from outbox_core.events.append import (
     Appended,
     append_in_session,
     append_own_staged,
     as_appended,
     check_event,
-    duplicate_ids,
     new_event,
     publish_events,
     traced,
 )
-from outbox_core.events.numbering import first_by_id, number_events, tombstone_unused_sequences, warn_if_reused
+from outbox_core.events.numbering import check_reused, first_by_id, number_events, tombstone_unused_sequences
 from outbox_core.events.staged import allocate_after_staged, stage_in_session
 
 if TYPE_CHECKING:
@@ -70,6 +76,7 @@ class _Appends:
         conflicts = self.must_be_new & stored_seqs.keys()
         if conflicts:
             raise EventConflictError(duplicates=conflicts)
+        check_reused(self.store, runtime.checks, self.events, list(stored_seqs))
         self.published |= as_appended(stored_seqs, duplicate=True)
         new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
         if new_events:
@@ -179,7 +186,6 @@ class OutboxTransaction:
             appends.unused_seqs = ()
             if appends.needs_hint:
                 self._runtime.hints.turn(tenant_id)
-            warn_if_reused(appends.store, appends.events, duplicate_ids(appends.published))
         for callback in self._on_commit:
             callback()
 
@@ -205,17 +211,28 @@ def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], 
     by_tenant: dict[str, list[NewEvent]] = defaultdict(list)
     for one in events:
         by_tenant[one.tenant_id].append(one.event)
+    failed_checks = []
     for tenant_id, own in by_tenant.items():
-        tenant = store.tenant(tenant_id)
-        if within is None:
-            publish_events(tenant, runtime, own, may_stage=tenant.log.has_staged and store.workers.may_stage())
-        elif isinstance(within, OutboxTransaction):
-            for event in own:
-                within.append_event(event, store=tenant)
-        elif store.workers.may_stage():
-            stage_in_session(tenant, runtime, own, within)
-        else:
-            append_in_session(tenant, runtime, own, within)
+        try:
+            _store_tenants_events(store, runtime, store.tenant(tenant_id), own, within)
+        except (StrictModeError, OutboxWarning) as error:  # The other tenants' events must still be stored.
+            failed_checks.append(error)
+    if failed_checks:
+        raise failed_checks[0]
+
+
+def _store_tenants_events(
+    store: Store, runtime: Runtime, tenant: TenantStore, events: Sequence[NewEvent], within: object
+) -> None:
+    if within is None:
+        publish_events(tenant, runtime, events, may_stage=tenant.log.has_staged and store.workers.may_stage())
+    elif isinstance(within, OutboxTransaction):
+        for event in events:
+            within.append_event(event, store=tenant)
+    elif store.workers.may_stage():
+        stage_in_session(tenant, runtime, events, within)
+    else:
+        append_in_session(tenant, runtime, events, within)
 
 
 def run_in_session(

@@ -171,7 +171,7 @@ class TasksPage(_TaskViewPage):
         """Return whether a stored task has this id or, if `thorough`, a workflow has it."""
         tenant = self.given("tenant") or None
         try:
-            self.outbox.find_tasks(text, tenant=tenant)
+            self.outbox.task(text, tenant)
         except EffectNotFoundError:
             return thorough and self.outbox.workflow(text, tenant) is not None
         except InvalidInputError:  # Several tenants have it, and the task's page asks for one.

@@ -320,7 +320,7 @@ def settle_dead_letters(
     `progress` is called after each page. A shutdown or crash leaves complete pages; repeat the call to continue. Raises
     TransientError if the store is unavailable for GAP_GRACE. Completed work remains committed and audited.
     """
-    settler = PageSettler(store, runtime, settling, request)
+    settler = PageSettler(store, runtime, settling, request, by_filter=isinstance(letters, DeadFilter))
     report = SettleReport()
     for page in _pages(store, runtime, letters, min(_SETTLE_PAGE, limiter.rate)):
         if not limiter.wait(len(page)):

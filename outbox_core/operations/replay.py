@@ -14,16 +14,17 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.reruns import Rerun
 from outbox_core.effects.states import State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable
+from outbox_core.tasks.running.claimed import is_stored_call_expired
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.dead_letters import DeadLetter, OperatorRequest
-    from outbox_core.effects.stored import StoredEffect
     from outbox_core.lifecycle.store import LifecycleStore
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
@@ -56,9 +57,18 @@ class RateLimiter:
 
 
 class PageSettler:
-    """Settles pages of dead letters under one operation id."""
+    """Settles pages of dead letters under one operation id. `by_filter` means that nobody has named them."""
 
-    def __init__(self, store: LifecycleStore, runtime: Runtime, settling: Settling, request: OperatorRequest) -> None:
+    def __init__(
+        self,
+        store: LifecycleStore,
+        runtime: Runtime,
+        settling: Settling,
+        request: OperatorRequest,
+        *,
+        by_filter: bool = False,
+    ) -> None:
+        self._by_filter = by_filter
         self._store = cast("TenantStore", store)  # Any other store has only deliveries.
         self._runtime = runtime
         self._settling = settling
@@ -72,7 +82,9 @@ class PageSettler:
             for letter in page
             if letter.kind is LetterKind.EFFECT or (letter.kind is LetterKind.EVENT and not replays)
         ]
-        report = self._effects(effects)
+        unfit = with_retries(self._runtime, lambda: self._unfit_to_replay(effects)) if replays and effects else {}
+        report = SettleReport(failed=len(unfit), failures=unfit)
+        report += self._effects([letter for letter in effects if letter.letter_id not in unfit])
         due = report.settled if replays else 0
         for letter in page:
             if letter.kind is LetterKind.EVENT and replays:
@@ -87,6 +99,25 @@ class PageSettler:
         if deliveries.settled and replays:
             self._runtime.hints.wake(self._store.tenant_id)
         return report + deliveries
+
+    def _unfit_to_replay(self, letters: Sequence[DeadLetter]) -> dict[str, str]:
+        """Return, by their ids, why some of these tasks must stay failed."""
+        effects = self._store.effects
+        stored = effects.stored([letter.letter_id for letter in letters]).values()
+        failed = [row for row in stored if row.state == State.FAILED and (row.is_task or row.is_match)]
+        if not failed:
+            return {}
+        revocations = effects.revocation_times([row.call_key for row in failed]) if self._by_filter else {}
+        now = effects.estimated_now()
+        unfit = {}
+        for row in failed:
+            revoked_at = revocations.get(row.call_key)
+            without_steps = StoredEffect({"_id": row.effect_id, "created_at": row.created_at, "message": row.message})
+            if is_stored_call_expired(without_steps if self._request.from_start else row, now):
+                unfit[row.effect_id] = "it has expired, so it would not run; cancel it, and call the task again"
+            elif revoked_at and row.created_at and revoked_at >= row.created_at:
+                unfit[row.effect_id] = "it was revoked; cancel it, or retry it by its id"
+        return unfit
 
     def _effects(self, letters: Sequence[DeadLetter]) -> SettleReport:
         """Settle failed effects in one transaction, or individually if the store rejects any of them."""

@@ -29,11 +29,19 @@ from outbox_core.effects.chords import ChordStarted
 from outbox_core.effects.hints import hint_tasks, hint_when
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
 from outbox_core.effects.running import assigned, current_transaction
-from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxError, TransientError
+from outbox_core.errors import (
+    ConfigurationError,
+    InvalidInputError,
+    OutboxError,
+    OutboxWarning,
+    StrictModeError,
+    TransientError,
+)
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction, store_events
 from outbox_core.tasks import framework
 from outbox_core.tasks.running.stopping import revoke_tasks
+from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.staged import confirm_results
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
 from outbox_core.tasks.sending.unique import resolve_results
@@ -153,6 +161,9 @@ class TaskMethods(OutboxBase):
         duplicates = self._store_tasks(tasks, within) if tasks else None
         if events := [one for one in work if isinstance(one, TenantEvent)]:
             self._store_events(events, within)
+        if duplicates:  # Last, because the rest of the work must be stored even if this raises.
+            for reused in reused_task_ids(self.store, tasks, duplicates, within):
+                reused.fail(self.runtime.checks)
         return duplicates
 
     def _store_events(self, events: Sequence[TenantEvent], within: object) -> None:
@@ -206,9 +217,14 @@ class TaskMethods(OutboxBase):
         """Revoke unfinished tasks of one tenant, or of any, and return them.
 
         A claimed task may still run once. With `terminate`, its worker ends the run within about two seconds.
+        An uncommitted call is revoked too, but may not be returned. Raises ConfigurationError without MongoDB.
         """
+        if not self._has_store:
+            raise ConfigurationError(
+                "a revocation is stored in MongoDB, but only PostgreSQL is configured: set OUTBOX_MONGO_URL"
+            )
         valid = [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
-        if not valid or not self._has_store:
+        if not valid:
             return []
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         return revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)
@@ -414,6 +430,8 @@ class TaskBlock:
             work, self._work = self._work, []
             try:
                 self._write(work, within)
+            except (StrictModeError, OutboxWarning):  # All the other work has been stored.
+                raise
             except BaseException:
                 self._work += work
                 raise

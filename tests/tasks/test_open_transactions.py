@@ -153,10 +153,10 @@ def test_a_transaction_that_can_see_anothers_writes_has_the_later_position(app, 
     effects = type(site.effects)
     insert = effects._insert_tasks
 
-    def overtaken(*args):
+    def overtaken(*args, **options):
         monkeypatch.undo()
         committed(task, "other")
-        return insert(*args)
+        return insert(*args, **options)
 
     monkeypatch.setattr(effects, "_insert_tasks", overtaken)
     with begin() as session:

@@ -30,7 +30,7 @@ def test_a_batch_keeps_its_events_until_it_ends(app, echo):
         assert app.outbox.publish("first", event_id=17) == "17"
         echo.delay()
         app.outbox.publish("other", tenant="acme")
-        app.outbox.publish("repeated", event_id=17)
+        app.outbox.publish("first", event_id=17)
         app.outbox.publish("second")
         assert log_of(app.outbox) == []
     assert (log_of(app.outbox), log_of(app.outbox, "acme")) == (["first", "second"], ["other"])

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import Id, as_id, is_event_id, task_bot_id
-from outbox_core.errors import EventNotFoundError, InvalidInputError
+from outbox_core.common.ids import TASKS, Id, as_id, is_event_id, split_key, task_bot_id
+from outbox_core.errors import EffectNotFoundError, EventNotFoundError, InvalidInputError
 from outbox_core.operations.api import OperatorMethods
 
 if TYPE_CHECKING:
@@ -56,7 +57,6 @@ class TaskOperatorMethods(OperatorMethods):
         An event that waits for a subscribed task is a "task". "bot" also selects it, and "bot-only" does not.
         """
         from outbox_core.operations.dead_letters import dead_filter, require_line
-        from outbox_core.operations.tasks.lookup import find_task
         from outbox_core.operations.tasks.query import TaskQuery
         from outbox_core.operations.tasks.searching import ArgumentSearch
         from outbox_core.tasks.scan import TaskScan
@@ -72,7 +72,7 @@ class TaskOperatorMethods(OperatorMethods):
         times = dead_filter(since=since, until=until)
         tenant_id = self._tenant_id(tenant)
         words = None if search is None else ArgumentSearch(search)
-        ids = [find_task(self.store, as_id(task_id), tenant_id).effect_id for task_id in task_ids]
+        ids = [self._effect_id(task_id, tenant_id) for task_id in task_ids]
         queues = self._stored_queues(queue)
         scan = TaskScan(
             now=self.store.maintenance.estimated_now(),  # Each read replaces it.
@@ -140,12 +140,42 @@ class TaskOperatorMethods(OperatorMethods):
     def task(self, task_id: Id, tenant: Id | None = None) -> TaskDetail:
         """Describe a task and why it has not run, given its task id or its `effect_id`.
 
+        A call that has committed in PostgreSQL, and that no worker has relayed yet, is `waiting`.
         Raises EffectNotFoundError if it is not stored, and InvalidInputError if several tenants have the id.
         """
         from outbox_core.operations.tasks.detail import task_detail
+        from outbox_core.operations.tasks.unrelayed import unrelayed_detail
 
-        return task_detail(
-            self.store, self.runtime.limits, task_id, self._tenant_id(tenant), self.runtime.declared_quotas()
+        tenant_id = self._tenant_id(tenant)
+        read = partial(task_detail, self.store, self.runtime.limits, task_id, tenant_id, self.runtime.declared_quotas())
+        with suppress(EffectNotFoundError):
+            return read()
+        if waiting := self._unrelayed(task_id, tenant_id):
+            return unrelayed_detail(self._sql_calls, *waiting, self.store.maintenance.estimated_now())
+        return read()  # It may have been relayed since the first read.
+
+    def _unrelayed(self, any_id: Id, tenant_id: str | None) -> tuple[str, str | None] | None:
+        """Return the task id and tenant of a call that waits in PostgreSQL, or None if none is known to."""
+        from outbox_core.tasks.sql.rows import text_of_call
+
+        task_id = as_id(any_id)
+        match split_key(task_id):
+            case [owner, kind, own_id] if kind == TASKS and tenant_id in {None, owner}:
+                task_id = own_id
+                tenant_id = owner
+        return (task_id, tenant_id) if self._rows_wait([text_of_call(task_id, tenant_id)]) else None
+
+    def _effect_id(self, task_id: Id, tenant_id: str | None) -> str:
+        from outbox_core.operations.tasks.lookup import find_task
+
+        try:
+            return find_task(self.store, as_id(task_id), tenant_id).effect_id
+        except EffectNotFoundError:
+            if not self._unrelayed(task_id, tenant_id):
+                raise
+        raise EffectNotFoundError(
+            f"task {task_id} is waiting in PostgreSQL, and cannot be listed or changed until a worker has relayed it; "
+            "`revoke` keeps it from running"
         )
 
     def workflow(self, any_id: Id, tenant: Id | None = None) -> WorkflowView | None:

@@ -103,7 +103,10 @@ class _Stopped(NamedTuple):
 class TaskChanger:
     """Applies one action under one operation id. Except for terminating, it also works on a bot's effects."""
 
-    def __init__(self, store: Store, runtime: Runtime, action: TaskAction, request: OperatorRequest) -> None:
+    def __init__(
+        self, store: Store, runtime: Runtime, action: TaskAction, request: OperatorRequest, *, by_filter: bool = False
+    ) -> None:
+        self._by_filter = by_filter
         self._store = store
         self._runtime = runtime
         self._action = action
@@ -133,7 +136,7 @@ class TaskChanger:
 
     def _settle_with(self, tenant: TenantStore, rows: Sequence[StoredEffect], request: OperatorRequest) -> SettleReport:
         settling = Settling.REPLAY if self._action is TaskAction.RETRY else Settling.DISCARD
-        settler = PageSettler(tenant, self._runtime, settling, request)
+        settler = PageSettler(tenant, self._runtime, settling, request, by_filter=self._by_filter)
         return settler.settle([letter_of_effect(tenant.tenant_id, row) for row in rows])
 
     def change_unfinished(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:

@@ -64,21 +64,27 @@ def task_detail(
     explanation = explain_stored(context, effect.effect_id, effect, data=True)
     progress = progress_of(store, [effect]).get(effect.effect_id, "")
     task = stored_task(effect, context.now, progress, context.only_default_queue)
-    call = call_for_display(effect)
-    arguments = _printable(call_text(call))
-    indented = _printable(call_text(call, indent=2)) if len(arguments) <= MAX_PAYLOAD_CHARS else ""
+    arguments, indented = argument_texts(effect)
     return TaskDetail(
         task=task,
         now=context.now,
         status=explanation.status or (explanation.row.text if explanation.row else ""),
         reasons=explanation.reasons,
         arguments=arguments,
-        indented_arguments=indented if len(indented) <= MAX_PAYLOAD_CHARS else "",
+        indented_arguments=indented,
         result=_printable(_result_text(effect)) if task.state is TaskState.SUCCEEDED else "",
         traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.traceback)),
         log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.log)),
         explanation=explanation,
     )
+
+
+def argument_texts(effect: StoredEffect) -> tuple[str, str]:
+    """Return the `arguments` and `indented_arguments` of a `TaskDetail`."""
+    call = call_for_display(effect)
+    arguments = _printable(call_text(call))
+    indented = _printable(call_text(call, indent=2)) if len(arguments) <= MAX_PAYLOAD_CHARS else ""
+    return arguments, indented if len(indented) <= MAX_PAYLOAD_CHARS else ""
 
 
 def _result_text(effect: StoredEffect) -> str:

@@ -178,6 +178,7 @@ class TaskQuery:
         "again" runs succeeded tasks again as new calls. It makes one call for each task and `why`, so repeating it
         continues an interrupted change. For a single task, you can choose the call's `new_id` instead.
 
+        A retry leaves expired tasks failed, and revoked ones unless they were selected by id. `failures` names them.
         A retry `from_step` forgets that finished step and those after it, and leaves alone the tasks without it.
 
         `dry_run` only counts, in `settled`. Pass its report's `until` as `as_of` to leave alone the tasks that were
@@ -226,7 +227,7 @@ class TaskQuery:
             return DataChanger(self._store, runtime, request, require_queue(to))
         if action is TaskAction.ERASE:
             return DataChanger(self._store, runtime, request, None, receipts=self._receipts)
-        return TaskChanger(self._store, runtime, action, request)
+        return TaskChanger(self._store, runtime, action, request, by_filter=not self._ids)
 
     def _require_erasable(self, scan: TaskScan) -> None:
         unfiltered = TaskScan(

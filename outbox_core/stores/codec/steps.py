@@ -97,8 +97,8 @@ def delivery_update(queue: str, received: int, position: int, item: StoredStep |
     return [{"$set": {**fields, **dict.fromkeys(entry, "$$REMOVE")}}, {"$set": entry}]
 
 
-def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Return the fields that a replaced task passes on with its id, and the ids of the signals that it has taken."""
+def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[Signal]]:
+    """Return the fields that a replaced task passes on with its id, and the signals that it has taken."""
     fields: dict[str, Any] = {"replacement": stored_text(replaced, "claim_id")}
     if unique_key := stored_text(replaced, "unique_key"):
         fields["unique_key"] = unique_key
@@ -112,7 +112,7 @@ def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list
     fields["signals"] = {str(position): dict(vars(signal)) for position, signal in enumerate(remaining)}
     fields["received"] = workflow.received + 1  # A sender that read the old positions reads again.
     unread = set(remaining)
-    return fields, [signal.signal_id for signal in workflow.signals.values() if signal not in unread]
+    return fields, [signal for signal in workflow.signals.values() if signal not in unread]
 
 
 def signal_receipt_key(effect_id: str, signal_id: str) -> str:

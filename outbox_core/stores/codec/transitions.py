@@ -167,6 +167,7 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
+        fields["in_transaction"] = "$$REMOVE"
     if edge is REPLAY and values.failed_steps:
         fields["waits_for"] = "$$REMOVE"
     if edge in (REPLAY, RERUN) and values.operation:

@@ -24,7 +24,7 @@ from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.internals import note_aborted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from pymongo.client_session import ClientSession
@@ -100,13 +100,23 @@ def unless_locked(effects: Effects, query: Mapping[str, Any], write: Callable[[]
 
 
 def can_update(effects: Effects, query: Mapping[str, Any], update: object) -> bool:
-    """Try an update by id in a transaction, where a conflict is reported at once.
+    """Return whether an update by id would not wait for an open transaction."""
+    return _can_write(effects, [{"q": query, "u": update, "multi": True, "hint": dict(BY_ID)}])
 
-    A second, invalid statement makes the server abort the transaction. If that needed another command, a worker that is
+
+def can_upsert(effects: Effects, keys: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether no open transaction has inserted an effect with one of these ids and tenants."""
+    return _can_write(effects, [{"q": key, "u": {"$setOnInsert": key}, "upsert": True} for key in keys])
+
+
+def _can_write(effects: Effects, trials: Sequence[Mapping[str, Any]]) -> bool:
+    """Try update statements in a transaction, where a conflict is reported at once.
+
+    A final, invalid statement makes the server abort the transaction. If that needed another command, a worker that is
     cut off in between would leave all these effects locked.
     """
-    trial = {"q": query, "u": update, "multi": True, "hint": dict(BY_ID)}
-    statements = [trial, {**trial, "q": {**query, "$abort": True}}]
+    last = trials[-1]
+    statements = [*trials, {**last, "q": {**last["q"], "$abort": True}}]
     with suppress(WriteConflictError), _trial(effects) as session:
         reply = effects.database.command("update", effects.name, updates=statements, session=session)
         if reply.get("writeErrors"):  # A conflict is raised instead. The real write reports any other error.

@@ -16,9 +16,11 @@ from bson.regex import Regex
 from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import broker_queue, limited_queue, queue_prefixes
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.effects.workers import PEER_FOR
 from outbox_core.errors import AccessDeniedError
+from outbox_core.stores.codec.effects import REVOCATIONS, revocation_times
 from outbox_core.stores.codec.limiters import LIMITERS, version_stages
 from outbox_core.stores.codec.pauses import IS_OVER, PAUSES, scopes_of
 from outbox_core.stores.codec.tasks import one_queue
@@ -110,6 +112,7 @@ class Polled:
     blocked: Mapping[str, bool]
     ticks: Mapping[str, timedelta]
     pause_is_over: bool = False
+    last_revoked_at: datetime = EPOCH
     schedules: Sequence[DueSchedule] = ()
     searched: Sequence[Waiting] = ()
     joining_batches: Sequence[Waiting] = ()
@@ -153,6 +156,7 @@ class Polling:
             cut_at=_cut_at(sample),
             pauses=scopes_of(found[PAUSES]),
             pause_is_over=bool(scopes_of(one for one in found[PAUSES] if one["over"])),
+            last_revoked_at=max(revocation_times(found[REVOCATIONS]).values(), default=EPOCH),
             peers=[decode_peer(one) for one in found[WORKERS]],
             undrained=_neglected(found["event_sequences"]),
             blocked=_neglected(found["blocked"]),
@@ -221,6 +225,7 @@ def _poll_stages(
     pipeline = [
         *_sample(queues, now + horizon, limits.closed),
         _union(PAUSES, [{"$match": {"lifted_at": None}}, {"$project": {"over": IS_OVER}}]),
+        _union(REVOCATIONS, [{"$match": {"at": {"$gt": EPOCH}}}, {"$sort": {"at": -1}}, {"$limit": 1}]),
         _union("ticks", [{"$match": {"_id": {"$in": ["drain", "sweep"]}}}, {"$set": {"now": NOW}}]),
         _union("event_sequences", _undrained(patience)),
         _union(_EFFECTS, _blocked(patience), source="blocked"),

@@ -33,6 +33,10 @@ _CONTAINS = """SELECT OUTBOX.has_call(ARRAY(
     SELECT pg_catalog.hashtextextended(wanted, 0) FROM pg_catalog.unnest(%(texts)s::text[]) AS wanted
 )) AS found"""
 
+_FIND = """SELECT id, payload, created_at, statement_timestamp() AS now FROM OUTBOX.calls
+WHERE OUTBOX.call_keys(payload) && ARRAY[pg_catalog.hashtextextended(%(text)s, 0)] ORDER BY id + 0 LIMIT 1"""
+"""`id + 0` keeps the planner from walking the whole table in the order of its ids."""
+
 _SCAN = """SELECT id FROM OUTBOX.calls, unnest(%(texts)s::text[]) AS wanted
 WHERE strpos(payload, wanted) > 0 LIMIT 1"""
 
@@ -89,6 +93,10 @@ class PostgresCalls:
                 raise
         table = table_access(self._query, "calls").get("calls")  # The index has not been created yet.
         return table is not None and table.used and bool(self._query(_SCAN, texts=list(texts)))
+
+    def find(self, text: str) -> SqlRow | None:
+        found = self._query(_FIND, text=text)
+        return next((SqlRow(row["id"], row["payload"], _age(row)) for row in found), None)
 
     def has_rows(self) -> bool:
         """Return whether a committed row waits, in one round trip."""

@@ -37,7 +37,8 @@ class DurableControl(Control):
         task_ids = list(maybe_list(task_id) or ())
         revoked: list[Revoked] = []
         try:
-            revoked += self.app.outbox.revoke(*task_ids, terminate=ends_run)
+            if self.app.outbox._has_store:  # noqa: SLF001 - without it, the workers that hear the broadcast store it
+                revoked += self.app.outbox.revoke(*task_ids, terminate=ends_run)
         finally:
             if merged := {task.task_id for task in revoked} - set(map(str, task_ids)):
                 task_id = [*task_ids, *merged]  # Workers know a merged call by the id of its task.

@@ -10,9 +10,13 @@ from outbox_core.effects.ending import storing_revoked
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.matches import may_be_call_id
-from outbox_core.effects.model import Revoked
+from outbox_core.effects.model import DEFAULT_TENANT, Revoked
+from outbox_core.effects.pauses import may_have_workers
+from outbox_core.effects.revocations import await_commit_or_polls
+from outbox_core.effects.running import current_tenant
 from outbox_core.effects.unread import report_unread_signals
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.tasks.sending.uncommitted import recent_tenants
 from outbox_core.tasks.sql.merged import merged_into
 
 if TYPE_CHECKING:
@@ -24,6 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
 
 _KEYS_PER_REVOKE = 10_000
+_MAX_LIKELY_TENANTS = 50
 
 
 def revoke_tasks(
@@ -49,7 +54,7 @@ def revoke_tasks(
 def _revoke(
     store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool = False
 ) -> list[Revoked]:
-    # First, for the steps of a chain that are not stored yet.
+    # First, for uncommitted calls and the steps of a chain that are not stored yet.
     store.maintenance.remember_revoked([task_key(tenant_id or ALL_TENANTS, task_id) for task_id in task_ids])
     # Before the tasks, because a match may make its call meanwhile.
     revoked = _revoke_matches(store, runtime, task_ids, tenant_id)
@@ -58,7 +63,12 @@ def _revoke(
     groups = (store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
     revoked += [task for group in groups for task in group.effects.revoke(task_ids, terminate=terminate)]
     others = list(set(task_ids).difference(task.task_id for task in revoked))
+    if others and may_have_workers(store):
+        effects = store.group(_likely_tenants(tenants) if tenant_id is None else tenants).effects
+        await_commit_or_polls(effects, runtime.clock, others)
+        revoked += effects.revoke(others, terminate=terminate)
     for merged in set(merged_into(store.results, others, tenant_id).values()):
+        store.maintenance.remember_revoked([task_key(merged.tenant_id, merged.task_id)])
         revoked += store.tenant(merged.tenant_id).effects.revoke([merged.task_id], terminate=terminate)
     for task in revoked:
         if task.replaced:  # No worker drops it.
@@ -68,6 +78,12 @@ def _revoke(
             report_unread_signals(tenant, [task.task_id])
         hint_queue(runtime.hints, task.tenant_id, task.queue)
     return revoked
+
+
+def _likely_tenants(unfinished: Sequence[str]) -> list[str]:
+    """Return the tenants in which to look for an uncommitted call. No read shows which tenants have one."""
+    tenants = dict.fromkeys([current_tenant.get(), DEFAULT_TENANT, *recent_tenants(), *unfinished])
+    return list(tenants)[:_MAX_LIKELY_TENANTS]
 
 
 def _revoke_matches(store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None) -> list[Revoked]:

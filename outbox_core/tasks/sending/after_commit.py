@@ -9,9 +9,9 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.system import retry_transient
-from outbox_core.errors import OutboxError, TransientError
+from outbox_core.errors import DefinitiveError, OutboxError, TransientError
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
-from outbox_core.tasks.sql.relay import store_rows
+from outbox_core.tasks.sql.relay import set_aside, store_rows
 from outbox_core.tasks.sql.rows import SqlRow, describe_row
 
 if TYPE_CHECKING:
@@ -53,10 +53,8 @@ class PendingRows:
             self._store_one(row)
 
     def _store_one(self, row: SqlRow) -> None:
-        clock = self._runtime.clock
-        deadline = clock.monotonic() + self._runtime.limits.gap_grace.total_seconds()
         try:
-            retry_transient(clock, deadline, lambda: store_rows(self._store, self._runtime, [row]))
+            self._store_or_set_aside(row)
         except TransientError:
             _log.exception(
                 "the transaction has committed, but %s may be lost, with its later calls, signals and events",
@@ -65,3 +63,11 @@ class PendingRows:
             raise
         except OutboxError:  # If this raised, Django would skip the transaction's other calls.
             _log.exception("the transaction has committed, but %s was not stored", describe_row(row.payload))
+
+    def _store_or_set_aside(self, row: SqlRow) -> None:
+        clock = self._runtime.clock
+        deadline = clock.monotonic() + self._runtime.limits.gap_grace.total_seconds()
+        try:
+            retry_transient(clock, deadline, lambda: store_rows(self._store, self._runtime, [row]))
+        except DefinitiveError as error:
+            set_aside(self._store, self._runtime, row, error)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.chords import ChordStarted
@@ -26,11 +26,20 @@ class _Calls(threading.local):
 
 _calls = _Calls()
 
+_tenants: deque[str] = deque(maxlen=_MAX_IDS)
+"""The tenants of the process's latest calls in transactions. Awaited calls are made in other threads."""
+
+
+def recent_tenants() -> list[str]:
+    """Return the tenants in which this process may have uncommitted calls, the latest first."""
+    return list(dict.fromkeys(reversed(_tenants.copy())))
+
 
 def note_uncommitted(tasks: Sequence[NewTask], is_uncommitted: Callable[[], bool]) -> None:
     """Remember calls, and the tasks that follow them. The check must not keep a session alive."""
     checks = _calls.checks
     for task in tasks[-_MAX_IDS:]:
+        _tenants.append(task.tenant_id)
         place = task.chord_write.place if isinstance(task.chord_write, ChordStarted) else task.place
         for task_id in (task.task_id, *(place.later if place else ())):
             checks[task_id] = is_uncommitted

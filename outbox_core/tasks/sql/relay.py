@@ -16,6 +16,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import EVENT_BYTES_CEILING, RUN_TTL
+from outbox_core.common.reused_ids import ReusedId
 from outbox_core.effects.chunks import Chunk, chunk_ids, is_large, joined, packed, unpacked
 from outbox_core.effects.hints import hint_queue, hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
@@ -33,13 +34,15 @@ from outbox_core.errors import (
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
 from outbox_core.tasks.api import enqueue_tasks
+from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.steps.signalling import send_signal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
+    from outbox_core.common.checks import Checks
     from outbox_core.effects.model import Enqueued
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
@@ -89,7 +92,7 @@ class Relay:
                 self._move(rows[: len(rows) // 2], queue)
                 self._move(rows[len(rows) // 2 :], queue)
             elif not isinstance(error, TransientError) or self._keeps_failing(rows[0], error):
-                self._set_aside(rows[0], queue, error)
+                set_aside(self._store, self._runtime, rows[0], error, queue)
             else:
                 raise
 
@@ -102,15 +105,17 @@ class Relay:
             self._failures = (row.row_id, count + 1 if row_id == row.row_id else 1)
         return self._failures[1] >= _MAX_FAILURES
 
-    def _set_aside(self, row: SqlRow, queue: str, error: Exception) -> None:
-        task_id = f"relay:{row.row_id}:{sha256(row.payload.encode()).hexdigest()[:16]}"
-        args = [row.age.total_seconds(), packed(row.payload)]
-        what = describe_row(row.payload)
-        message = json.dumps({"args": args, "kwargs": {}, "argsrepr": f"({what})"})
-        call = NewTask(tenant_id=DEFAULT_TENANT, task_id=task_id, bot_id=RELAY, message=message, queue=queue)
-        _keep_chunks(self._store, row)
-        enqueue_tasks(self._store, self._runtime, [call])
-        _log.warning("%s could not be relayed, and is kept in the task %s: %s", what, task_id, _reason(error))
+
+def set_aside(store: Store, runtime: Runtime, row: SqlRow, error: Exception, queue: str = "") -> None:
+    """Keep a row that cannot be stored in a call of `RELAY`, which tries again and then fails with the cause."""
+    task_id = f"relay:{row.row_id}:{sha256(row.payload.encode()).hexdigest()[:16]}"
+    args = [row.age.total_seconds(), packed(row.payload)]
+    what = describe_row(row.payload)
+    message = json.dumps({"args": args, "kwargs": {}, "argsrepr": f"({what})"})
+    call = NewTask(tenant_id=DEFAULT_TENANT, task_id=task_id, bot_id=RELAY, message=message, queue=queue)
+    _keep_chunks(store, row)
+    enqueue_tasks(store, runtime, [call])
+    _log.warning("%s could not be relayed, and is kept in the task %s: %s", what, task_id, _reason(error))
 
 
 def _is_conflict(error: Exception) -> bool:
@@ -210,9 +215,9 @@ def _keep_chunks(store: Store, row: SqlRow) -> None:
 
 
 def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
-    """Divide rows among transactions, usually one. A repeated task id adds nothing, but fails a chord that has it."""
+    """Divide rows among transactions, usually one. A repeated call adds nothing, but fails a chord that has it."""
     together: list[Content] = []
-    seen: set[tuple[str, str]] = set()
+    seen: dict[tuple[str, str], str] = {}
     logs: set[str] = set()
     for content in contents:
         if isinstance(content, TenantEvent):
@@ -221,13 +226,14 @@ def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
                 yield together
                 together, logs = [], {content.tenant_id}
         elif isinstance(content, list):
-            ids = {(task.tenant_id, task.task_id) for task in content}
-            if not seen.isdisjoint(ids):
-                if not any(task.members or task.chord_write for task in content):
+            names = {(task.tenant_id, task.task_id): task.bot_id for task in content}
+            if not seen.keys().isdisjoint(names):
+                is_repeated = names.items() <= seen.items()
+                if is_repeated and not any(task.members or task.chord_write for task in content):
                     continue
                 yield together
-                together, seen = [], set()
-            seen |= ids
+                together, seen = [], {}
+            seen |= names
         together.append(content)
     if together:
         yield together
@@ -247,7 +253,7 @@ def _write(
             store_events(store, runtime, [content], opened)
             continue
         if calls:  # One of them may be the signal's recipient.
-            stored = enqueue_relayed(store, runtime, calls, opened)
+            stored = enqueue_relayed(store, runtime, calls, opened, on_reused=ReusedId.fail)
             new = [call for call in calls if call.task_id not in stored.duplicates]
             added += [(call, stored.merged.get(call.task_id, call.task_id)) for call in new]
             calls = []
@@ -257,10 +263,19 @@ def _write(
     return added
 
 
-def enqueue_relayed(store: Store, runtime: Runtime, calls: Sequence[NewTask], opened: OutboxTransaction) -> Enqueued:
+def enqueue_relayed(
+    store: Store,
+    runtime: Runtime,
+    calls: Sequence[NewTask],
+    opened: OutboxTransaction,
+    *,
+    on_reused: Callable[[ReusedId, Checks], None] = ReusedId.report,
+) -> Enqueued:
     """Store calls whose senders have their ids already."""
     effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
     stored = effects.enqueue(calls, opened.transaction)
+    for reused in reused_task_ids(store, calls, stored.duplicates, opened):
+        on_reused(reused, runtime.checks)
     opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))
     if copying := copying_results(calls, stored.merged):
         enqueue_tasks(store, runtime, copying, opened)

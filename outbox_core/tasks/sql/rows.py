@@ -77,6 +77,9 @@ class SqlCalls(Protocol):
     def contains(self, texts: Sequence[str]) -> bool:
         """Return whether a committed row contains one of the texts, and False if there is no table."""
 
+    def find(self, text: str) -> SqlRow | None:
+        """Return the first committed row that contains a text. Unlike `contains`, this needs the right to read."""
+
     def taken(self, limit: int) -> AbstractContextManager[Sequence[SqlRow]]:
         """Yield the first rows, and delete them unless the block raises. Yields none while another relay has any."""
 
@@ -204,8 +207,13 @@ def texts_about(task_id: str, tenant_id: str | None) -> list[str]:
 
     Arguments cannot contain these texts or those of `texts_of_keys`. The table's index has the same patterns.
     """
+    return [text_of_call(task_id, tenant_id), text_of_signals(task_id)]
+
+
+def text_of_call(task_id: str, tenant_id: str | None) -> str:
+    """Return the text that marks the row of a task, in one tenant or in any."""
     tenant = "" if tenant_id is None else f'"tenant_id":{json.dumps(tenant_id)},'
-    return [f'{tenant}"task_id":{json.dumps(task_id)},"bot_id":', text_of_signals(task_id)]
+    return f'{tenant}"task_id":{json.dumps(task_id)},"bot_id":'
 
 
 def text_of_signals(task_id: str) -> str:

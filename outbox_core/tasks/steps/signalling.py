@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from outbox_core.base import OutboxBase
 from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id, require_id
 from outbox_core.common.payload import require_json, to_json
+from outbox_core.common.reused_ids import ReusedId
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.flow import OrderingKey, broker_queue
 from outbox_core.effects.hints import hint_queue
@@ -30,10 +31,13 @@ from outbox_core.errors import (
 )
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.api import enqueue_tasks, transaction_of
+from outbox_core.tasks.display import read_message
+from outbox_core.tasks.sending.reused import read_duplicates
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal, text_of_signals, texts_about
 
 if TYPE_CHECKING:
+    from outbox_core.common.checks import Checks
     from outbox_core.effects.steps import Recipient
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
@@ -120,6 +124,7 @@ def send_signal(
     def send() -> None:
         recipient = _find(store, tenant_id, task_id, signal.signal_id, within)
         if recipient.has_signal:
+            _check_name(runtime.checks, signal, recipient.signal_name)
             return
         tenant = store.tenant(recipient.tenant_id)
         earlier = undelivered_signals(tenant, recipient.task_id)
@@ -127,14 +132,14 @@ def send_signal(
             _require_unfinished(recipient)
             _require_room(recipient, signal, earlier)
         except InvalidInputError:
-            if tenant.effects.recipient(_delivery(recipient, signal).task_id):
-                return  # This signal was accepted before.
+            if _was_accepted(tenant, runtime, recipient, signal, within):
+                return
             raise
         if within is None and not earlier:
             _write(tenant, recipient, signal)
             hint_queue(runtime.hints, recipient.tenant_id, recipient.queue)
-        else:
-            enqueue_tasks(store, runtime, [_delivery(recipient, signal)], within)
+        elif enqueue_tasks(store, runtime, [_delivery(recipient, signal)], within):
+            _was_accepted(tenant, runtime, recipient, signal, within)
 
     if within is None:
         retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), send)
@@ -142,10 +147,28 @@ def send_signal(
         send()
 
 
-def deliver_signal(store: TenantStore, task_id: str, signal: Signal) -> bool:
+def _was_accepted(store: TenantStore, runtime: Runtime, recipient: Recipient, signal: Signal, within: object) -> bool:
+    """Return whether a call that delivers a signal with this id is stored, and check that signal's name."""
+    calls = read_duplicates(store, [_delivery(recipient, signal).task_id], within, with_message=True)
+    for call in calls:
+        match read_message(call.message).get("args"):
+            case [_task_id, _signal_id, str(name), _value]:
+                _check_name(runtime.checks, signal, name)
+            case _:  # It has been erased.
+                pass
+    return bool(calls)
+
+
+def _check_name(checks: Checks, signal: Signal, first_name: str) -> None:
+    if first_name not in {"", signal.name}:
+        ReusedId("signal", signal.signal_id, signal.name, first_name).fail(checks)
+
+
+def deliver_signal(store: TenantStore, checks: Checks, task_id: str, signal: Signal) -> bool:
     """Store a signal whose transaction has committed. Returns False if the task is done. Safe to repeat."""
     recipient = store.effects.recipient(task_id, signal_id=signal.signal_id)
     if recipient is not None and recipient.has_signal:
+        _check_name(checks, signal, recipient.signal_name)
         return True
     if recipient is None or not recipient.open:
         return False

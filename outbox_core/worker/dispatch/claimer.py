@@ -251,7 +251,15 @@ class Claimer:
         group = self._store.group(tenant_ids)
         leaving = Leaving(self._store, self._runtime)
         jobs = accept_claim(
-            self._store.tenant, self._runtime, self._held, claim, pauses, group, contexts, leaving=leaving
+            self._store.tenant,
+            self._runtime,
+            self._held,
+            claim,
+            pauses,
+            group,
+            contexts,
+            leaving=leaving,
+            last_revoked_at=self._poller.last_revoked_at(),
         )
         jobs = self.endpoints.admit(jobs)
         self.planner.note_submitted(jobs)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, holds_tenant
@@ -56,6 +56,7 @@ class Poller:
         self._search_at = 0.0
         self._pauses: Sequence[Scope] = ()
         self._pauses_until = 0.0
+        self._last_revoked_at: datetime | None = None
         self.app = ""
         self.on_polled: list[Callable[[Polled], object]] = []
         self.on_waiting: Callable[[Sequence[Waiting], bool], object] = lambda *_: None
@@ -102,6 +103,10 @@ class Poller:
         """Return whether a recent poll found that no tenant is paused."""
         return self._has_pauses() and not holds_tenant(self._pauses)
 
+    def last_revoked_at(self) -> datetime | None:
+        """Return the time of the latest revocation, or None if no recent poll has read it."""
+        return self._last_revoked_at if self._has_pauses() else None
+
     def _has_pauses(self) -> bool:
         return self._runtime.clock.monotonic() < self._pauses_until
 
@@ -139,7 +144,8 @@ class Poller:
         if not reads.searched:
             self._poll_s += _WEIGHT * (min(POLL_S, self._runtime.clock.monotonic() - sent_at) - self._poll_s)
         self._pauses = polled.pauses
-        # A pause waits for copies to expire only if it finds a live worker's report.
+        self._last_revoked_at = polled.last_revoked_at
+        # A pause or a revocation waits for copies to expire only if it finds a live worker's report.
         if any(peer.worker_id == self._runtime.worker for peer in polled.peers):
             self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
         self.standby.end()

@@ -293,6 +293,9 @@ ATTACKS: dict[str, Attack] = {
     "effects.caller": (lambda acme, _: acme.effects.caller("t"), None),
     "effects.end_call": (lambda acme, v: acme.effects.end_call(v.harness.other.effects.caller("t"), 0, _STEP), False),
     "effects.unread_signals": (lambda acme, _: acme.effects.unread_signals(["other|#task|t"]), {}),
+    "effects.revocation_times": (lambda acme, _: acme.effects.revocation_times(["other|#task|t"]), {}),
+    "effects.is_uncommitted": (lambda acme, _: acme.effects.is_uncommitted(["t"]), False),
+    "effects.estimated_now": (lambda acme, _: bool(acme.effects.estimated_now()), True),
     "effects.relatives": (lambda acme, _: acme.effects.relatives(["t"]), []),
     "effects.rerun": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.rerun(t, [_HELD], [_HELD], TransitionValues())),

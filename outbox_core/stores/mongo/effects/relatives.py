@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 _FIELDS = [
     "tenant_id",
     "event_id",
+    "bot_id",
     "state",
     "outcome",
     "done_at",
@@ -48,9 +49,12 @@ _REVOKE_ROUNDS = 3
 class RelativeWrites(EffectCollections):
     """The methods of `EffectStore` for a task and the tasks that it waits for or was replaced by."""
 
-    def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[StoredEffect]:
+    def relatives(
+        self, task_ids: Sequence[str], transaction: Transaction | None = None, *, with_message: bool = False
+    ) -> Sequence[StoredEffect]:
         keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
-        return list(map(StoredEffect, self._read(self._with_ids(keys), _FIELDS, transaction)))
+        fields = [*_FIELDS, "message"] if with_message else _FIELDS
+        return list(map(StoredEffect, self._read(self._with_ids(keys), fields, transaction)))
 
     def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
         rows = self.relatives(task_ids)

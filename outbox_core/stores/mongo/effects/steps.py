@@ -73,10 +73,10 @@ class StepWrites(EffectCollections):
         is_count = type(received) is int and (received > 0 or "received" not in task)  # Updates compare it.
         if task.get("is_damaged") or not is_count:
             raise InvalidInputError(f"the stored task {task_id} is malformed: its signals cannot be read")
-        has_signal = task["has_signal"]
-        if signal_id and task.get("replacement") and not has_signal:
+        names = task["signal_names"]
+        if signal_id and task.get("replacement") and not names:
             query = {"_id": {"$in": [signal_receipt_key(task["_id"], signal_id)]}}
-            has_signal = bool(self._find(RESULTS, query, ["_id"], hint=[("_id", 1)]))
+            names = [receipt.get("value") for receipt in self._find(RESULTS, query, ["value"], hint=[("_id", 1)])]
         return Recipient(
             tenant_id=self._tenant,
             task_id=task_id,
@@ -86,7 +86,8 @@ class StepWrites(EffectCollections):
             received=received,
             signals=task["signal_count"],
             size=task["signal_bytes"],
-            has_signal=has_signal,
+            has_signal=bool(names),
+            signal_name=next((name for name in names if isinstance(name, str)), ""),
         )
 
     def deliver(self, recipient: Recipient, signal: Signal) -> bool:
@@ -152,23 +153,26 @@ class StepWrites(EffectCollections):
     ) -> dict[str, Any]:
         """Return the document that takes over a replaced task's id, and remember the signals that the task took."""
         fields, taken = continuing_fields(replaced)
-        keys = [signal_receipt_key(replaced["_id"], signal_id) for signal_id in taken]
-        receipts = [value_document(key, StoredValue("", ""), successor["created_at"], DONE_TTL) for key in keys]
+        names = {
+            signal_receipt_key(replaced["_id"], signal.signal_id): StoredValue(signal.name, "") for signal in taken
+        }
+        receipts = [value_document(key, name, successor["created_at"], DONE_TTL) for key, name in names.items()]
         self._set_in(transaction, RESULTS, [{**one, "tenant_id": replaced["tenant_id"]} for one in receipts])
         return {**successor, **fields}
 
     def _read_inbox(
         self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
     ) -> Mapping[str, Any] | None:
-        """Return a task's INBOX_FIELDS, with `signal_count`, `signal_bytes` and `has_signal` instead of its signals."""
+        """Return a task's INBOX_FIELDS, the count and size of its signals, and the `signal_names` with this id."""
         signals = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$signals"}, "object"]}, "$signals", {}]}}
         size = {"$strLenBytes": {"$convert": {"input": "$$this.v.value", "to": "string", "onError": "", "onNull": ""}}}
+        with_id = {"$filter": {"input": signals, "cond": {"$eq": ["$$this.v.signal_id", {"$literal": signal_id}]}}}
         fields = {
             **dict.fromkeys(INBOX_FIELDS, True),
             "is_damaged": {"$not": {"$in": [{"$type": "$signals"}, ["object", "missing"]]}},
             "signal_count": {"$size": signals},
             "signal_bytes": {"$sum": {"$map": {"input": signals, "in": size}}},
-            "has_signal": {"$in": [{"$literal": signal_id}, {"$map": {"input": signals, "in": "$$this.v.signal_id"}}]},
+            "signal_names": {"$map": {"input": with_id, "in": "$$this.v.name"}},
         }
         with translated():
             return self._in(transaction, EFFECTS).find_one(query, fields, hint=BY_ID, session=session_of(transaction))

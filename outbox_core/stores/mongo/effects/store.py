@@ -24,6 +24,7 @@ from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering
 from outbox_core.stores.mongo.effects.pausing import Pausing
 from outbox_core.stores.mongo.effects.reclaiming import Reclaiming
+from outbox_core.stores.mongo.effects.revocations import Revocations
 from outbox_core.stores.mongo.effects.settling import OutcomeWrites
 from outbox_core.stores.mongo.effects.staged import StagedCalls
 from outbox_core.stores.mongo.effects.steps import StepWrites
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 class MongoEffectStore(
     Claiming,
     Reclaiming,
+    Revocations,
     OutcomeWrites,
     Ordering,
     Pausing,
@@ -84,7 +86,9 @@ class MongoEffectStore(
         for start in range(0, len(tasks), size):
             some = tasks[start : start + size]
             positions = self._positions(some, transaction, in_application=in_application)
-            inserted = self._insert_tasks(some, positions, now, transaction, holders or {})
+            inserted = self._insert_tasks(
+                some, positions, now, transaction, holders or {}, in_application=in_application
+            )
             duplicates |= inserted.duplicates
             claimed += inserted.claimed
         if parts := self._parts_of_duplicates(tasks, duplicates):
@@ -98,11 +102,16 @@ class MongoEffectStore(
         now: datetime,
         transaction: Transaction | None,
         holders: Mapping[str, Holder],
+        *,
+        in_application: bool,
     ) -> Enqueued:
         session = session_of(transaction)
         effects = collection_in(transaction, self._effects)
         revocations = self._revocations(tasks)
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
+        if in_application:
+            for document in documents:
+                document["in_transaction"] = True
         held = [index for index, task in enumerate(tasks) if task.task_id in holders]
         for index in held:
             documents[index] |= claimed_fields(documents[index], holders[tasks[index].task_id], now)
@@ -140,6 +149,9 @@ class MongoEffectStore(
                     successor["origin"] = {**old["origin"], "dependent": False, "provisional": False}
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)
         return {by_id[old["_id"]][0].task_id for old in found}
+
+    def estimated_now(self) -> datetime:
+        return self._now()
 
     def check(self, effect: NewEffect) -> None:
         require_own(self._tenant, effect.tenant_id, "an effect")

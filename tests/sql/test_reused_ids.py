@@ -1,0 +1,37 @@
+"""The relay notices an id that is reused for a task, event or signal of another name."""
+
+import pytest
+
+from outbox_core import OutboxWarning
+from tests.checks.test_reused_ids import each_kind, failures, start
+from tests.sql.relaying import committed, crash_after_storing
+
+pytestmark = [pytest.mark.quick, pytest.mark.promise("T15")]
+
+
+@each_kind
+@pytest.mark.parametrize("is_one_batch", [True, False])
+def test_with_strict_the_row_is_kept_as_a_failed_task(flows, connection, send, is_one_batch):
+    start(flows, strict=True)
+    with committed(flows, connection):
+        send(flows, "value")
+    if not is_one_batch:
+        flows.work()
+    with committed(flows, connection):
+        send(flows, "total")
+        send(flows, "value")
+        flows.errback.delay("later")
+    crash_after_storing(flows)
+    flows.work()
+    ((name, traceback),) = failures(flows)
+    assert (name, "reused-id:total" in traceback, flows.ran("errback")) == ("outbox.relay", True, ["later"])
+
+
+@each_kind
+def test_without_strict_the_relay_warns(flows, connection, send):
+    with committed(start(flows), connection):
+        send(flows, "value")
+        send(flows, "total")
+    with pytest.warns(OutboxWarning, match="reused-id:total"):
+        flows.work()
+    assert failures(flows) == []

@@ -1,0 +1,78 @@
+"""A call that is still in PostgreSQL can be looked up and revoked."""
+
+import asyncio
+from contextlib import closing
+from urllib.request import urlopen
+
+import pytest
+from celery import Celery
+
+from outbox_core import install
+from outbox_core.dev.servers import port_is_open
+from outbox_core.errors import ConfigurationError, EffectNotFoundError
+from outbox_core.settings import Settings
+from tests.sql.relaying import committed
+from tests.sql.test_operating import site  # noqa: F401 - a fixture
+from tests.tasks.deployment import free_ports
+
+# ruff: noqa: F811 - the imported fixture is a parameter
+pytestmark = [pytest.mark.quick, pytest.mark.promise("T15")]
+
+
+def test_a_call_is_waiting_before_it_is_relayed(flows, connection):
+    outbox = flows.app.outbox
+    with committed(flows, connection):
+        result = flows.value.apply_async(({"password": "hunter2-hunter2"},), tenant="acme")
+    detail = outbox.task(result.id)
+    assert (detail.task.state, detail.task.name, detail.task.tenant_id) == ("waiting", "value", "acme")
+    assert ("PostgreSQL" in detail.status, "password" in detail.arguments, "hunter2" in repr(detail)) == (
+        True,
+        True,
+        False,
+    )
+    assert outbox.task(detail.task.effect_id).task.task_id == outbox.task(result.id, "acme").task.task_id == result.id
+    for unknown in (("absent", None), (result.id, "other")):
+        with pytest.raises(EffectNotFoundError, match="no task"):
+            outbox.task(*unknown)
+    with pytest.raises(EffectNotFoundError, match="is waiting in PostgreSQL"):
+        outbox.find_tasks(result.id)
+
+
+def test_the_command_shows_it_even_to_a_role_that_cannot_read_its_row(flows, connection, site):
+    with committed(flows, connection):
+        flows.value.apply_async((7,), task_id="mine")
+    assert "value(7) state waiting in PostgreSQL" in site.cli("tasks show mine", postgres_url=site.owner)
+    site.sql("GRANT USAGE ON SCHEMA outbox TO app; GRANT INSERT ON outbox.calls TO app")
+    assert site.cli("tasks show mine --json")["detail"]["task"]["state"] == "waiting"
+
+
+@pytest.mark.long
+def test_flower_shows_it(deploy, connection):
+    shop = deploy()
+    shop.app.outbox.ensure_schema()
+    with connection.transaction():
+        shop.add.apply_async((1, 2), task_id="mine", session=connection)
+    (port,) = free_ports(1)
+    shop.celery("flower", "--address=127.0.0.1", f"--port={port}", ready=lambda: port_is_open(port))
+    for page in ("task?id=mine", "tasks?search=mine"):
+        with urlopen(f"http://127.0.0.1:{port}/outbox/{page}", timeout=30) as response:
+            assert "waiting in PostgreSQL until" in response.read().decode()
+
+
+@pytest.mark.promise("T05")
+def test_a_call_that_is_revoked_before_its_commit_does_not_run(flows, connection):
+    with committed(flows, connection):
+        flows.value.delay("revoked").revoke()
+        flows.value.delay("kept")
+    flows.work()
+    assert flows.ran("value") == ["kept"]
+
+
+def test_without_mongodb_only_celerys_own_revoke_is_possible(server):
+    app = Celery("test", broker="memory://", set_as_current=False)
+    with closing(install(app, Settings(postgres_url=server.url))) as outbox:
+        with pytest.raises(ConfigurationError, match="OUTBOX_MONGO_URL"):
+            outbox.revoke("mine")
+        with pytest.raises(ConfigurationError, match="OUTBOX_MONGO_URL"):
+            asyncio.run(outbox.arevoke("mine"))
+        app.control.revoke("mine")
