@@ -13,14 +13,13 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from outbox_core.common.ids import ALL_TENANTS, as_id, is_built_in, is_id, join_key, require_id, task_bot_id
-from outbox_core.errors import InvalidInputError, OutboxError
+from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
     from datetime import datetime
 
     from outbox_core.effects.dead_letters import OperatorRequest
-    from outbox_core.store import Store
 
 
 class PauseKind(StrEnum):
@@ -52,14 +51,6 @@ NOT_RECORDED = "(not recorded)"
 
 PAUSE_COPY_AGE = timedelta(milliseconds=1_250)
 """How long a worker may claim on the pauses that its last poll read."""
-
-
-def may_have_workers(store: Store) -> bool:
-    """Return whether a worker may be claiming on what its last poll has read."""
-    try:
-        return any(worker.alive for worker in store.workers.all())
-    except OutboxError:
-        return True
 
 
 @dataclass(frozen=True, slots=True)

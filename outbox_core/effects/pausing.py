@@ -13,9 +13,9 @@ from outbox_core.common.ids import TASKS, is_id
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.pauses import HOLDING_TASKS, PAUSE_COPY_AGE, PauseKind, holds, may_have_workers
+from outbox_core.effects.pauses import HOLDING_TASKS, PAUSE_COPY_AGE, PauseKind, holds
 from outbox_core.effects.workers import default_queue
-from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError
+from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, OutboxError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -65,6 +65,14 @@ def pause_work(
 def _label(scope: Scope) -> str:
     """A pause by name does not record whether the name is a task's or a bot's."""
     return f"task or {scope}" if scope.kind is PauseKind.BOT else str(scope)
+
+
+def may_have_workers(store: Store) -> bool:
+    """Return whether a worker may be claiming on what its last poll has read."""
+    try:
+        return any(worker.alive for worker in store.workers.all())
+    except OutboxError:
+        return True
 
 
 def _pause_consumer(store: Store, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:

@@ -11,7 +11,6 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.matches import may_be_call_id
 from outbox_core.effects.model import DEFAULT_TENANT, Revoked
-from outbox_core.effects.pauses import may_have_workers
 from outbox_core.effects.revocations import await_commit_or_polls
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.unread import report_unread_signals
@@ -54,6 +53,8 @@ def revoke_tasks(
 def _revoke(
     store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool = False
 ) -> list[Revoked]:
+    from outbox_core.effects.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
+
     # First, for uncommitted calls and the steps of a chain that are not stored yet.
     store.maintenance.remember_revoked([task_key(tenant_id or ALL_TENANTS, task_id) for task_id in task_ids])
     # Before the tasks, because a match may make its call meanwhile.
