@@ -57,7 +57,7 @@ def pause_work(
     changed = _with_retries(runtime, runtime.limits.gap_grace, write)
     if changed:
         _log.warning("%s is paused by %s: %s", _label(scope), request.by, request.why)
-    if scope.kind is not PauseKind.CONSUMER and _may_have_workers(store):
+    if scope.kind is not PauseKind.CONSUMER and may_have_workers(store):
         runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
     return changed
 
@@ -67,7 +67,8 @@ def _label(scope: Scope) -> str:
     return f"task or {scope}" if scope.kind is PauseKind.BOT else str(scope)
 
 
-def _may_have_workers(store: Store) -> bool:
+def may_have_workers(store: Store) -> bool:
+    """Return whether a worker may be claiming on what its last poll has read."""
     try:
         return any(worker.alive for worker in store.workers.all())
     except OutboxError:
