@@ -551,6 +551,8 @@ class StoredCall:
     origin: Origin | None = None
     vars: Mapping[str, Any] | None = None
     """The subscription's current vars, which replace those of a provisional call."""
+    in_transaction: bool = False
+    """Whether it was stored in an application's transaction, where a revocation could not find it."""
     is_named: bool = False
     """Whether its sender could not compute its task's keys; see `effects/named.py`."""
     lacks_keys: bool = False

@@ -124,6 +124,12 @@ class EffectWriter(Protocol):
         Waiting ones become due, so that a worker drops them. With `terminate`, the runs of claimed ones are ended.
         """
 
+    def revocation_times(self, effect_ids: Collection[str]) -> Mapping[str, datetime]:
+        """Return when the ids of these tasks were last revoked, for those that were."""
+
+    def is_uncommitted(self, task_ids: Collection[str]) -> bool:
+        """Return whether an open transaction has stored one of these calls. Up to 1,000 ids and tenants are tried."""
+
     def claim_due(  # noqa: PLR0913 - each narrows the claim
         self,
         limit: int,
@@ -267,8 +273,13 @@ class EffectStore(EffectWriter, Protocol):
     ) -> bool:
         """Like `deliver`, for a call that has ended. With `idle`, the task must not have run since it was read."""
 
-    def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[StoredEffect]:
-        """Return the stored fields that link tasks to their chords, their calls and their replacements."""
+    def estimated_now(self) -> datetime:
+        """Return the server time, up to one round trip early."""
+
+    def relatives(
+        self, task_ids: Sequence[str], transaction: Transaction | None = None, *, with_message: bool = False
+    ) -> Sequence[StoredEffect]:
+        """Return tasks' names, and the stored fields that link them to their chords, calls and replacements."""
 
     def rerun(
         self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], cause: TransitionValues

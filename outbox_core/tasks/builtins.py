@@ -377,9 +377,9 @@ def _deliver(self: _OwnTask, task_id: str, *fields: str) -> None:
     """Pass a signal to its task, now that the transaction that sent it has committed."""
     run = self.attempt.run
     signal = Signal(*fields)
-    is_delivered = deliver_signal(run.store, task_id, signal)
+    is_delivered = deliver_signal(run.store, run.runtime.checks, task_id, signal)
     if not is_delivered and (merged := followed(self.app.outbox.store.results, task_id, run.effect.tenant_id)):
-        is_delivered = deliver_signal(run.store, merged.task_id, signal)
+        is_delivered = deliver_signal(run.store, run.runtime.checks, merged.task_id, signal)
     if is_delivered:
         run.announce(run.effect.queue)
     else:

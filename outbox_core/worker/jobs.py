@@ -13,6 +13,7 @@ from outbox_core.effects import model as effects
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.job import Job, Result
 from outbox_core.effects.outcomes import THIS_WORKER, Delivered, Failed, Hung, PassedOver, Refused, Rerouted
+from outbox_core.effects.revocations import apply_revocations, jobs_to_check
 from outbox_core.effects.running import contended
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
 from outbox_core.events.backfill_launches import record_backfilled
@@ -36,6 +37,7 @@ from outbox_core.tasks.running.claimed import check_task, run_task, run_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
+    from datetime import datetime
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Stores
@@ -65,6 +67,7 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
     contexts: Mapping[str, ExecutionContext] | None = None,
     *,
     leaving: Leaving | None = None,
+    last_revoked_at: datetime | None = None,
 ) -> list[Job]:
     """Add a claim's effects to `held`, finish those that must not run, and return the others in order.
 
@@ -80,6 +83,8 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
         shared = contexts or (read_shared(group, claim.effects) if group else {})
         _read_contexts(stores, claim, jobs, pauses, shared)
         apply_subscriptions(stores, jobs, pauses, group)
+        if unchecked := jobs_to_check(jobs, last_revoked_at):
+            apply_revocations((group or stores(unchecked[0].effect.tenant_id)).effects, unchecked)
         outcomes = [_outcome_without_run(runtime, job, pauses[job.effect.tenant_id], leaving) for job in jobs]
     except BaseException:
         held.give_up(jobs)

@@ -68,6 +68,8 @@ class EffectDocument(StoredDocument):
     message: str = ""
     retries: int = Field(default=0, ge=0)
     revoked: bool = False
+    in_transaction: bool = False
+    merged_calls: Any = None
     members: Any = None
     place: Any = None
     debounce_key: Text = ""
@@ -105,10 +107,14 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     continues = tuple(fields.pop("continues") or ())
     stored_origin = fields.pop("origin")
     origin = Origin(**dict(stored_origin)) if stored_origin else None
+    merged_calls = fields.pop("merged_calls")
+    in_transaction = fields.pop("in_transaction") and not merged_calls  # Those calls may be later than a revocation.
     call = None
     if kind == TASK:
         workflow = decode_workflow(document)
-        call = StoredCall(message, retries, revoked, members, workflow, place, debounce_key, continues, origin)
+        call = StoredCall(
+            message, retries, revoked, members, workflow, place, debounce_key, continues, origin, None, in_transaction
+        )
         if NAMED in document:
             call = replace(call, is_named=True, lacks_keys=lacks_keys(document))
 
