@@ -70,6 +70,11 @@ class OutboxBase(ABC):
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
         """Run `call` in a thread. It receives a session that it can use, even if `session` is asynchronous."""
 
+    @property
+    @abstractmethod
+    def _has_sql_calls(self) -> bool:
+        """Whether PostgreSQL is configured, so that calls may be waiting there."""
+
     def tenant(self, tenant: Id) -> TenantStore:
         """Return one tenant's store. Raises InvalidInputError for an invalid id."""
         return self.store.tenant(as_id(tenant))

@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.base import OutboxBase
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import register_secrets
 from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy, writer_id
@@ -260,10 +261,14 @@ class Wiring(OutboxBase):
         else:
             self._sql_calls.insert(within, payloads)
 
+    @property
+    def _has_sql_calls(self) -> bool:
+        return self._process.postgres is not None
+
     def _rows_wait(self, texts: Sequence[str]) -> bool | None:
         if (test_calls := (self._substitute or self).test_calls) is not None:
             test_calls.collect()
-        if self._process.postgres is None:
+        if not self._has_sql_calls:
             return False
         return self._waiting_rows.exist(self.postgres.calls, self.runtime, texts)
 
@@ -272,7 +277,7 @@ class Wiring(OutboxBase):
         if waits and self._waiting_rows.add(self.postgres.calls, self.runtime, list(payloads())):
             return True
         if waits is not False:
-            self._waiting_rows.warn(self.runtime, "a call, signal or event may overtake one that waits for the relay")
+            self._waiting_rows.report(self.runtime, "a call, signal or event is stored directly")
         return False
 
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
@@ -410,10 +415,16 @@ class Wiring(OutboxBase):
             return self._substitute._process  # noqa: SLF001 - the same class
         return self._resources.get()
 
+    def _check_unverified_session(self) -> None:
+        self.runtime.checks.fail(
+            Check.UNVERIFIED_SESSION, "", "a session's client cannot be compared with the outbox's"
+        )
+
     def _open(self) -> ProcessResources:
         from outbox_core.stores.mongo.client import POOL_SIZE, connect, may_interrupt
         from outbox_core.stores.mongo.finding import WorkFinder
         from outbox_core.stores.mongo.lifecycle.listening import CardListener
+        from outbox_core.stores.mongo.sessions import CallersSessions
         from outbox_core.stores.mongo.store import MongoStore
         from outbox_core.telemetry.stored_meters import StoredMeters
 
@@ -429,7 +440,8 @@ class Wiring(OutboxBase):
             least_pool = POOL_SIZE if self.dispatches else 2  # A change stream occupies one connection.
             is_default = not settings.has_mongo_url
             database = connect(url, settings.mongo_db, settings.limits, is_default=is_default, least_pool=least_pool)
-            store = MongoStore(database, settings.limits, clock, entropy)
+            callers = CallersSessions(database, clock, on_unverified=self._check_unverified_session)
+            store = MongoStore(database, settings.limits, clock, entropy, callers)
             disconnect = database.client.close
             meters = StoredMeters(store.metrics, clock)
             finder = WorkFinder(database, settings.limits.op_timeout)

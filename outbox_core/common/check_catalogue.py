@@ -159,6 +159,30 @@ class Check(Enum):
         "The call runs without its task's ordering key or merging.",
         "Correct the key function or the call's options, or import the task in the service that calls it.",
     )
+    UNVERIFIED_SESSION = (
+        "unverified-session",
+        Stage.CALL,
+        "If the session belongs to another cluster, no worker ever finds what is stored through it.",
+        "Give the users of both clients the application role that `outbox schema --roles` creates.",
+    )
+    RELAY_NOT_CHECKED = (
+        "relay-not-checked",
+        Stage.REPORT,
+        "PostgreSQL cannot be used, so this can overtake a call, signal or event that waits there for the relay.",
+        "Restore the server, or correct the address and the privileges of the user in `OUTBOX_POSTGRES_URL`.",
+    )
+    CALL_OVERTAKEN = (
+        "call-overtaken",
+        Stage.REPORT,
+        "A later call took the ordering key before a worker had given it to a call by name, so they run out of order.",
+        "Import the task in every service that calls it, or pass `ordering_key` with each call by name.",
+    )
+    RESULT_OMITS_CHILDREN = (
+        "result-omits-children",
+        Stage.REPORT,
+        "The list of the task's calls is too large for its result, so `children` and `collect` do not find them.",
+        "Declare the task with `trail=False`.",
+    )
     PATTERN_MATCHES_NO_TASK = (
         "pattern-matches-no-task",
         Stage.REPORT,

@@ -6,7 +6,7 @@ import inspect
 import logging
 import warnings
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.check_catalogue import Check
@@ -115,7 +115,8 @@ class Checks:
 
     def _raise_if_strict(self, finding: Finding) -> None:
         if self.is_strict:
-            raise StrictModeError(str(finding))
+            detail = f"{finding.detail} (id {finding.example})" if finding.example else finding.detail
+            raise StrictModeError(str(replace(finding, detail=detail)))
 
     def _warn(self, finding: Finding, place: _Place) -> None:
         registry = self._warned.setdefault(place.filename, {})

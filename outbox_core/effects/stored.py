@@ -13,6 +13,7 @@ from outbox_core.effects.causes import CAUSE, SOURCE
 from outbox_core.effects.chords import ChordMember, stored_members
 from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import LAUNCH, SUSPECT_ATTEMPTS, TASK, FirstCall, Origin
+from outbox_core.effects.named import Named, read_named
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, ENQUEUED, PROMOTED, UNSUCCESSFUL_OUTCOMES, DropReason
 from outbox_core.effects.places import Place, stored_place
 from outbox_core.effects.staged import EVENTS_KEY, UNMERGED, StagedKey
@@ -307,6 +308,11 @@ class StoredEffect:
     def blocks_when_failed(self) -> bool:
         """Whether it keeps its ordering key while it is a dead letter."""
         return bool(self.document.get("dead_blocks"))
+
+    @property
+    def named(self) -> Named:
+        """What the sender of a call by name knew about its keys."""
+        return read_named(self.document)
 
     @property
     def unique_key(self) -> str:

@@ -130,7 +130,7 @@ class WorkerStore(Protocol):
         """Return the readable records by name, and those of one name oldest first. Fields in `without` are not read."""
 
     def recent(self) -> Sequence[Worker]:
-        """Like `all`, with only `tasks` of CODE_FIELDS. It is kept for a few seconds, and is empty without access."""
+        """Like `all`, with only `tasks` and `keyed` of CODE_FIELDS. It is cached briefly, and empty without access."""
 
     def default_queues(self) -> frozenset[str]:
         """Return the default queues that workers have reported or, without reports, those of the newest calls."""

@@ -116,7 +116,7 @@ class Handovers:
     def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
         request = operator_request(_BY, _WHY_CANCELLED, self._runtime.entropy.token())
         changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
-        return changer.change_unfinished(tenant, rows).settled
+        return changer.cancel_unless_joined(tenant, rows)
 
 
 def _was_handed_over(work: StoredEffect) -> bool:

@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary, ref
 from outbox_core.base import OutboxBase
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.django_threads import mongo_sessions
-from outbox_core.common.ids import Id, as_id, is_built_in, is_event_id
+from outbox_core.common.ids import Id, is_built_in
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.batch_writes import note_batch_write
@@ -41,7 +41,7 @@ from outbox_core.errors import (
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction, store_events
 from outbox_core.tasks import framework
-from outbox_core.tasks.running.stopping import revoke_tasks
+from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.staged import confirm_results
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
@@ -49,7 +49,14 @@ from outbox_core.tasks.sending.unique import resolve_results
 from outbox_core.tasks.sql.event_rows import text_of_events
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.once import encode_result, receipt_for, require_session
-from outbox_core.tasks.sql.rows import encode_calls, encode_event, is_sql_transaction, texts_about, texts_of_keys
+from outbox_core.tasks.sql.rows import (
+    TEXT_OF_NAMED,
+    encode_calls,
+    encode_event,
+    is_sql_transaction,
+    texts_about,
+    texts_of_keys,
+)
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
@@ -185,12 +192,28 @@ class TaskMethods(OutboxBase):
             if within is not None:
                 note_uncommitted(tasks, self._uncommitted_check(within, tasks))
             return None
-        texts = texts_of_keys(tasks) if within is None else ()
+        texts = self._texts_of_earlier_rows(tasks) if within is None else ()
         if texts and self._stored_behind_rows(texts, partial(encode_calls, tasks)):
             return None
         if within is not None and any(task.unique for task in tasks) and self._may_stage_calls():
             tasks = list(map(_staged_if_unique, tasks))
         return enqueue_tasks(self.store, self.runtime, tasks, within)
+
+    def _texts_of_earlier_rows(self, tasks: Sequence[NewTask]) -> list[str]:
+        """Return the texts of the SQL rows that these calls must follow. A call by name may get any key."""
+        texts = texts_of_keys(tasks)
+        names = {task.bot_id for task in tasks if task.named}
+        if texts or (names and self._has_sql_calls and self._may_have_keys(names)):
+            texts.append(TEXT_OF_NAMED)
+        return texts
+
+    def _may_have_keys(self, names: set[str]) -> bool:
+        try:
+            workers = self.store.workers.recent()
+        except TransientError:  # The write reports it.
+            return True
+        reported = {name for worker in workers for name in worker.tasks}
+        return not names <= reported or any(not names.isdisjoint(worker.keyed) for worker in workers)
 
     def _may_stage_calls(self) -> bool:
         return self._has_relay and self.store.workers.may_stage()
@@ -226,11 +249,12 @@ class TaskMethods(OutboxBase):
             raise ConfigurationError(
                 "a revocation is stored in MongoDB, but only PostgreSQL is configured: set OUTBOX_MONGO_URL"
             )
-        valid = [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
-        if not valid:
-            return []
+        valid = valid_task_ids(task_ids)
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
-        return revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)
+        revoked = revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)
+        if tenant_id is None and len(revoked) < len(valid):
+            await_polls_if_unknown(self.store, self.runtime, valid)
+        return revoked
 
     async def arevoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
         """Like `revoke`, without blocking the event loop."""

@@ -62,7 +62,6 @@ from outbox_core.effects.running import assigned
 from outbox_core.effects.staged import RELAY
 from outbox_core.effects.steps import DELIVER, Signal
 from outbox_core.effects.unread import report_unread_signals
-from outbox_core.effects.workers import queue_of_service_with
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import EXACT_ERROR
 from outbox_core.tasks.canvas.batches import STORE_CALLS, held_calls
@@ -214,6 +213,8 @@ def _queue_of_other_service(task: _OwnTask, chord: Chord, body: Any) -> str:
         member_ids = [task_key(run.effect.tenant_id, task_id) for task_id in islice(task_ids(chord.shape), 1)]
         members = run.store.effects.stored(member_ids).values()
         unknown.update(member.name for member in members if run.runtime.tasks.get(member.name) is None)
+    from outbox_core.effects.workers import queue_of_service_with  # noqa: PLC0415 - a sender does not need it
+
     return queue_of_service_with(others, unknown)
 
 

@@ -20,6 +20,8 @@ from celery.exceptions import TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.exceptions import EncodeError
 
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id, join_key, require_id
 from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
 from outbox_core.effects.chunks import is_large, split
@@ -162,7 +164,8 @@ class OutboxBackend(KeyValueHooks):
         """Return the calls that a task has made, unless there are so many that its result could not be stored."""
         children = super().current_task_children(request)
         if children and len(repr(children)) > _MAX_CHILDREN_BYTES:
-            _logger.warning("a result omits its %d children; declare the task with trail=False", len(children))
+            name = self.app.current_task.name if self.app.current_task else ""
+            checks_of(self.app).report(Check.RESULT_OMITS_CHILDREN, name, f"task {name} has made too many calls")
             return []
         return children
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -623,7 +624,7 @@ def before_find(store: TenantStore, number: int, other: Callable[[], object]) ->
     def find(*args: Any) -> object:
         calls.append(args)
         if len(calls) == number:
-            other()
+            Context().run(other)  # Outside this thread's transaction.
         return store.log.find(*args)
 
     return with_calls(store, "log", find=find)
@@ -700,7 +701,7 @@ def test_a_card_that_enters_a_column_collides_with_its_rename_on_the_board(harne
     def get_then_rename(board_id: str, transaction: Any = None) -> Board:
         found = get(board_id, transaction)
         if not renamed:
-            renamed.append(boards_of(harness).rename_column("b", "doing", "next"))
+            renamed.append(Context().run(boards_of(harness).rename_column, "b", "doing", "next"))
         return found
 
     store.boards.get = get_then_rename

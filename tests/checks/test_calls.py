@@ -3,6 +3,8 @@
 import pytest
 from celery import chain, group
 
+from outbox_core import OutboxWarning
+from outbox_core.tasks import results
 from tests.tasks.deployment import published
 
 pytestmark = pytest.mark.promise("T29")
@@ -146,3 +148,28 @@ def test_unique_call_not_merged_passes_for_a_retry_a_subscriber_and_calls_that_c
     shop.outbox.publish("order.placed")
     shop.kit.run_to_the_end()
     assert len(shop.runs) == 4
+
+
+def test_result_omits_children_fires(shop, monkeypatch):
+    monkeypatch.setattr(results, "_MAX_CHILDREN_BYTES", 10)
+    child = shop.task()
+
+    def parent():
+        child.delay()
+
+    result = shop.task("shop.parent", parent).delay()
+    with pytest.warns(OutboxWarning, match="result-omits-children:shop.parent"):
+        shop.kit.run_to_the_end()
+    assert (result.state, result.children) == ("SUCCESS", [])
+
+
+def test_result_omits_children_passes_without_a_trail(shop, monkeypatch):
+    monkeypatch.setattr(results, "_MAX_CHILDREN_BYTES", 10)
+    child = shop.task()
+
+    def parent():
+        child.delay()
+
+    result = shop.task("shop.parent", parent, trail=False).delay()
+    shop.kit.run_to_the_end()
+    assert result.state == "SUCCESS"

@@ -1,5 +1,6 @@
 """The keys of calls whose senders have not imported the task."""
 
+import time
 from datetime import timedelta
 
 import pytest
@@ -217,3 +218,26 @@ def test_call_without_key_passes_a_call_that_declines_its_key(shop):
     shop.task("refund", unique_key=by_account).delay(account="a")
     shop.work()
     assert len(shop.runs) == 2
+
+
+def test_call_overtaken_fires_if_a_later_call_has_taken_the_key(shop):
+    book = shop.task(ordering_key=by_account)
+    shop.call("a", 0)
+    time.sleep(0.02)
+    book.delay("a", 1)
+    with pytest.warns(OutboxWarning, match="call-overtaken:shop.book"):
+        shop.work()
+    assert sorted(shop.runs) == [("a", 0), ("a", 1)]
+
+
+def test_call_overtaken_passes_if_an_earlier_call_holds_the_key(shop):
+    book = shop.task(ordering_key=by_account)
+    held = book.apply_async(("a", 0), countdown=600)
+    time.sleep(0.02)
+    shop.call("a", 1)
+    time.sleep(0.02)
+    book.delay("a", 2)
+    shop.work()
+    shop.outbox.run_now(shop.row(held)["_id"], by="test", why="test")
+    shop.work()
+    assert shop.runs == [("a", 0), ("a", 1), ("a", 2)]

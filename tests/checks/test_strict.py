@@ -16,7 +16,7 @@ from tests.manual.checks_page import PAGE, generated_page
 
 pytestmark = pytest.mark.promise("T29")
 
-ENFORCED_BY_STRICT = 0
+ENFORCED_BY_STRICT = 22
 """A later check that raises needs a new opt-in, because it would break apps that have `strict=True`."""
 
 
@@ -25,7 +25,7 @@ def test_the_reference_page_is_generated_from_the_catalogue():
 
 
 def test_each_check_has_a_test_that_it_fires_and_one_that_it_passes():
-    tests = "".join(path.read_text("utf-8") for path in Path(__file__).parents[1].glob("*/test_*.py"))
+    tests = "".join(path.read_text("utf-8") for path in Path(__file__).parents[1].rglob("test_*.py"))
     wanted = {f"{check.id.replace('-', '_')}_{result}" for check in Check for result in ("fires", "passes")}
     assert wanted - set(re.findall(r"def test_(\w+?_(?:fires|passes))", tests)) == set()
 

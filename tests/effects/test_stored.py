@@ -46,7 +46,8 @@ def test_a_damaged_field_is_read_with_its_declared_type(reader, value):
 def test_fields_that_were_not_read_are_empty():
     stored = StoredEffect({"_id": "acme|#task|t1"})
     filled = {name for name in properties(StoredEffect) if getattr(stored, name)}
-    assert filled == {"stored_id", "effect_id", "call_key", "first_call"}
+    assert filled == {"stored_id", "effect_id", "call_key", "first_call", "named"}
+    assert not any(stored.named)
     assert (stored.call_key, stored.first_call) == ("|#task|", ("", 0))  # Both are composed of empty fields.
 
 

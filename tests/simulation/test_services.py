@@ -7,6 +7,7 @@ from outbox_core import Batch
 from outbox_core.effects.ending import storing_revoked
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.steps import plain_message
+from outbox_core.operations import handover
 from outbox_core.operations.metrics import exported
 from outbox_core.tasks.canvas.backend import DurableBackend
 from outbox_core.telemetry.task_runs import By, Series
@@ -134,6 +135,24 @@ def test_a_call_is_kept_if_a_direct_call_was_merged_with_it(site, is_direct_firs
     site.stop(old)
     site.run_for(30)
     assert (site.runs, unfinished(site)) == ([], ["index_debounced"])
+
+
+@pytest.mark.promise("E74")
+def test_a_call_is_kept_if_a_direct_call_is_merged_with_it_during_its_handover(site, monkeypatch):
+    old = site.start({"other": set(), "index_debounced": {"edited"}})
+    site.start({"other": set(), "reindex_debounced": {"edited"}})
+    site.publish("edited", tenant="default")
+    site.run_for(2)
+    give_events = handover.give_events
+
+    def give_and_call(*arguments):
+        old.release.app.tasks["index_debounced"].delay({**EVENT, "subject": "order"})
+        return give_events(*arguments)
+
+    monkeypatch.setattr(handover, "give_events", give_and_call)
+    site.stop(old)
+    site.run_for(30)
+    assert "index_debounced" in unfinished(site)
 
 
 @pytest.mark.promise("E74")

@@ -8,6 +8,7 @@ import pytest
 from outbox_core.effects.chords import ChordMember, ChordStarted, MemberAdded
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask, Unique
+from outbox_core.effects.named import Named
 from outbox_core.effects.places import Place
 from outbox_core.effects.steps import Signal
 from outbox_core.errors import DefinitiveError
@@ -25,6 +26,7 @@ FULL = replace(
     replaces=True,
     members=(ChordMember("c", "t"),),
     chord_write=ChordStarted("c", "body", ["t", ["u"]], Place(root="r"), (ChordMember("outer", "body"),)),
+    named=Named(("ordering_key",), may_merge=True, held_keys=("#task|held",)),
     key=OrderingKey("#task|k", blocks=False),
     unique=Unique(
         key="u",
@@ -48,6 +50,7 @@ NOT_CARRIED = {
     "is_occurrence",  # So is a periodic call.
     "revoked",  # Only a follow-on has these two.
     "continues",
+    "merged_calls",  # Calls are merged only in MongoDB.
     "chunks",  # They have rows of their own.
     "called_at",  # The relay works it out from the row's age.
 }
@@ -83,6 +86,7 @@ CALL = '"tenant_id":"acme","task_id":"t","bot_id":"add","message":"{}"'
                 replace(
                     FULL,
                     default_queue="",
+                    named=None,
                     chord_write=replace(FULL.chord_write, outer=()),
                     unique=replace(FULL.unique, caller=""),
                 )

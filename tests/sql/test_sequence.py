@@ -7,10 +7,11 @@ import psycopg
 import pytest
 from celery import Celery
 
-from outbox_core import DurableTask, InvalidInputError, StepTimeoutError, install
+from outbox_core import DurableTask, InvalidInputError, OutboxWarning, StepTimeoutError, install
 from outbox_core.settings import Settings
 from outbox_core.tasks.sql.rows import texts_about
 from tests.acceptance.stack import refusing_port
+from tests.harness.workers import report
 from tests.tasks.flows import Flows
 
 pytestmark = pytest.mark.promise("T15")
@@ -32,7 +33,7 @@ def test_a_direct_call_follows_a_committed_one_with_its_ordering_key(flows, conn
 
 
 def test_a_direct_debounced_call_is_newer_than_a_committed_one(flows, connection):
-    reindex = flows._task("reindex", flows._value, debounce=0.01)
+    reindex = flows._task("reindex", flows._value, debounce=0.01, unique_key="all")
     with connection.transaction():
         reindex.apply_async(("old",), session=connection)
     reindex.apply_async(("new",), debounce=0)
@@ -61,14 +62,40 @@ def test_a_role_that_may_only_insert_keeps_the_order(flows, connection, admin, s
     assert flows.ran("value") == ["created", "paid"]
 
 
-def test_without_postgres_the_call_succeeds_and_warns(flows, caplog):
+def test_a_direct_call_by_name_follows_a_committed_one(flows, connection):
+    flows._task("book", flows._value, ordering_key=lambda _what: "account")
+    other = sender(flows.app, flows.app.outbox.settings.postgres_url).app
+    with closing(other.outbox):
+        with connection.transaction():
+            other.send_task("book", ("created",), session=connection)
+        other.send_task("book", ("paid",), durable=True)
+    Flows.work(flows)
+    flows.work()
+    assert flows.ran("value") == ["created", "paid"]
+
+
+def test_a_call_by_name_to_a_task_without_keys_does_not_ask_postgres(flows):
+    flows.app.outbox.store.workers.record(report(tasks=("remote",)))
+    with refusing_port() as port:
+        other = sender(flows.app, f"postgresql://127.0.0.1:{port}/shop").app
+        with closing(other.outbox):
+            result = other.send_task("remote", durable=True)
+    assert flows.row(result)["state"] == "pending"
+
+
+def test_relay_not_checked_passes_while_postgres_answers(flows):
+    flows.value.apply_async(("paid",), ordering_key="k")
+    Flows.work(flows)
+    assert flows.ran("value") == ["paid"]
+
+
+def test_relay_not_checked_fires_without_postgres_and_the_call_succeeds(flows):
     with refusing_port() as port:
         other = sender(flows.app, f"postgresql://127.0.0.1:{port}/shop")
-        with closing(other.app.outbox):
+        with closing(other.app.outbox), pytest.warns(OutboxWarning, match="relay-not-checked"):
             other.value.apply_async(("paid",), ordering_key="k")
     flows.work()
     assert flows.ran("value") == ["paid"]
-    assert "may overtake one that waits for the relay" in caplog.text
 
 
 def test_a_signal_that_waits_for_the_relay_is_in_time(flows, connection):

@@ -146,7 +146,7 @@ def test_a_selected_task_that_fails_after_the_count_is_left_alone(app, kit, acti
 
 
 def test_cancelling_an_event_leaves_a_task_that_a_newer_event_needs(app, kit):
-    app.task(name="index", on=Match(types=["edited"]), debounce=60, shared=False)(lambda _event: None)
+    app.task(name="index", on=Match(types=["edited"]), debounce=60, unique_key="all", shared=False)(lambda _event: None)
     for event_id in ("old", "new"):
         kit.publish("edited", event_id=event_id)
         kit.drain_and_run_all()

@@ -97,7 +97,7 @@ def test_an_object_id_arrives_as_one_even_with_extended_results(app, work):
         ({"serializer": "unknown"}, "register it with kombu"),
         ({"exchange": "feeds", "routing_key": "feed.import"}, "to 0 of the queues"),
         ({"headers": {"expires": "never"}}, "headers"),
-        ({"sesion": object()}, "cannot be stored as JSON"),
+        ({"own_option": object()}, "cannot be stored as JSON"),
         ({"link": "echo"}, "must be a signature"),
         ({"session": "text"}, "session"),
     ],

@@ -11,6 +11,7 @@ from outbox_core.events.declaring import SubscriptionSync
 from outbox_core.events.versions import declared_by
 from outbox_core.operations.doctor import Doctor
 from outbox_core.operations.handover import Handovers
+from outbox_core.testing import OutboxTest
 
 pytestmark = pytest.mark.promise("E54")
 
@@ -40,11 +41,12 @@ def test_a_declared_subscription_matches_the_later_events_of_every_tenant_and_is
         assert len(kit.outbox.twin.storage.documents(name)) == 1
 
 
-def test_the_kit_imports_and_stores_a_declared_subscription(app, kit, monkeypatch):
+def test_the_kit_imports_and_stores_a_declared_subscription(app, monkeypatch):
     monkeypatch.setattr(app.loader, "import_default_modules", lambda: app.task(name="mail", on=PLACED)(lambda _: None))
-    app.task(name="order")(lambda: app.outbox.publish("placed")).delay()
-    kit.run_to_the_end()
-    kit.assert_delivered("mail")
+    with OutboxTest(app=app) as kit:
+        app.task(name="order")(lambda: app.outbox.publish("placed")).delay()
+        kit.run_to_the_end()
+        kit.assert_delivered("mail")
 
 
 def test_a_new_subscriber_gets_an_undrained_event_unless_an_earlier_release_has_stored_it(app, kit):

@@ -95,6 +95,20 @@ def test_the_revocation_of_an_unknown_id_neither_waits_nor_stores_a_task(shop):
     assert outbox.tenant("default").effects.stored([shop.effect_id("unknown")]) == {}
 
 
+def test_the_revocation_of_an_unknown_id_waits_for_the_workers_polls_if_tenants_are_in_use(shop):
+    outbox = shop.app.outbox
+    finished = shop.value.apply_async((1,), tenant="acme")
+    shop.work("acme")
+    outbox.store.workers.record(report())
+    with mock.patch.object(outbox.runtime.clock.__class__, "sleep") as sleep:
+        outbox.revoke(finished.id)
+        outbox.revoke("unknown", tenant="acme")
+        shop.app.control.revoke("ordinary")
+        assert not sleep.called
+        outbox.revoke("unknown")
+    sleep.assert_called_once_with(PAUSE_COPY_AGE.total_seconds())
+
+
 def test_a_call_outside_a_transaction_needs_no_read_of_revocations(shop):
     shop.value.delay(1)
     with mock.patch.object(Revocations, "revocation_times", side_effect=AssertionError):

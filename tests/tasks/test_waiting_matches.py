@@ -139,7 +139,7 @@ def test_a_revocation_reaches_a_match_that_a_worker_is_turning_into_a_call(mail)
             mail.outbox.revoke(ann)
         return event["subject"]
 
-    ann, *_ = mail.match(unique=True, unique_key=key)
+    ann, *_ = mail.match(unique_key=key)
     mail.work()
     assert sorted(mail.ran) == ["bob", "cy"]
     assert mail.state(ann) == "REVOKED"
@@ -195,7 +195,7 @@ def test_a_failed_one_is_a_failed_task(mail, cli):
 
 
 def test_its_id_leads_to_the_task_into_which_its_call_was_merged(mail):
-    task_ids = mail.match(unique=True, unique_key=lambda event: event["type"])
+    task_ids = mail.match(unique_key=lambda event: event["type"])
     mail.make_calls()
     assert len({mail.outbox.task(task_id).task.task_id for task_id in task_ids}) == 1
 

@@ -130,11 +130,11 @@ def test_each_kind_of_delay_is_named(flows, outbox):
         raise self.retry(countdown=600)
 
     later = define(flows).apply_async(countdown=600)
-    unique_later = define(flows, name="single", unique=True).apply_async(countdown=600)
+    unique_later = define(flows, name="single", unique_key="all").apply_async(countdown=600)
     retried = define(flows, retry, name="retry").delay()
     signalled = define(flows, lambda self: self.step.wait_for("go"), name="wait").delay()
     asleep = define(flows, lambda self: self.step.sleep("nap", "1h"), name="nap").delay()
-    debounced = define(flows, name="index", debounce="10m")
+    debounced = define(flows, name="index", debounce="10m", unique_key="all")
     merged, *_ = [debounced.delay() for _ in range(3)]
     flows.work()
     assert outbox.task(later.id).status == "scheduled to run in 10 min"

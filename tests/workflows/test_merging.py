@@ -35,7 +35,9 @@ def test_a_tasks_call_to_itself_is_a_new_task(flows):
 
 
 def test_the_retry_of_a_debounced_task_has_the_newest_arguments(timed, kit):
-    reindex = timed._task("reindex", timed._value, debounce=1, autoretry_for=(OSError,), default_retry_delay=60)
+    reindex = timed._task(
+        "reindex", timed._value, debounce=1, unique_key="all", autoretry_for=(OSError,), default_retry_delay=60
+    )
     timed.broken.add("old")
     reindex.delay("old")
     kit.run_for(2)
@@ -47,7 +49,9 @@ def test_the_retry_of_a_debounced_task_has_the_newest_arguments(timed, kit):
 
 @pytest.mark.parametrize("third", ["revoked", "scheduled"])
 def test_a_debounced_retry_passes_over_a_call_that_will_not_run_now(timed, kit, third):
-    reindex = timed._task("reindex", timed._value, debounce=1, autoretry_for=(OSError,), default_retry_delay=60)
+    reindex = timed._task(
+        "reindex", timed._value, debounce=1, unique_key="all", autoretry_for=(OSError,), default_retry_delay=60
+    )
     timed.broken.add(1)
     for version in (1, 2):
         reindex.delay(version)
@@ -64,7 +68,7 @@ def test_a_debounced_task_keeps_the_arguments_that_it_passes_to_retry(timed, kit
         if timed.do(job) == "start":
             raise self.retry(args=("collect",), countdown=60)
 
-    task = timed.flow(export, debounce=1)
+    task = timed.flow(export, debounce=1, unique_key="all")
     for job in ("start", "newer"):
         task.delay(job)
         kit.run_for(2)
@@ -78,7 +82,7 @@ def test_a_newer_debounced_call_supersedes_a_retry_with_steps_but_not_a_sleep(ti
         self.step.sleep("load", 0 if fails else 60)
         self.step.run("write", timed.do, version)
 
-    task = timed.flow(save, debounce=1, autoretry_for=(OSError,), default_retry_delay=60)
+    task = timed.flow(save, debounce=1, unique_key="all", autoretry_for=(OSError,), default_retry_delay=60)
     timed.broken.update(["old"] * fails)
     task.delay("old")
     kit.run_for(2)
@@ -90,7 +94,7 @@ def test_a_newer_debounced_call_supersedes_a_retry_with_steps_but_not_a_sleep(ti
 
 def test_senders_on_one_debounced_key_need_no_transaction(app, monkeypatch):
     flows = Flows(app)
-    reindex = flows._task("reindex", flows._value, debounce=60)
+    reindex = flows._task("reindex", flows._value, debounce=60, unique_key="all")
     first = reindex.delay(0)
     monkeypatch.delattr(OutboxTransaction, "commit")
     with ThreadPoolExecutor(8) as pool:
@@ -100,7 +104,7 @@ def test_senders_on_one_debounced_key_need_no_transaction(app, monkeypatch):
 
 def test_a_sender_that_loses_the_race_for_the_first_task_needs_no_further_transaction(app, monkeypatch):
     flows = Flows(app)
-    reindex = flows._task("reindex", flows._value, debounce=60)
+    reindex = flows._task("reindex", flows._value, debounce=60, unique_key="all")
     effects = type(app.outbox.tenant("default").effects)
     enqueue = effects.enqueue
     first = []

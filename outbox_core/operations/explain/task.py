@@ -138,7 +138,7 @@ def _time_reason(effect: StoredEffect, when: str) -> str:
         return f"a worker could not run it ({one_line(effect.last_error)}); it is offered again at {when}"
     if effect.attempts or effect.retries or effect.waiting_since:
         return f"its retry delay ends at {when}; {remedy}"
-    if effect.unique_key and not _is_at_eta(effect):
+    if effect.debounce_key and not _is_at_eta(effect):
         return f"it is debounced until {when}, and a further call can postpone it; {remedy}"
     return f"its ETA is {when}; {remedy}"
 

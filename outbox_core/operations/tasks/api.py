@@ -151,7 +151,7 @@ class TaskOperatorMethods(OperatorMethods):
         with suppress(EffectNotFoundError):
             return read()
         if waiting := self._unrelayed(task_id, tenant_id):
-            return unrelayed_detail(self._sql_calls, *waiting, self.store.maintenance.estimated_now())
+            return unrelayed_detail(self.store, self._sql_calls, *waiting)
         return read()  # It may have been relayed since the first read.
 
     def _unrelayed(self, any_id: Id, tenant_id: str | None) -> tuple[str, str | None] | None:

@@ -32,6 +32,7 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.stored import StoredEffect
@@ -146,6 +147,10 @@ class TaskChanger:
         count = self._run_now(tenant, rows) if self._action is TaskAction.RUN else self._cancel(tenant, rows)
         return SettleReport(settled=count, taken=len(rows) - count)
 
+    def cancel_unless_joined(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
+        """Cancel the effects into which no call has been merged since they were read. Returns their number."""
+        return self._cancel(tenant, rows, only_as_read=True) if rows else 0
+
     def _run_now(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
         ids = [row.effect_id for row in rows]
 
@@ -157,7 +162,7 @@ class TaskChanger:
             hint_queue(self._runtime.hints, tenant.tenant_id, queue)
         return len(changed)
 
-    def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
+    def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect], *, only_as_read: bool = False) -> int:
         """Cancel the effects and, when terminating, stop those that are running."""
         effects = tenant.effects
         match_ids = [row.effect_id for row in rows if row.is_match]
@@ -170,7 +175,10 @@ class TaskChanger:
 
         def write(opened: OutboxTransaction) -> _Stopped:
             transaction = opened.transaction
-            cancelled = effects.cancel_many(transaction, effect_ids, self._request)
+            joined = _joined_since_read(tenant, rows, transaction) if only_as_read else set()
+            cancelled = effects.cancel_many(
+                transaction, [one for one in effect_ids if one not in joined], self._request
+            )
             if match_ids:
                 cancelled |= effects.cancel_matches(transaction, match_ids, self._request)
             if replaced:
@@ -222,6 +230,13 @@ class TaskChanger:
     @cached_property
     def _workers(self) -> Sequence[Worker]:
         return with_retries(self._runtime, self._store.workers.all)
+
+
+def _joined_since_read(tenant: TenantStore, rows: Sequence[StoredEffect], transaction: Transaction) -> set[str]:
+    """Return the ids of the unique tasks that have more merged calls than these rows show."""
+    counts = {row.task_id: row.merged_calls for row in rows if row.unique_key}
+    current = tenant.effects.relatives(list(counts), transaction) if counts else ()
+    return {task.effect_id for task in current if task.merged_calls != counts[task.task_id]}
 
 
 def _consumed_queue(row: StoredEffect, workers: Sequence[Worker]) -> str:

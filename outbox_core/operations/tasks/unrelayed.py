@@ -18,18 +18,20 @@ from outbox_core.tasks.sql.rows import decode_row, text_of_call
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from datetime import datetime, timedelta
+    from datetime import timedelta
 
+    from outbox_core.store import Store
     from outbox_core.tasks.sql.rows import SqlCalls
 
 _STATUS = "waiting in PostgreSQL until a worker moves it to MongoDB"
 
 
-def unrelayed_detail(calls: SqlCalls, task_id: str, tenant_id: str | None, now: datetime) -> TaskDetail:
+def unrelayed_detail(store: Store, calls: SqlCalls, task_id: str, tenant_id: str | None) -> TaskDetail:
     """Describe a call that was found in the table. A role that may not read its row learns only that it waits."""
     unread = NewTask(tenant_id=tenant_id or DEFAULT_TENANT, task_id=task_id, bot_id="", message="{}")
     call, age = _read(calls, task_id, tenant_id) or (unread, None)
-    effect = StoredEffect(task_document(call, now, {}, 0))
+    now = store.maintenance.estimated_now()
+    effect = store.parameters.in_effect(StoredEffect(task_document(call, now, {}, 0)))
     called_at = None if age is None else now - age
     task = replace(stored_task(effect, now), state=TaskState.WAITING, created_at=called_at)
     reasons = (f"no worker has relayed it; {REMEDY}",) if age is not None and age >= LATE else ()

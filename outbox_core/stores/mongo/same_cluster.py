@@ -6,9 +6,7 @@ ids of its original. Two clients match if they reach one server process, or if o
 
 from __future__ import annotations
 
-import logging
 from datetime import timedelta
-from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
@@ -58,7 +56,6 @@ def require_same_cluster(database: Database[dict[str, Any]], client: MongoClient
         except OperationFailure as error:
             if error.code not in REFUSALS:
                 raise
-            _warn_unverified(database.name)
             return False
     if not shared:
         raise InvalidInputError(
@@ -83,13 +80,3 @@ def _reads_marker(database: Database[dict[str, Any]], client: MongoClient[Any]) 
     found = theirs.find_one({"_id": key})
     database[RESULTS].delete_one({"_id": key})
     return found is not None
-
-
-@cache
-def _warn_unverified(db_name: str) -> None:
-    logging.getLogger("outbox.bootstrap").warning(
-        "cannot verify that a session belongs to the outbox's cluster; its user needs find on %s.%s, and the outbox's "
-        "user needs insert and remove there, as in the application role",
-        db_name,
-        RESULTS,
-    )

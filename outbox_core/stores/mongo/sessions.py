@@ -48,7 +48,10 @@ _THREADS = 32
 class CallersSessions:
     """Validates callers' sessions and caches the server responses that this needs."""
 
-    def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
+    def __init__(
+        self, database: Database[dict[str, Any]], clock: Clock, on_unverified: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_unverified = on_unverified
         self._database = database
         self._clock = clock
         self._known: WeakSet[MongoClient[Any]] = WeakSet()
@@ -115,6 +118,8 @@ class CallersSessions:
             return
         if require_same_cluster(self._database, client):
             self._known.add(unwrapped(client))
+        else:
+            self._on_unverified()
 
 
 def _default_write_concern(client: MongoClient[Any]) -> Mapping[str, Any] | None:

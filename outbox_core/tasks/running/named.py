@@ -9,7 +9,6 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.effects.flow import OrderingKey, broker_queue
 from outbox_core.effects.model import SUSPECT_ATTEMPTS
-from outbox_core.effects.named import read_named
 from outbox_core.effects.store import CallKeys
 from outbox_core.errors import AccessDeniedError, StrictModeError, TransientError
 from outbox_core.tasks.display import PARAMETERS
@@ -50,7 +49,11 @@ class KeyGiver:
         own_id = run.effect.effect_id
         spared = [worker.worker_id for worker in self._workers if self._may_run_without_keys(worker)]
         while calls := effects.without_keys(self._names, self._skipped_ids, spared):
-            effects.give_keys([(call, keys) for call in calls if (keys := self._keys_or_skip(call))], spared)
+            with_keys = [(call, keys) for call in calls if (keys := self._keys_or_skip(call))]
+            for call in effects.overtaken(with_keys):
+                detail = f"task {call.name} is called both by name and with its key"
+                run.runtime.checks.report(Check.CALL_OVERTAKEN, call.name, detail, example=call.task_id)
+            effects.give_keys(with_keys, spared)
             if any(call.effect_id == own_id for call in calls):
                 break
         if self._refusal is None:  # A call that was revoked meanwhile is still claimed.
@@ -113,7 +116,7 @@ def _keys_of(task: DurableTask, call: StoredEffect) -> CallKeys:
 
 
 def _ordering_key(task: DurableTask, call: StoredEffect, request: Mapping[str, Any]) -> OrderingKey | None:
-    named = read_named(call.document)
+    named = call.named
     if "ordering_key" in named.options:
         return OrderingKey(call.ordering_key, task.on_dead_letter == "block") if call.ordering_key else None
     key = ordering_key(task, request["args"], request["kwargs"], {})
@@ -126,7 +129,7 @@ def _ordering_key(task: DurableTask, call: StoredEffect, request: Mapping[str, A
 def _unique(
     task: DurableTask, call: StoredEffect, request: Mapping[str, Any], key: OrderingKey | None
 ) -> Unique | None:
-    named = read_named(call.document)
+    named = call.named
     options = task.outbox_unique
     if set(named.options) & set(UNIQUE_OPTIONS):  # The sender has merged the call already.
         declared = [name for name in UNIQUE_OPTIONS if getattr(options, name) != getattr(_DEFAULTS, name)]

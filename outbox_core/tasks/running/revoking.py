@@ -14,6 +14,7 @@ from outbox_core.effects.outcomes import DropReason
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.internals import change_class
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.notices import announce_revoked
 from outbox_core.tasks.task import is_in_memory
 
@@ -35,10 +36,13 @@ class DurableControl(Control):
             return super().revoke(task_id, destination, terminate, *args, **kwargs)
         ends_run = terminate and not destination and _ends_a_run(args[0] if args else kwargs.get("signal"))
         task_ids = list(maybe_list(task_id) or ())
+        outbox = self.app.outbox
         revoked: list[Revoked] = []
         try:
-            if self.app.outbox._has_store:  # noqa: SLF001 - without it, the workers that hear the broadcast store it
-                revoked += self.app.outbox.revoke(*task_ids, terminate=ends_run)
+            # The broadcast tells running workers of a call that is not stored yet, and those store the revocation.
+            if outbox._has_store:  # noqa: SLF001 - the same package
+                valid = valid_task_ids(task_ids)
+                revoked += revoke_tasks(outbox.store, outbox.runtime, valid, None, terminate=ends_run)
         finally:
             if merged := {task.task_id for task in revoked} - set(map(str, task_ids)):
                 task_id = [*task_ids, *merged]  # Workers know a merged call by the id of its task.

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import ALL_TENANTS, task_key
+from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, task_key
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.ending import storing_revoked
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.matches import may_be_call_id
 from outbox_core.effects.model import DEFAULT_TENANT, Revoked
+from outbox_core.effects.pauses import PAUSE_COPY_AGE
 from outbox_core.effects.revocations import await_commit_or_polls
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.unread import report_unread_signals
@@ -19,7 +20,7 @@ from outbox_core.tasks.sending.uncommitted import recent_tenants
 from outbox_core.tasks.sql.merged import merged_into
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
@@ -30,6 +31,11 @@ _KEYS_PER_REVOKE = 10_000
 _MAX_LIKELY_TENANTS = 50
 
 
+def valid_task_ids(task_ids: Iterable[Id]) -> list[str]:
+    """Return those ids that a stored task can have."""
+    return [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
+
+
 def revoke_tasks(
     store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool = False
 ) -> list[Revoked]:
@@ -37,6 +43,8 @@ def revoke_tasks(
 
     `terminate` also applies to their replacements, but not to the tasks that they wait for.
     """
+    if not task_ids:
+        return []
     revoked = _revoke(store, runtime, task_ids, tenant_id, terminate=terminate)
     seen = {(task.tenant_id, task.task_id) for task in revoked}
     remaining = [(task, terminate) for task in revoked]
@@ -79,6 +87,17 @@ def _revoke(
             report_unread_signals(tenant, [task.task_id])
         hint_queue(runtime.hints, task.tenant_id, task.queue)
     return revoked
+
+
+def await_polls_if_unknown(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
+    """Wait until every worker has read these revocations, if one may be of an uncommitted call of any tenant."""
+    from outbox_core.effects.pausing import may_have_workers  # noqa: PLC0415 - a sender does not need it
+
+    has_tenants = any(tenant_id != DEFAULT_TENANT for tenant_id in store.maintenance.tenants("", 2))
+    if not has_tenants or not may_have_workers(store):
+        return
+    if set(task_ids) - {task.task_id for task in store.results.tasks(task_ids)}:
+        runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
 
 
 def _likely_tenants(unfinished: Sequence[str]) -> list[str]:

@@ -222,6 +222,11 @@ def text_of_signals(task_id: str) -> str:
     return f'"signal":[{json.dumps(task_id)}'
 
 
+_NAMED_MARK = "called by name"
+TEXT_OF_NAMED = f'"key":["{_NAMED_MARK}"'
+"""Marks the rows of calls by name. It has the form of an ordering key, so that the table's index holds it."""
+
+
 def texts_of_keys(tasks: Sequence[NewTask]) -> list[str]:
     """Return the texts that mark the rows with the ordering or unique keys of these calls."""
     ordering = [f'"key":[{json.dumps(task.key.name)}' for task in tasks if task.key]
@@ -274,6 +279,8 @@ def _call_fields(task: NewTask) -> dict[str, Any]:
         "trace": dict(task.trace),
         **named_field(task.named),
     }
+    if task.named:
+        fields["marks"] = {"key": [_NAMED_MARK]}
     if task.unique and task.unique.debounce is not None and is_large(task.message):
         fields["large"] = {"unique": fields.pop("unique")}  # An earlier release would merge it into a small call.
     return {name: value for name, value in fields.items() if value}

@@ -6,6 +6,7 @@ import logging
 import math
 from typing import TYPE_CHECKING
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
@@ -53,6 +54,11 @@ class WaitingRows:
         """Log what follows from the last failure, at most once an hour."""
         if runtime.log_throttle.is_time(f"{consequence} {type(self.error)}", runtime.clock.monotonic()):
             _log.warning("%s, because PostgreSQL cannot be used: %s", consequence, self.error)
+
+    def report(self, runtime: Runtime, detail: str) -> None:
+        """Report that work goes on without knowing whether earlier work waits for the relay."""
+        runtime.checks.report(Check.RELAY_NOT_CHECKED, "", detail)
+        self.warn(runtime, detail)
 
     def _note_failure(self, runtime: Runtime, error: TransientError) -> None:
         self.error = error

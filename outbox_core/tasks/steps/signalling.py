@@ -95,10 +95,11 @@ class SignalMethods(OutboxBase):
         waits = self._rows_wait([text_of_signals(task_id)])
         if waits is not None:
             return waits
-        is_denied = isinstance(self._waiting_rows.error, AccessDeniedError)
-        consequence = "may time out although its signal was sent" if is_denied else "does not time out"
-        self._waiting_rows.warn(self.runtime, f"step.wait_for {consequence}")
-        return not is_denied
+        if isinstance(self._waiting_rows.error, AccessDeniedError):
+            self._waiting_rows.report(self.runtime, "step.wait_for times out")
+            return False
+        self._waiting_rows.warn(self.runtime, "step.wait_for does not time out")
+        return True
 
     async def asignal(
         self,

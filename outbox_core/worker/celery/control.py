@@ -19,6 +19,7 @@ from outbox_core.effects.quotas import is_no_rate
 from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
 from outbox_core.tasks.display import read_message
+from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.notices import STORED
 from outbox_core.tasks.task import is_durable
 from outbox_core.worker.celery.internals import wrap_command
@@ -51,14 +52,14 @@ def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
     if options.get(STORED):  # The worker that claims the call stores its result.
         worker_state.revoked.update(task_ids)
         return None
-    if service := getattr(state.consumer, "outbox_service", None):
+    if (service := getattr(state.consumer, "outbox_service", None)) and service.dispatcher:
         _in_thread(partial(_store_revocation, service.outbox, task_ids))
     return original(state, **options)
 
 
 def _store_revocation(outbox: Outbox, task_ids: Sequence[str]) -> None:
     try:
-        outbox.revoke(*task_ids)
+        revoke_tasks(outbox.store, outbox.runtime, valid_task_ids(task_ids), None)
     except OutboxError as error:
         _logger.warning("a revocation was not fully applied to durable tasks: %s", error)
 

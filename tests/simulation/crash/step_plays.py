@@ -39,6 +39,7 @@ class _ActorOutbox(TaskMethods, SignalMethods):
     runtime = property(lambda _: _actor.get().runtime)
     settings = SimpleNamespace(task_retention=DONE_TTL)
     _has_store = _has_relay = True
+    _has_sql_calls = False
     _waiting_rows = WaitingRows()
     _in_thread = _sql_calls = _receipts = None
 
@@ -194,7 +195,7 @@ def becomes_a_chain(self):
     self.replace(sleeper.si().set(task_id="head") | child.si("never"))
 
 
-@app.task(bind=True, shared=False, debounce=0, autoretry_for=(OSError,), default_retry_delay=0)
+@app.task(bind=True, shared=False, debounce=0, unique_key="all", autoretry_for=(OSError,), default_retry_delay=0)
 def reindex(self, text):
     if text == "old" and not self.request.retries:
         raise OSError("down")

@@ -16,12 +16,13 @@ from outbox_core.effects.endpoints import endpoint_key
 from outbox_core.effects.flow import OrderingKey, limited_queue
 from outbox_core.effects.leases import Held
 from outbox_core.effects.model import NewTask, Unique
+from outbox_core.effects.named import Named
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.staged import EVENTS_KEY, StagedKey
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import Signal, StepKind, StoredStep
-from outbox_core.effects.store import Settled
+from outbox_core.effects.store import CallKeys, Settled
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import (
     BoardNotFoundError,
@@ -195,7 +196,8 @@ def _commit_others(acme: TenantStore, victim: Victim) -> bool:
 
 Attack = tuple["Callable[[TenantStore, Victim], object]", object]
 
-_TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due=timedelta(days=1))
+_TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due=timedelta(days=1), named=Named())
+_OTHERS_CALL = [(StoredEffect({"_id": "other|#task|t", "named_position": 1}), CallKeys(OrderingKey("held")))]
 _STAGED_EVENT = replace(_TASK, task_id="staged-event", key=EVENTS_KEY)
 _STAGED_CALL = replace(_TASK, task_id="staged-call", unique=Unique(key="k", is_staged=True))
 _STEP = StoredStep(name="step", kind=StepKind.RUN, at=EPOCH, value="1")
@@ -308,6 +310,9 @@ ATTACKS: dict[str, Attack] = {
     "effects.chord_head": (lambda acme, _: acme.effects.chord_head("theirs"), None),
     "effects.merge_at_once": (lambda acme, _: acme.effects.merge_at_once(replace(_TASK, unique=Unique(key="k"))), None),
     "effects.newer_call": (lambda acme, _: acme.effects.newer_call("t", "k"), None),
+    "effects.without_keys": (lambda acme, _: acme.effects.without_keys(["task", "bot"], (), ()), []),
+    "effects.give_keys": (lambda acme, _: acme.effects.give_keys(_OTHERS_CALL, ()), None),
+    "effects.overtaken": (lambda acme, _: acme.effects.overtaken(_OTHERS_CALL), []),
     "effects.count_in_key": (lambda acme, _: acme.effects.count_in_key("k"), 0),
     "effects.cancel_matches": (
         lambda acme, v: _in_transaction(

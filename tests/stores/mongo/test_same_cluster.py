@@ -14,7 +14,7 @@ import pytest
 from celery import Celery, chord
 from pymongo import AsyncMongoClient, MongoClient
 
-from outbox_core import DurableTask, InvalidInputError, install
+from outbox_core import DurableTask, InvalidInputError, OutboxWarning, install
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
 from outbox_core.stores.mongo import same_cluster
@@ -171,23 +171,27 @@ def test_replica_sets_with_the_same_name_and_members_are_distinguished(tmp_path,
         assert outcome(shop, own) == ACCEPTED
 
 
-def test_read_write_is_enough_for_every_call_and_a_narrower_user_is_checked_once_it_can_be(admin, monkeypatch, caplog):  # noqa: F811
+def test_unverified_session_passes_for_a_user_who_may_read_and_write(admin, monkeypatch):  # noqa: F811
     server = same_cluster._server
     monkeypatch.setattr(same_cluster, "_server", lambda one: server(one)._replace(process_id=None))  # As two routers.
-    same_cluster._warn_unverified.cache_clear()
     with application(monkeypatch) as shop:
         host, port = admin.address
         url = f"mongodb://app:app@{host}:{port}/?authSource=outbox"
         assert outcome(shop, url) == ACCEPTED
-        assert "cannot verify" not in caplog.text
 
+
+def test_unverified_session_fires_for_a_narrower_user_who_is_checked_once_that_is_possible(admin, monkeypatch):  # noqa: F811
+    server = same_cluster._server
+    monkeypatch.setattr(same_cluster, "_server", lambda one: server(one)._replace(process_id=None))  # As two routers.
+    with application(monkeypatch) as shop:
+        _host, port = admin.address
         events = {"resource": {"db": "outbox", "collection": "board_events"}, "actions": ["find", "insert"]}
         admin.outbox.command("createRole", "events", privileges=[events], roles=[])
         admin.outbox.command({"createUser": "narrow", "pwd": "narrow", "roles": ["events"]})
         narrow = f"mongodb://narrow:narrow@localhost:{port}/?authSource=outbox&directConnection=true"
         with MongoClient(narrow) as client, client.start_session() as session, session.start_transaction():
-            assert shop.outbox.append("acme", session=session, **EVENT).seq == 5
-            assert "cannot verify" in caplog.text
+            with pytest.warns(OutboxWarning, match="unverified-session"):
+                assert not shop.outbox.append("acme", session=session, **EVENT).duplicate
             admin.outbox.command("updateUser", "narrow", roles=["readWrite"])
             monkeypatch.setattr(same_cluster, "_reads_marker", lambda *_: False)
             with pytest.raises(InvalidInputError, match="not the outbox's"):

@@ -6,8 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateOne
 
+from outbox_core.common.ids import join_key
+from outbox_core.common.payload import stored_count
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.named import NAMED_POSITION, keys_update
 from outbox_core.stores.codec.staged import first_batch
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
@@ -21,6 +24,12 @@ if TYPE_CHECKING:
     from outbox_core.effects.store import CallKeys
 
 _BATCH = 200
+_CLOCK_ERROR_MICROSECONDS = 2_000
+"""A sender's estimate of the server time is early by up to a round trip."""
+
+
+def _is_later(position: int, call: StoredEffect) -> bool:
+    return position > stored_count(call.document, NAMED_POSITION) + _CLOCK_ERROR_MICROSECONDS
 
 
 class NamedCalls(EffectCollections):
@@ -47,6 +56,26 @@ class NamedCalls(EffectCollections):
         if writes:
             with translated():
                 self._effects.bulk_write(writes, ordered=True)
+
+    def overtaken(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> Sequence[StoredEffect]:
+        """Only a call whose sender knew its key advances the key's counter. An earlier holder still blocks it."""
+        keyed = [(call, keys.ordering.name) for call, keys in calls if keys.ordering and not call.ordering_key]
+        if not keyed:
+            return []
+        counter_ids = list({join_key(self._tenant, key) for _call, key in keyed})
+        counters = self._find("ordering_keys", {"_id": {"$in": counter_ids}}, hint=BY_ID)
+        last = {counter["_id"]: stored_count(counter, "last") for counter in counters}
+        followed = [(call, key) for call, key in keyed if _is_later(last.get(join_key(self._tenant, key), 0), call)]
+        if not followed:
+            return []
+        holding = {
+            "tenant_id": self._tenant,
+            "ordering_key": {"$in": [key for _call, key in followed]},
+            "key_held": True,
+        }
+        holders = self._find(EFFECTS, holding, ["ordering_key", "position"], hint="key_held")
+        positions = {holder["ordering_key"]: stored_count(holder, "position") for holder in holders}
+        return [call for call, key in followed if key not in positions or _is_later(positions[key], call)]
 
     def _lacks_keys(self, spared_workers: Collection[str]) -> dict[str, Any]:
         may_be_running = {"state": State.CLAIMED.value, "claimed_by": {"$in": list(spared_workers)}}

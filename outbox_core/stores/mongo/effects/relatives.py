@@ -40,6 +40,7 @@ _FIELDS = [
     "replaced_by",
     "continues",
     "erased",
+    "merged_calls",
 ]
 _UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
 _REVOKE_ROUNDS = 3
