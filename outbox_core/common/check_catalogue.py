@@ -55,7 +55,7 @@ class Check(Enum):
         "subscription-matches-nothing",
         Stage.DEFINITION,
         "The subscriber does not receive the events that it names.",
-        'List each type exactly, as in `on=Match(types=["order.placed", "order.paid"])`.',
+        'List each type exactly, as in `on=Match(types=["order.placed"])`.',
     )
     TASK_STAYS_ORDINARY = (
         "task-stays-ordinary",
