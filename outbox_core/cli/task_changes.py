@@ -12,7 +12,7 @@ from outbox_core.cli.changing import OTHER_BACKEND_WARNING, confirmation_options
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, require_why, stacked
 from outbox_core.cli.output import counted, echo, print_json
-from outbox_core.cli.task_filter import TaskFilter, filter_options
+from outbox_core.cli.task_filter import TaskFilter, filter_options, report_unrelayed
 from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.cli.options import Decorator
     from outbox_core.effects.dead_letters import SettleReport
     from outbox_core.operations.tasks.model import StoredTask
+    from outbox_core.outbox import Outbox
 
 _HELP = {
     TaskAction.RETRY: "Run failed tasks again.\n\nThey get a fresh set of retries, and keep their finished steps.",
@@ -123,8 +124,8 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
                 say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
             if action is TaskAction.ERASE and filters.search:
                 say("warning: --search does not find hidden or large arguments, results, or the rest of a workflow")
-            if not task_ids and action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:
-                filters.report_left_out(outbox)
+            if not task_ids:
+                _report_unselected(outbox, action, filters)
             if not counts.seen:
                 filters.report_unknown(outbox)
             if counts.settled and not dry_run:
@@ -143,6 +144,13 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         ctx.exit(Exit.REFUSED if report.failed or not report.ended or (task_ids and report.taken) else Exit.OK)
 
     return command
+
+
+def _report_unselected(outbox: Outbox, action: TaskAction, filters: TaskFilter) -> None:
+    if action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:
+        filters.report_left_out(outbox)
+    if action in {TaskAction.CANCEL, TaskAction.TERMINATE}:
+        report_unrelayed(outbox)
 
 
 def _require_selection(action: TaskAction, task_ids: Sequence[str], filters: TaskFilter, *, every: bool) -> None:

@@ -9,6 +9,7 @@ import click
 
 from outbox_core.cli.options import parse_time, stacked
 from outbox_core.common.terminal import say
+from outbox_core.operations.relay import backlog_text
 from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.tasks.scan import KINDS
@@ -36,6 +37,13 @@ filter_options = stacked(
     click.option("--search", metavar="TEXT", help="A task id, or words in the arguments such as order_id=17."),
     common_filter_options,
 )
+
+
+def report_unrelayed(outbox: Outbox) -> None:
+    """Say so if calls wait in PostgreSQL, where no filter finds them."""
+    backlog = outbox.relay_backlog()
+    if backlog and backlog.rows:
+        say(f"warning: {backlog_text(backlog)}; filters do not find such calls")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,13 @@ from outbox_core.cli.options import json_option, options_text, page_options, par
 from outbox_core.cli.output import echo, print_json, relay_fields
 from outbox_core.cli.signal import signal
 from outbox_core.cli.task_changes import change_commands
-from outbox_core.cli.task_filter import TaskFilter, common_filter_options, filter_options, tenant_option
+from outbox_core.cli.task_filter import (
+    TaskFilter,
+    common_filter_options,
+    filter_options,
+    report_unrelayed,
+    tenant_option,
+)
 from outbox_core.cli.task_output import print_detail, print_errors, print_summary, print_tasks, print_workflow
 from outbox_core.cli.task_pauses import pause, pause_text, paused, resume, task_pauses
 from outbox_core.common.terminal import say
@@ -112,6 +118,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
         page = filters.query(outbox).page(after=after, limit=limit)
         if not page.tasks:
             filters.report_unknown(outbox)
+            report_unrelayed(outbox)
         filters.report_left_out(outbox)
         workers = outbox.store.workers.all()
     if as_json:

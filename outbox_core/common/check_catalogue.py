@@ -132,7 +132,7 @@ class Check(Enum):
     REUSED_ID = (
         "reused-id",
         Stage.CALL,
-        "The id belongs to a task, event or signal of another name, so this one is dropped as a duplicate.",
+        "Work of another name has the id, so this is dropped as a duplicate. The rest of a batch or group is stored.",
         "Put the name in the id, as in `order-17-paid`.",
     )
     EVENT_WITH_RUN_ID = (
@@ -174,8 +174,8 @@ class Check(Enum):
     CALL_OVERTAKEN = (
         "call-overtaken",
         Stage.REPORT,
-        "A later call took the ordering key before a worker had given it to a call by name, so they run out of order.",
-        "Import the task in every service that calls it, or pass `ordering_key` with each call by name.",
+        "A later call took the key before a worker had given it to a call by name, so they run out of order.",
+        "Import the task in every service that calls it, or pass the key with each call by name.",
     )
     RESULT_OMITS_CHILDREN = (
         "result-omits-children",

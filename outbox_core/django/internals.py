@@ -6,18 +6,22 @@ from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any
 
-from django.db import connections, transaction
+from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from outbox_core.common.django_threads import disregarding_open_blocks
 
 _entered: ContextVar[tuple[tuple[Any, object], ...]] = ContextVar("outbox_atomic", default=())
-"""The connections on which this context has entered `atomic()`, each with that transaction's list of hooks."""
+"""The `atomic()` blocks that this context has entered, each after its connection. Some may have ended."""
 
 
 def entered_connections() -> list[Any]:
-    """Return the connections in whose present transactions the caller began, even in another thread or a loop."""
-    return [one for one, hooks in _entered.get() if one.run_on_commit is hooks]
+    """Return the connections whose `atomic()` blocks enclose the caller, even in another thread or a loop."""
+    return [connection for connection, _block in _open_entries()]
+
+
+def _open_entries() -> list[tuple[Any, object]]:
+    return [(connection, block) for connection, block in _entered.get() if block in connection.atomic_blocks]
 
 
 @cache
@@ -28,10 +32,9 @@ def watch_transactions() -> None:
 
     @wraps(enter)
     def enter_and_record(block: Any) -> None:
+        enclosing = _open_entries()
         enter(block)
-        connection = connections[block.using or "default"]
-        others = [entry for entry in _entered.get() if entry[0].alias != connection.alias]
-        _entered.set((*others, (connection, connection.run_on_commit)))
+        _entered.set((*enclosing, (transaction.get_connection(block.using), block)))
 
     @wraps(run_hooks)
     def run_hooks_outside_other_blocks(connection: Any) -> None:

@@ -105,7 +105,9 @@ class Django(Framework):
             if connection.alias == self.alias:
                 return "an atomic() block that another thread or an event loop cannot use"
             return f"an atomic() block of DATABASES[{connection.alias!r}], while the outbox uses {self.alias!r}"
-        return ""
+        own = connections[self.alias]
+        is_manual = own.connection is not None and not own.autocommit and not own.in_atomic_block
+        return "a transaction without autocommit or atomic()" if is_manual else ""
 
     def transaction_check(self, session: object, is_missing: Callable[[], bool]) -> Callable[[], bool]:  # noqa: D102 - see Framework
         connection = connections[self.alias]

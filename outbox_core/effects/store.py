@@ -307,7 +307,7 @@ class EffectStore(EffectWriter, Protocol):
         """Make those of these calls that still lack their keys wait for them, in order. This ends their claims."""
 
     def overtaken(self, calls: Sequence[tuple[StoredEffect, CallKeys]]) -> Sequence[StoredEffect]:
-        """Return those calls by name whose new ordering key a later call has taken already."""
+        """Return those calls by name that a later call with the same ordering or debounce key has passed."""
 
     def count_in_key(self, key: str) -> int:
         """Count the effects that hold an ordering key or wait for it, up to about MAX_SIGNALS."""

@@ -41,11 +41,12 @@ from outbox_core.errors import (
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction, store_events
 from outbox_core.tasks import framework
-from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_tasks, valid_task_ids
+from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_again, revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.staged import confirm_results
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
 from outbox_core.tasks.sending.unique import resolve_results
+from outbox_core.tasks.sending.unwritten import UnwrittenCalls, enclosing_blocks, note_calls
 from outbox_core.tasks.sql.event_rows import text_of_events
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.once import encode_result, receipt_for, require_session
@@ -161,6 +162,7 @@ class TaskMethods(OutboxBase):
         within = transaction_of(session, self)
         if within is None:
             check_outside_transactions(self, map(_name_of, work))
+        note_calls(work)
         batch = current_batch.get()
         if batch is not None and batch.add(self._store_work, work, within):
             return None
@@ -286,17 +288,19 @@ def enqueue_tasks(
     if isinstance(within, OutboxTransaction):
         stored = effects.enqueue(tasks, within.transaction, in_application=True)
         within.on_commit(partial(hint_tasks, runtime.hints, tasks, stored.at))
-        note_uncommitted(tasks, partial(_is_current, ref(within)))
+        note_uncommitted(tasks, partial(_is_current, ref(within)), stored.expected)
         note_batch_write()
         on_commit = within.on_commit
     else:
         with tenant.transactions.adopt(within) as transaction:
             stored = effects.enqueue(tasks, transaction, in_application=True)
         hint_when(runtime.hints, transaction.has_ended, partial(hint_tasks, runtime.hints, tasks, stored.at))
-        note_uncommitted(tasks, lambda: not transaction.has_ended())
+        note_uncommitted(tasks, lambda: not transaction.has_ended(), stored.expected)
         on_commit = partial(_after_commit, transaction)
     if confirm := _resolve(store, runtime, tasks, stored):
         on_commit(confirm)
+    if delayed := [task for task in tasks if task.due]:
+        on_commit(partial(revoke_again, store, runtime, delayed, stored.at))
     return stored.duplicates
 
 
@@ -440,6 +444,7 @@ class TaskBlock:
         self._within: object = None
         self._open = self._awaited = False
         self._work: list[Work] = []
+        self._unwritten = UnwrittenCalls()
         self._stack = ExitStack()
         self._deferred = AsyncExitStack()
         self._awaits = True
@@ -472,7 +477,7 @@ class TaskBlock:
             # Threads with a copy of the context may be adding calls.
             work, self._work = self._work, []
             try:
-                self._write(work, within)
+                self._write(self._unwritten.take(work), within)
             except (StrictModeError, OutboxWarning):  # All the other work has been stored.
                 raise
             except BaseException:
@@ -481,11 +486,13 @@ class TaskBlock:
 
     def __enter__(self) -> None:
         self._within = transaction_of(self._session, self._outbox)
-        if self._session is not None:
+        if self._session is not None and not isinstance(self._within, OutboxTransaction):
             # Emptied at the end, because an asyncio task created in the block keeps a copy of the context.
             holder = [self._session]
             self._stack.enter_context(assigned(current_transaction, holder))
             self._stack.callback(holder.clear)
+        if self._awaited or (self._buffered and not is_sql_transaction(self._within)):
+            self._stack.enter_context(assigned(enclosing_blocks, (*enclosing_blocks.get(), self._unwritten)))
         if (self._buffered or self._awaited) and not is_sql_transaction(self._within):
             self._open = True
             self._stack.enter_context(assigned(current_batch, self))
@@ -505,6 +512,12 @@ class TaskBlock:
             await self._deferred.aclose()
             if self._work:
                 await self._in_thread(self._flush, self._within)
+            elif self._unwritten.revoked and is_sql_transaction(self._within):
+                await self._in_thread(self._revoke_again, None)
+
+    def _revoke_again(self, _session: object) -> None:
+        """The relay applies only the revocations that are later than a call's row."""
+        self._outbox.store.maintenance.remember_revoked(sorted(self._unwritten.revoked))
 
     def _close(self, kind: type[BaseException] | None) -> AbstractContextManager[None]:
         """Stop buffering. The block's error may have aborted its transaction, and a failed write must not hide it."""

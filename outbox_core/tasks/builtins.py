@@ -56,7 +56,7 @@ from outbox_core.effects.ending import (
     storing_revoked,
 )
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.model import ACCUMULATE, FAIL_CANVAS, MAP, PUBLISH, STARMAP, id_taken
+from outbox_core.effects.model import ACCUMULATE, FAIL_CANVAS, MAP, PUBLISH, STARMAP, NewTask, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
 from outbox_core.effects.staged import RELAY
@@ -75,6 +75,7 @@ from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.claimed import UNKNOWN
 from outbox_core.tasks.sending.calls import ChordResults
+from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.selection import can_run_stored
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.sql.merged import COPY_RESULT, followed
@@ -302,6 +303,10 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
     meta: dict[str, Any] = {}
     is_taken = last_error == id_taken(task_id)
     if is_taken and not (request.chain or request.callbacks):
+        run = self.attempt.run
+        dropped = NewTask(tenant_id=run.effect.tenant_id, task_id=task_id, bot_id=bot_id, message="")
+        for reused in reused_task_ids(self.app.outbox.store, [dropped], {task_id}, None):
+            reused.fail(run.runtime.checks)
         return  # Nothing follows it, so the stored task stands for it.
     with suppress(Exception):  # The backend may be down or disabled.
         meta = {} if is_taken else task.backend.get_task_meta(task_id, cache=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -249,8 +250,8 @@ class DurableTask(Task):
         batch = running_batch.get()
         attempt = self._own_attempt()
         error = options.get("exc")
-        if isinstance(error, StrictModeError):  # The same code would fail again.
-            raise error
+        if isinstance(cause := error or sys.exception(), StrictModeError):  # The same code would fail again.
+            raise cause
         if (batch and isinstance(error, RetryLater)) or (attempt and attempt.postponement(error)):
             raise options["exc"]  # From `autoretry_for`.
         if batch is not None and batch.task is self:

@@ -1,7 +1,7 @@
 """Calls that are not made as they are written."""
 
 import pytest
-from celery import chain, group
+from celery import chain, chord, group
 
 from outbox_core import OutboxWarning
 from outbox_core.tasks import results
@@ -23,6 +23,10 @@ def in_transaction(shop, body):
         ("shop.work", {"rate_limit": "1/s"}, "an option of a task"),
         ("shop.work", {"uniqe_key": "a"}, "did you mean unique_key?"),
         ("shop.work", {"coutdown": 5}, "did you mean countdown?"),
+        ("shop.work", {"queu": "mail"}, "did you mean queue?"),
+        ("shop.work", {"ETA": 5}, "did you mean eta?"),
+        ("shop.work", {"tenant_id": "acme"}, "did you mean tenant?"),
+        ("shop.work", {"max_retries": 9}, "an option of a task"),
         ("plain", {"tenant": "acme"}, "tenant needs a durable task"),
     ],
 )
@@ -173,3 +177,21 @@ def test_result_omits_children_passes_without_a_trail(shop, monkeypatch):
     result = shop.task("shop.parent", parent, trail=False).delay()
     shop.kit.run_to_the_end()
     assert result.state == "SUCCESS"
+
+
+@pytest.mark.parametrize(
+    "canvas", [chain, lambda first, last: chord([first], last), lambda first, last: first.set(link=last)]
+)
+def test_reused_id_fires_for_a_task_that_follows_another(shop, canvas):
+    first = shop.task("shop.first")
+    last = shop.task("shop.last")
+    first.apply_async((1,), task_id="used")
+    shop.kit.run_to_the_end()
+    canvas(first.si(2), last.si(3).set(task_id="used")).apply_async()
+    if shop.is_strict:
+        shop.kit.run_to_the_end()
+        shop.kit.assert_dead("outbox.fail_canvas", says="[reused-id:shop.last]")
+    else:
+        with shop.failing("reused-id:shop.last"):
+            shop.kit.run_to_the_end()
+    assert shop.runs == [1, 2]

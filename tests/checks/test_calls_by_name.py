@@ -241,3 +241,34 @@ def test_call_overtaken_passes_if_an_earlier_call_holds_the_key(shop):
     shop.outbox.run_now(shop.row(held)["_id"], by="test", why="test")
     shop.work()
     assert shop.runs == [("a", 0), ("a", 1), ("a", 2)]
+
+
+def test_unique_call_not_merged_fires_for_a_call_by_name(shop):
+    shop.task(unique_key=by_account, unique_until="finished")
+    result = shop.call("a", 1, task_id="chosen")
+    shop.work()
+    assert (shop.runs, shop.row(result)["state"]) == ([], "failed")
+    assert "[unique-call-not-merged:shop.book]" in shop.row(result)["last_error"]
+
+
+def test_call_overtaken_fires_if_a_later_debounced_call_has_run(shop):
+    book = shop.task(unique_key=by_account, debounce=0)
+    older = shop.call("a", 0, countdown=600)
+    time.sleep(0.02)
+    book.delay("a", 1)
+    shop.work()
+    shop.outbox.run_now(shop.row(older)["_id"], by="test", why="test")
+    with pytest.warns(OutboxWarning, match="call-overtaken:shop.book"):
+        shop.work()
+
+
+def test_call_overtaken_fires_if_another_service_has_run_a_later_call(shop):
+    shop.task(ordering_key=by_account)
+    earlier = shop.call("a", 0, name="refund")
+    time.sleep(0.02)
+    shop.call("a", 1)
+    shop.work()
+    shop.task("refund", ordering_key=by_account).name  # noqa: B018 - this registers it
+    shop.outbox.run_now(shop.row(earlier)["_id"], by="test", why="test")
+    with pytest.warns(OutboxWarning, match="call-overtaken:shop.refund"):
+        shop.work()

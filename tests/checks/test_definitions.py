@@ -31,6 +31,9 @@ CUSTOMER = Limit("checked-customer", concurrency=1, per_tenant=True)
         ({"order_key": str}, "did you mean ordering_key?"),
         ({"ratelimit": 1}, "did you mean rate_limit?"),
         ({"max_attempts": 1}, "did you mean max_retries?"),
+        ({"retries": 5}, "did you mean max_retries?"),
+        ({"unique_keys": ["a"]}, "did you mean unique_key?"),
+        ({"countdown": 60}, "pass it to apply_async"),
         ({"tenant": "acme"}, "pass it to apply_async"),
     ],
 )
@@ -53,7 +56,8 @@ def test_unknown_option_passes_for_the_applications_own_attributes(shop):
             raise AssertionError("evaluated")
 
     attributes = {"limit": 25, "burst": 5, "batch": "b-17", "client": Lazy(), "unique_on": ["a"]}
-    shop.task(base=type("Own", (Task,), attributes), retry_backoff=True).delay(1)
+    attributes |= {"get_unique_key": str, "rate_limiter": 1, "order_key": lambda _self: 1, "transactions": []}
+    shop.task(base=type("Own", (Task,), attributes), retry_backoff=True, queue="celery").delay(1)
     shop.task("shop.held", base=type("Own", (Task,), {"other": CUSTOMER}), limit=PROVIDER).delay(2)
     shop.task("plain", limit=25, max_attempts=3)
     shop.kit.run_to_the_end()

@@ -93,6 +93,17 @@ def test_message_bypasses_options_passes_the_members_of_canvases(shop):
     assert "message-bypasses-options" not in worker.log.read_text()
 
 
+def test_message_bypasses_options_fires_for_a_member_whose_id_another_canvas_has_used(shop):
+    worker = shop.worker()
+    with Celery(broker=shop.redis.url, backend=shop.redis.url, set_as_current=False) as sender:
+        for number in (1, 2):
+            member = sender.signature("tasks.book", ("a", number), task_id="fixed")
+            assert chain(member, sender.signature("tasks.total"), app=sender).delay().get(30) == -number
+            sender.AsyncResult("fixed").forget()
+        sender.backend.result_consumer.cancel_for = lambda _: None
+    assert "another canvas has its id" in worker.log.read_text()
+
+
 def test_message_bypasses_options_fires_for_a_message_that_cannot_be_stored(shop):
     worker = shop.worker()
     with Celery(broker=shop.redis.url, set_as_current=False) as sender:

@@ -88,6 +88,20 @@ def test_a_strict_error_fails_a_task_without_automatic_retries(make_shop, option
     assert (shop.runs, result.state, type(result.result)) == (["tried"], "FAILURE", StrictModeError)
 
 
+def test_a_strict_error_fails_only_its_own_call_of_a_batch(make_shop):
+    shop = make_shop(strict=True)
+    other = shop.task("shop.other")
+
+    def work(calls):
+        if any(call.args == (2,) for call in calls):
+            other.apply_async(coutdown=5)
+
+    task = shop.task(function=work, batch=Batch())
+    results = [task.delay(number) for number in range(4)]
+    shop.kit.run_to_the_end()
+    assert [result.state for result in results] == ["SUCCESS", "SUCCESS", "FAILURE", "SUCCESS"]
+
+
 def test_a_chain_that_was_stored_before_strict_still_ends(make_shop):
     shop = make_shop(strict=False)
     mapped = shop.task(concurrency=1)

@@ -59,6 +59,19 @@ def test_write_without_session_fires_before_the_write_if_strict(make_app, rows, 
     assert (result.state, type(result.result), rows.count_documents({})) == ("FAILURE", StrictModeError, 0)
 
 
+@pytest.mark.parametrize("block", ["using", "batch"])
+def test_write_without_session_fires_in_a_block_with_the_tasks_session(make_app, rows, block):
+    app = make_app(strict=True)
+
+    def write(rows):
+        with getattr(app.outbox, block)(app.tasks["write"].transaction.session):
+            rows.insert_one({})
+
+    result = define_writer(app, write).delay()
+    app.outbox.run_slice("default")
+    assert (type(result.result), rows.count_documents({})) == (StrictModeError, 0)
+
+
 def test_write_without_session_fires_in_a_direct_call_and_in_a_step(make_app, rows):
     app = make_app(strict=True)
 

@@ -68,6 +68,14 @@ with refused(entry), transaction.atomic():
     async_to_sync(work.adelay)("in another thread")
 with refused(entry), transaction.atomic():
     asyncio.run(work.adelay("in an event loop"))
+with refused(entry), transaction.atomic("audit"):
+    with suppress(LookupError), transaction.atomic("audit"):
+        raise LookupError
+    work.delay("after the rollback of a savepoint")
+transaction.set_autocommit(False)
+with refused(entry):
+    work.delay("without autocommit")
+transaction.set_autocommit(True)
 with refused("ordinary-call-in-transaction:ping"), transaction.atomic():
     ping.delay()
 with refused("change-outside-transaction:subscribe"), transaction.atomic():

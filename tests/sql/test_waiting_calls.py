@@ -4,6 +4,7 @@ import asyncio
 from contextlib import closing
 from urllib.request import urlopen
 
+import psycopg
 import pytest
 from celery import Celery
 
@@ -44,6 +45,29 @@ def test_the_command_shows_it_even_to_a_role_that_cannot_read_its_row(flows, con
     assert "value(7) state waiting in PostgreSQL" in site.cli("tasks show mine", postgres_url=site.owner)
     site.sql("GRANT USAGE ON SCHEMA outbox TO app; GRANT INSERT ON outbox.calls TO app")
     assert site.cli("tasks show mine --json")["detail"]["task"]["state"] == "waiting"
+
+
+@pytest.mark.parametrize("command", ["tasks list", "tasks cancel --name value --why test --yes"])
+def test_a_filter_says_that_it_cannot_find_it(flows, connection, site, command):
+    with committed(flows, connection):
+        flows.value.delay(7)
+    assert "1 call waits in PostgreSQL" in site.cli(command, postgres_url=site.owner)
+
+
+def test_a_call_is_revoked_before_its_asynchronous_block_writes_it(flows, server):
+    outbox = flows.app.outbox
+
+    async def call():
+        connection = await psycopg.AsyncConnection.connect(server.url)
+        async with connection, connection.transaction(), outbox.using(connection):
+            await outbox.arevoke("later")
+            flows.value.apply_async(("kept",), task_id="later")
+            await outbox.arevoke(flows.value.delay("revoked").id)
+            await asyncio.sleep(0.05)
+
+    asyncio.run(call())
+    flows.work()
+    assert flows.ran("value") == ["kept"]
 
 
 @pytest.mark.long

@@ -51,6 +51,15 @@ def test_a_call_that_is_revoked_before_its_commit_does_not_run(shop, begin, kind
     assert (shop.ran("value"), (result.parent or result).state) == (["kept"], "REVOKED")
 
 
+def test_a_delayed_call_that_is_revoked_before_its_commit_frees_its_ordering_key(shop, begin):
+    with begin() as session:
+        delayed = shop.value.apply_async(("revoked",), ordering_key="k", countdown=3600, session=session)
+        delayed.revoke()
+    shop.value.apply_async(("next",), ordering_key="k")
+    shop.work()
+    assert (shop.ran("value"), delayed.state) == (["next"], "REVOKED")
+
+
 def test_a_transactional_task_can_revoke_its_own_call(flows):
     flows.flow(lambda _: flows.value.delay("revoked").revoke(), transactional=True).delay()
     flows.work()
@@ -71,9 +80,39 @@ def test_a_revocation_spares_later_calls_and_other_tenants(shop, begin):
 def test_a_later_call_that_is_merged_into_a_revoked_one_is_not_lost(shop, begin):
     with begin() as session:
         shop.value.apply_async((1,), unique_key="k", session=session).revoke()
-    shop.value.apply_async((1,), unique_key="k")
+    shop.value.apply_async((2,), unique_key="k")
     shop.work()
-    assert shop.ran("value") == [1]
+    assert shop.ran("value") == [2]
+
+
+@pytest.mark.parametrize("options", [{}, {"debounce": 0}, {"ordering_key": "k"}])
+def test_a_unique_call_can_be_revoked_and_replaced_in_one_transaction(shop, begin, options):
+    with begin() as session:
+        old = shop.value.apply_async(("old",), unique_key="k", session=session, **options)
+        old.revoke()
+        new = shop.value.apply_async(("new",), unique_key="k", session=session, **options)
+    shop.work()
+    assert (shop.ran("value"), old.state, new.state, shop.unfinished()) == (["new"], "REVOKED", "SUCCESS", {})
+
+
+def test_revoking_an_uncommitted_call_that_joins_a_waiting_task_revokes_both(shop, begin):
+    first = shop.value.apply_async(("first",), unique_key="k", countdown=60)
+    with begin() as session:
+        second = shop.value.apply_async(("second",), unique_key="k", session=session)
+        second.revoke()
+    shop.work()
+    assert (shop.ran("value"), first.state, second.state) == ([], "REVOKED", "REVOKED")
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.parametrize("options", [{}, {"unique_key": "k"}])
+def test_a_revocation_reaches_a_call_that_its_batch_has_not_written(shop, begin, in_transaction, options):
+    with begin() as session, shop.app.outbox.batch(session if in_transaction else None):
+        result = shop.value.apply_async(("revoked",), **options)
+        result.revoke()
+        shop.value.apply_async(("kept",), **options)
+    shop.work()
+    assert (shop.ran("value"), result.state) == (["kept"], "REVOKED")
 
 
 def test_a_revocation_waits_for_the_commit_while_workers_run(shop, begin):

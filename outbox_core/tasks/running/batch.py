@@ -28,6 +28,7 @@ from outbox_core.errors import (
     EventConflictError,
     InvariantError,
     RetryLater,
+    StrictModeError,
     TooLargeForCacheError,
     TransientError,
 )
@@ -223,7 +224,7 @@ class BatchRun:
         most = self._task.max_retries if most is None else most
         left = math.inf if most is None else most - member.call.retries
         was_last = error is not None and retry is not None and member.call.retries > 0 and left <= 0
-        if len(self._calls) > 1 and (was_last or isinstance(error, SoftTimeLimitExceeded)):
+        if len(self._calls) > 1 and (was_last or isinstance(error, SoftTimeLimitExceeded | StrictModeError)):
             return self._crashed(error)
         if error is not None and not isinstance(error, RetryLater):
             member.job.result.batch_limit = size_after_error(len(self._calls), is_last=left <= 1)

@@ -15,7 +15,7 @@ from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.registry import handlers_of
 from outbox_core.tasks.sending.calls import ordering_key, unique_scope
 from outbox_core.tasks.sending.send import copies_results
-from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
+from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions, check_exclusive
 from outbox_core.tasks.serialization import decode_message
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class KeyGiver:
         while calls := effects.without_keys(self._names, self._skipped_ids, spared):
             with_keys = [(call, keys) for call in calls if (keys := self._keys_or_skip(call))]
             for call in effects.overtaken(with_keys):
-                detail = f"task {call.name} is called both by name and with its key"
+                detail = f"task {call.name} is called by name"
                 run.runtime.checks.report(Check.CALL_OVERTAKEN, call.name, detail, example=call.task_id)
             effects.give_keys(with_keys, spared)
             if any(call.effect_id == own_id for call in calls):
@@ -136,6 +136,8 @@ def _unique(
         if missing := [name for name in declared if name not in named.options]:
             _fail(task, call, f"a call by name has its own options for merging, but not {' and '.join(missing)}")
         return None
+    if not named.may_merge and not call.retries and key is None:
+        check_exclusive(task)
     if not named.may_merge or call.retries or call.steps or call.has_received:
         return None
     unique = options.unique(unique_scope(task, request), request["args"], request["kwargs"], key)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, task_key
@@ -15,13 +17,17 @@ from outbox_core.effects.pauses import PAUSE_COPY_AGE
 from outbox_core.effects.revocations import await_commit_or_polls
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.unread import report_unread_signals
+from outbox_core.errors import OutboxError
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.tasks.sending.uncommitted import recent_tenants
+from outbox_core.tasks.sending.uncommitted import calls_known_as, recent_tenants
+from outbox_core.tasks.sending.unwritten import revoke_unwritten
 from outbox_core.tasks.sql.merged import merged_into
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+    from datetime import datetime
 
+    from outbox_core.effects.model import NewTask
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
@@ -29,6 +35,9 @@ if TYPE_CHECKING:
 
 _KEYS_PER_REVOKE = 10_000
 _MAX_LIKELY_TENANTS = 50
+
+_not_found: deque[str] = deque(maxlen=1_000)
+"""The latest ids that this process has revoked without finding their tasks."""
 
 
 def valid_task_ids(task_ids: Iterable[Id]) -> list[str]:
@@ -45,6 +54,8 @@ def revoke_tasks(
     """
     if not task_ids:
         return []
+    revoke_unwritten(task_ids, tenant_id)
+    task_ids = [*task_ids, *calls_known_as(set(task_ids), tenant_id)]
     revoked = _revoke(store, runtime, task_ids, tenant_id, terminate=terminate)
     seen = {(task.tenant_id, task.task_id) for task in revoked}
     remaining = [(task, terminate) for task in revoked]
@@ -72,6 +83,7 @@ def _revoke(
     groups = (store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
     revoked += [task for group in groups for task in group.effects.revoke(task_ids, terminate=terminate)]
     others = list(set(task_ids).difference(task.task_id for task in revoked))
+    _not_found.extend(others)
     if others and may_have_workers(store):
         effects = store.group(_likely_tenants(tenants) if tenant_id is None else tenants).effects
         await_commit_or_polls(effects, runtime.clock, others)
@@ -87,6 +99,19 @@ def _revoke(
             report_unread_signals(tenant, [task.task_id])
         hint_queue(runtime.hints, task.tenant_id, task.queue)
     return revoked
+
+
+def revoke_again(store: Store, runtime: Runtime, calls: Sequence[NewTask], called_at: datetime) -> None:
+    """End the delayed calls that this process has revoked before their commit. Never raises a store error.
+
+    A worker would drop them only when they are due, and they would hold their ordering keys until then.
+    """
+    revoked_ids = set(_not_found.copy())
+    for call in (call for call in calls if call.task_id in revoked_ids):
+        with suppress(OutboxError):
+            times = store.tenant(call.tenant_id).effects.revocation_times([task_key(call.tenant_id, call.task_id)])
+            if any(revoked_at >= called_at for revoked_at in times.values()):
+                revoke_tasks(store, runtime, [call.task_id], call.tenant_id)
 
 
 def await_polls_if_unknown(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:

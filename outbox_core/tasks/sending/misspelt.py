@@ -5,6 +5,7 @@ from __future__ import annotations
 from difflib import get_close_matches
 from functools import lru_cache
 from inspect import getattr_static
+from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 from celery import Task
@@ -29,7 +30,7 @@ _TASK_OPTIONS = (
     *UNIQUE_OPTIONS,
 )
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
-_ONLY_FOR_CALLS = ("tenant", "session")
+_ONLY_FOR_CALLS = ("tenant", "session", "countdown", "eta")
 _OTHER_NAMES = {
     "max_attempts": "max_retries",
     "max_retry": "max_retries",
@@ -37,11 +38,17 @@ _OTHER_NAMES = {
     "max_concurrency": "concurrency",
     "concurrency_limit": "concurrency",
     "unique": "unique_key",
+    "retries": "max_retries",
+    "retry_for": "autoretry_for",
 }
+_OTHER_CALL_NAMES = {"tenant_id": "tenant", "delay": "countdown"}
+_NAMES_FROM_BOTS = ("max_attempts", "max_retry", "backoff")
+"""These are taken for options even in a class, because a bot has them."""
 _RETRY_OPTIONS = ("autoretry_for", "dont_autoretry_for", "retry_backoff", "retry_backoff_max", "retry_jitter")
-_CELERY_TASK_OPTIONS = ("max_retries", "rate_limit", "time_limit", "soft_time_limit", *_RETRY_OPTIONS)
-_CELERY_CALL_OPTIONS = ("countdown", "expires", "priority", "time_limit", "soft_time_limit")
-_CELERYS = frozenset({*dir(Task), *_RETRY_OPTIONS})
+_CELERY_TASK_OPTIONS = ("queue", "max_retries", "rate_limit", "time_limit", "soft_time_limit", *_RETRY_OPTIONS)
+_CELERY_CALL_OPTIONS = ("queue", "task_id", "eta", "countdown", "expires", "priority", "time_limit", "soft_time_limit")
+_ONLY_FOR_TASKS = frozenset({"limit", "batch", "rate_limit", "max_retries", *_RETRY_OPTIONS})
+_CELERYS = frozenset({*dir(Task), "queue", *_RETRY_OPTIONS})
 _DEFAULTS = (None, False, "started", "block")
 _KIND_OF = {"limit": Limit, "batch": Batch}
 _EXAMPLES = {"limit": 'Limit("provider", rate_limit="10/s")', "batch": "Batch(size=100)"}
@@ -64,8 +71,18 @@ def unknown_options(cls: Any, *, is_durable: bool) -> Iterator[str]:
             continue
         if is_durable and (problem := _misplaced_object(cls, name) or _wrong_value(cls, name)):
             yield problem
-        elif near := _nearest(name, (*_TASK_OPTIONS, *(_CELERY_TASK_OPTIONS if is_durable else ()))):
+            continue
+        near = _nearest(name, (*_TASK_OPTIONS, *(_CELERY_TASK_OPTIONS if is_durable else ())))
+        if near and not _is_helper(cls, name, near):
             yield f"{name} is not an option (did you mean {near}?)"
+
+
+def _is_helper(cls: Any, name: str, option: str) -> bool:
+    """Return whether a name is one that a class is likely to have beside an option, such as `get_unique_key`."""
+    if option in name and name != f"{option}s":
+        return True
+    value = getattr_static(cls, name, None)
+    return not is_decorator_option(cls, name) and (type(value) in {FunctionType, property} or name == "transactions")
 
 
 def objects_in(value: Any, kind: type) -> list[Any]:
@@ -95,7 +112,7 @@ def _wrong_value(cls: Any, name: str) -> str:
         return "burst is not an option of a task (pass it to a Limit)"
     if name in _ONLY_FOR_CALLS and is_passed:
         return f"{name} is not an option of a task (pass it to apply_async)"
-    if name in _OTHER_NAMES and (is_passed or _OTHER_NAMES[name] in _CELERY_TASK_OPTIONS):
+    if name in _OTHER_NAMES and (is_passed or name in _NAMES_FROM_BOTS):
         return f"{name} is not an option (did you mean {_OTHER_NAMES[name]}?)"
     return ""
 
@@ -120,9 +137,11 @@ def _call_option_problem(name: str, *, is_durable: bool) -> str:
         return "tenant needs a durable task"
     if name in _CALL_OPTIONS:
         return ""
-    if name in _TASK_OPTIONS or (is_durable and name in {*_KIND_OF, "rate_limit"}):
+    if name in _TASK_OPTIONS or (is_durable and name in _ONLY_FOR_TASKS):
         return f"{name} is an option of a task, not of a call"
     near = _nearest(name, (*_CALL_OPTIONS, *(_CELERY_CALL_OPTIONS if is_durable else ())))
+    if is_durable:
+        near = _OTHER_CALL_NAMES.get(name, near)
     return f"{name} is not an option of a call (did you mean {near}?)" if near else ""
 
 

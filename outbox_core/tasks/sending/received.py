@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from celery.app.task import Context
 
 from outbox_core.common.checks import is_too_late
+from outbox_core.common.ids import task_key
 from outbox_core.common.redaction import redact_text
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.named import Named
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.effects.model import NewTask
+    from outbox_core.store import TenantStore
 
 _logger = logging.getLogger("outbox.run")
 
@@ -57,9 +59,22 @@ def store_received(app: Any, messages: Sequence[Received]) -> list[str]:
         return problems
     outbox = app.outbox
     write = partial(enqueue_relayed, outbox.store, outbox.runtime, calls)
-    for task_id in retry_transaction(outbox.tenant(DEFAULT_TENANT), outbox.runtime, write).duplicates:
+    tenant = outbox.tenant(DEFAULT_TENANT)
+    duplicates = retry_transaction(tenant, outbox.runtime, write).duplicates
+    in_other_canvas = _in_other_canvas(tenant, [call for call in calls if call.task_id in duplicates])
+    for task_id in duplicates - in_other_canvas:
         _logger.warning("the message for task %s is ignored, because a call with its id is stored already", task_id)
-    return problems
+    return [
+        "a call in another canvas has its id" if message.task_id in in_other_canvas else problem
+        for message, problem in zip(messages, problems, strict=True)
+    ]
+
+
+def _in_other_canvas(tenant: TenantStore, duplicates: Sequence[NewTask]) -> set[str]:
+    """Return the ids of the calls for which a chain or group would wait for ever. A redelivered one has its place."""
+    awaited = {call.task_id: call.place for call in duplicates if call.place and (call.place.group or call.place.later)}
+    stored = tenant.effects.stored([task_key(DEFAULT_TENANT, task_id) for task_id in awaited]) if awaited else {}
+    return {task.task_id for task in stored.values() if task.related != awaited[task.task_id].fields()["related"]}
 
 
 def _call(app: Any, message: Received) -> NewTask:

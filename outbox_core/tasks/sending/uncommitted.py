@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict, deque
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.chords import ChordStarted
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
     from outbox_core.effects.model import NewTask
 
@@ -30,16 +30,39 @@ _tenants: deque[str] = deque(maxlen=_MAX_IDS)
 """The tenants of the process's latest calls in transactions. Awaited calls are made in other threads."""
 
 
+class _Expecting(NamedTuple):
+    tenant_id: str
+    task_id: str
+    expected_id: str
+    is_uncommitted: Callable[[], bool]
+
+
+_expecting: deque[_Expecting] = deque(maxlen=_MAX_IDS)
+
+
 def recent_tenants() -> list[str]:
     """Return the tenants in which this process may have uncommitted calls, the latest first."""
     return list(dict.fromkeys(reversed(_tenants.copy())))
 
 
-def note_uncommitted(tasks: Sequence[NewTask], is_uncommitted: Callable[[], bool]) -> None:
-    """Remember calls, and the tasks that follow them. The check must not keep a session alive."""
+def calls_known_as(task_ids: Container[str], tenant_id: str | None) -> list[str]:
+    """Return the own ids of this process's uncommitted unique calls whose results have one of these ids."""
+    calls = [call for call in _expecting.copy() if call.expected_id in task_ids and tenant_id in {None, call.tenant_id}]
+    return [call.task_id for call in calls if call.is_uncommitted()]
+
+
+def note_uncommitted(
+    tasks: Sequence[NewTask], is_uncommitted: Callable[[], bool], expected: Mapping[str, str] | None = None
+) -> None:
+    """Remember calls, and the tasks that follow them. The check must not keep a session alive.
+
+    `expected` has the ids of the tasks into which unique calls are likely to be merged.
+    """
     checks = _calls.checks
     for task in tasks[-_MAX_IDS:]:
         _tenants.append(task.tenant_id)
+        if expected and task.task_id in expected:
+            _expecting.append(_Expecting(task.tenant_id, task.task_id, expected[task.task_id], is_uncommitted))
         place = task.chord_write.place if isinstance(task.chord_write, ChordStarted) else task.place
         for task_id in (task.task_id, *(place.later if place else ())):
             checks[task_id] = is_uncommitted

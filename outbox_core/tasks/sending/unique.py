@@ -56,6 +56,11 @@ class UniqueOptions:
         if self.debounce is not None and self.unique_until == "finished":
             raise InvalidInputError('debounce: unique_until="finished" would drop the latest arguments; remove one')
 
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether calls with one key are meant never to run together."""
+        return self.unique_key is not None and self.unique_until == "finished"
+
     def for_call(self, options: Mapping[str, Any], *, chosen_id: bool) -> UniqueOptions | None:
         """Apply a call's options. Returns None if it must be a task of its own, because something waits for its id."""
         given = {name: options[name] for name in UNIQUE_OPTIONS if name in options}
@@ -95,17 +100,25 @@ def check_merging(task: Any, options: Mapping[str, Any], *, has_arguments: bool,
     """Check for a call that is merged with unrelated ones, or that can run beside one that it should exclude."""
     own: UniqueOptions = task.outbox_unique
     is_debounced = options.get("debounce") is not None and own.debounce is None
-    is_exclusive = own.unique_key is not None and own.unique_until == "finished"
-    if not (is_debounced or is_exclusive) or task.outbox_flow.ordering_key or options.get("ordering_key") is not None:
+    if (
+        not (is_debounced or own.is_exclusive)
+        or task.outbox_flow.ordering_key
+        or options.get("ordering_key") is not None
+    ):
         return
     if is_debounced and has_arguments and options.get("unique_key", own.unique_key) is None:
         detail = f"task {task.name}: a call has arguments and debounce, but no unique_key"
         checks_of(task.app).fail(Check.DEBOUNCE_WITHOUT_KEY, task.name, detail)
     is_retry = bool(options.get("retries"))
-    if is_exclusive and not is_retry and task.concurrency != 1 and _is_awaited(options, chosen_id=chosen_id):
-        checks_of(task.app).fail(
-            Check.UNIQUE_CALL_NOT_MERGED, task.name, f'task {task.name} is unique until "finished"'
-        )
+    if not is_retry and _is_awaited(options, chosen_id=chosen_id):
+        check_exclusive(task)
+
+
+def check_exclusive(task: Any) -> None:
+    """Check a call that has no ordering key and cannot be merged."""
+    if task.outbox_unique.is_exclusive and task.concurrency != 1:
+        detail = f'task {task.name} is unique until "finished"'
+        checks_of(task.app).fail(Check.UNIQUE_CALL_NOT_MERGED, task.name, detail)
 
 
 def _called(function: Any, args: Any, kwargs: Any) -> object:

@@ -10,19 +10,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from pymongo import UpdateMany, UpdateOne
 
-from outbox_core.common.ids import join_key, task_key
+from outbox_core.common.ids import ALL_TENANTS, join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
+from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import DueEffect, MergedCalls
 from outbox_core.effects.staged import StagedKey, is_staging_key, unmerged
 from outbox_core.effects.states import RELAY_STAGED, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.effects.unique import unique_of
-from outbox_core.stores.codec.effects import RUNS
+from outbox_core.stores.codec.effects import REVOCATIONS, RUNS, revocation_times
 from outbox_core.stores.codec.results import RESULTS
 from outbox_core.stores.codec.staged import StagedBatch, decode_staged_call, first_batch, relayed_update, unstage_update
 from outbox_core.stores.codec.steps import WOKEN, woken_value
-from outbox_core.stores.codec.transitions import NOW, edge_filter
+from outbox_core.stores.codec.transitions import NOW, edge_filter, revoke_update
 from outbox_core.stores.codec.unique import merged_fields, waits
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.effects.base import first_of_tenant
@@ -98,10 +99,12 @@ class StagedCalls(UniqueWrites):
     def _read_staged(self, keys: Collection[StagedKey], transaction: Transaction) -> StagedBatch:
         """Return the first staged calls. Each has `key_in_use` if its key's newest task may be unfinished.
 
-        Most calls become a task at once, and so their keys need no further read.
+        Each also has the `revocations` of its id. Most calls become a task at once, and so their keys need no
+        further read.
         """
         names = {"$in": [unmerged(key.unique_key) for key in keys], "$gt": ""}
         unique_key = {"$convert": {"input": "$merge.key", "to": "string", "onError": "", "onNull": ""}}
+        task_id = {"$convert": {"input": "$event_id", "to": "string", "onError": "", "onNull": ""}}
         in_use = [*newest_task([{"$match": {"done_at": None}}], ["_id"]), {"$match": {"tasks": {"$ne": []}}}]
         pipeline: list[dict[str, Any]] = [
             {"$match": {"tenant_id": self._tenants, "unique_key": names, "state": State.BLOCKED.value}},
@@ -109,6 +112,8 @@ class StagedCalls(UniqueWrites):
             {"$limit": _BATCH},
             {"$set": {"key_id": {"$concat": ["$tenant_id", join_key("", ""), unique_key]}}},
             first_of_tenant(UNIQUE_KEYS, "key_in_use", ("key_id", "_id"), in_use, ["_id"]),
+            {"$set": {"revocations": ["$_id", {"$concat": [task_key(ALL_TENANTS, ""), task_id]}]}},
+            {"$lookup": {"from": REVOCATIONS, "localField": "revocations", "foreignField": "_id", "as": "revocations"}},
         ]
         effects = self._effects.with_options(codec_options=TOLERANT)
         with translated():
@@ -124,6 +129,9 @@ class StagedCalls(UniqueWrites):
         changes: dict[str, dict[str, Any]] = defaultdict(dict)
         receiver = None
         for document in documents:
+            if _was_revoked(document):
+                _plan_revoked_task(plan, document)
+                continue
             merge = _merge_of(document, tasks)
             if merge is None:
                 receiver = dict(document)
@@ -214,6 +222,23 @@ def _plan_own_task(plan: _Plan, document: Document) -> None:
         fields[WOKEN] = {"$literal": woken_value(0, stored_text(document, "queue"))}
     own = {"_id": document["_id"], "tenant_id": document["tenant_id"]}
     plan.tasks.append(UpdateOne(own, [*update, {"$set": fields}], hint=BY_ID))
+
+
+def _was_revoked(document: Document) -> bool:
+    """Return whether a staged call was revoked before its transaction committed."""
+    called_at = StoredEffect(document).created_at
+    times = revocation_times(document["revocations"]).values()
+    return called_at is not None and any(revoked_at >= called_at for revoked_at in times)
+
+
+def _plan_revoked_task(plan: _Plan, document: Document) -> None:
+    """Make a staged call a task that takes no others, and that a worker drops at once."""
+    queue = unlimited_queue(stored_text(document, "queue"))
+    update = [] if _has_own_key(document) else unstage_update()
+    unmerged_fields = {"$set": {"unique_key": "$$REMOVE", "merge": "$$REMOVE"}}
+    own = {"_id": document["_id"], "tenant_id": document["tenant_id"]}
+    plan.tasks.append(UpdateOne(own, [*update, unmerged_fields, *revoke_update(queue)], hint=BY_ID))
+    plan.due.append(DueEffect(document["tenant_id"], queue, 0.0, document["_id"]))
 
 
 def _plan_announcement(plan: _Plan, task: Document, now: datetime) -> None:
