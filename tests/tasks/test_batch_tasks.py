@@ -291,7 +291,8 @@ def test_options_that_a_batch_cannot_have_are_refused(app, define):
     for name, value in {"ordering_key": str, "pydantic": True}.items():
         with pytest.raises(ConfigurationError, match=f"task {name}: "):
             app.task(name=name, batch=Batch(), **{name: value})(lambda _calls: None).delay()
-    assert app.task(name="own", batch=50)(lambda: None).batch == 50
+    with pytest.warns(OutboxWarning, match="batch is not a Batch"):
+        assert app.task(name="own", batch=50)(lambda: None).batch == 50
 
 
 @pytest.mark.parametrize("transactional", [False, True])

@@ -1,13 +1,13 @@
 """The doctor says that `install` is needed only for the subscriptions and consumers that are in use."""
 
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
 from outbox_core import Match
 from outbox_core.events.store import DeclarationState
 from outbox_core.operations.doctor import Doctor
+from outbox_core.tasks.registry import Dependencies
 from tests.harness.lifecycle import register
 
 pytestmark = pytest.mark.promise("T26")
@@ -17,7 +17,7 @@ REMOVABLE = "`install` can be removed"
 
 
 def going_back(outbox):
-    plain_code = SimpleNamespace(durable=False, features={}, settings=[])
+    plain_code = Dependencies(durable=(), features={}, settings=[])
     results = dict(Doctor(outbox, "worker", lambda _: [], code=plain_code).results())
     return results["going back"].text
 

@@ -195,8 +195,8 @@ def test_doctor_reports_an_entry_that_runs_twice_while_an_app_is_renamed(service
 
 @pytest.mark.parametrize(("second", "is_reported"), [("staging", True), ("prod", False), ("", False)])
 def test_doctor_reports_urls_that_name_different_databases(services, second, is_reported):
-    shop = services.add("shop", "shop", {}, url_database="prod")
-    services.add("shop", "shop", {}, url_database=second, worker_id="second")
+    shop = services.add("shop", "shop", {"send": {}}, url_database="prod")
+    services.add("shop", "shop", {"send": {}}, url_database=second, worker_id="second")
     assert list(services.findings(shop)) == ["database name"] * is_reported
 
 

@@ -6,6 +6,7 @@ import logging
 import threading
 from collections import Counter
 from contextlib import suppress
+from contextvars import Context
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -501,7 +502,7 @@ def test_a_transactional_bot_that_lost_its_effect_commits_nothing(mongo_harness:
         run.transaction.append(type="filed", event_id=f"filed-{runs['a']}")
         if runs["a"] == 1:
             # Whatever took the row: its claim is another one now.
-            harness.change("trigger_effects", run.effect_id, claim_id="another")
+            Context().run(harness.change, "trigger_effects", run.effect_id, claim_id="another")
 
     owed(harness, "a", types=("thing",))
     runtime = harness.runtime({"bot": Bot(bot_id="bot", function=counting(runs, then), transactional=True)})
