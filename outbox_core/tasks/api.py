@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary, ref
 
 from outbox_core.base import OutboxBase
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.django_schemas import django_connections
 from outbox_core.common.django_threads import mongo_sessions
 from outbox_core.common.ids import Id, is_built_in
 from outbox_core.common.limits import MAX_COMMAND_ROWS
@@ -398,6 +399,8 @@ def django_transaction(outbox: OutboxBase | None) -> object:
 
 def check_outside_transactions(outbox: OutboxBase, names: Iterable[str]) -> None:
     """Check that the tasks, events or signals of these names, which join no transaction, are not sent inside one."""
+    if django_connections() is None:
+        return
     block = framework.unjoined_block()
     if not block and not framework.detached.get():
         obstacles = [_obstacle(outbox, session) for session in mongo_sessions()]

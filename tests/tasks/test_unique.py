@@ -456,7 +456,7 @@ def test_a_real_worker_runs_the_last_call_while_a_sender_holds_another_key(deplo
         session.start_transaction()
         shop.exclaim.apply_async(("aborted",), unique_key="held", debounce=1, session=session)
         shop.worker()
-        results = [shop.exclaim.apply_async((text,), debounce=2) for text in "abc"]
+        results = [shop.exclaim.apply_async((text,), unique_key="text", debounce=2) for text in "abc"]
         assert [result.get(15) for result in results] == ["c!"] * 3
         assert shop.add.delay(1, 2).get(4) == 3
         assert shop.row(held)["claims"] == 0

@@ -49,15 +49,15 @@ class WithKit(cases.WithKit):
             group(note.s(number) for number in range(101)).delay()
         assert sorted(self.ran()) == list(range(101))
 
-    def test_a_refused_signal_is_logged_and_later_calls_run(self):
-        with self.assertLogs("outbox.relay", "ERROR"):
-            with transaction.atomic():
-                app.outbox.signal("unknown", "go")
-                note.delay("later")
-            assert self.ran() == ["later"]
+    def test_a_refused_signal_is_kept_as_a_failed_task_and_later_calls_run(self):
+        with transaction.atomic():
+            app.outbox.signal("unknown", "go")
+            note.delay("later")
+        assert self.ran() == ["later"]
+        self.kit.assert_dead("outbox.relay", says="unknown")
 
     def test_a_block_on_another_database_is_not_joined(self):
-        with transaction.atomic("other"):
+        with cases.failing_check("call-outside-transaction"), transaction.atomic("other"):
             note.delay("kept")
             transaction.set_rollback(True, "other")
         assert self.ran() == ["kept"]

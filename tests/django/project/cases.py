@@ -3,6 +3,7 @@
 from contextlib import contextmanager
 from datetime import timedelta
 from importlib import import_module
+from unittest import mock
 
 import jobs
 import pytest
@@ -15,12 +16,20 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from jobs import broken, counting, echo, note, seen
 from orders.models import Order
 
-from outbox_core import DurableTask, InvalidInputError
+from outbox_core import DurableTask, InvalidInputError, OutboxWarning
 from outbox_core.testing import OutboxTest
 
 FRAMEWORK = jobs.task.__module__.removesuffix(".base")
 signals = import_module(f"{FRAMEWORK}.signals")
 DoesNotExist = import_module(f"{FRAMEWORK}.exceptions").TaskResultDoesNotExist
+
+
+@contextmanager
+def failing_check(check_id):
+    """Expect the warning of an app without `strict`."""
+    with mock.patch.object(app.outbox.tasks.checks, "is_strict", new=False):
+        with pytest.warns(OutboxWarning, match=check_id):
+            yield
 
 
 @contextmanager
@@ -73,7 +82,7 @@ class WithKit:
         assert [event.data for event in self.kit.events("noted")] == [{"value": "kept"}]
 
     def test_adelay_under_async_to_sync_does_not_join_the_block(self):
-        with rolled_back():
+        with failing_check("call-outside-transaction"), rolled_back():
             async_to_sync(note.adelay)("kept")
         assert self.ran() == ["kept"]
 
@@ -159,7 +168,7 @@ class WithKit:
         assert self.ran() == ["sent"]
 
     def test_an_ordinary_task_is_published_at_once(self):
-        with rolled_back():
+        with failing_check("ordinary-call-in-transaction"), rolled_back():
             jobs.ordinary.delay()
         with app.connection_for_read() as broker:
             assert broker.default_channel.queue_purge("celery") == 1
