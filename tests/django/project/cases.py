@@ -27,9 +27,9 @@ DoesNotExist = import_module(f"{FRAMEWORK}.exceptions").TaskResultDoesNotExist
 @contextmanager
 def failing_check(check_id):
     """Expect the warning of an app without `strict`."""
-    with mock.patch.object(app.outbox.tasks.checks, "is_strict", new=False):
-        with pytest.warns(OutboxWarning, match=check_id):
-            yield
+    not_strict = mock.patch.object(app.outbox.tasks.checks, "is_strict", new=False)
+    with not_strict, pytest.warns(OutboxWarning, match=check_id):
+        yield
 
 
 @contextmanager
