@@ -45,7 +45,7 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_again, revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.staged import confirm_results
-from outbox_core.tasks.sending.uncommitted import note_uncommitted
+from outbox_core.tasks.sending.uncommitted import expecting_calls, note_uncommitted
 from outbox_core.tasks.sending.unique import resolve_results
 from outbox_core.tasks.sending.unwritten import UnwrittenCalls, enclosing_blocks, note_calls
 from outbox_core.tasks.sql.event_rows import text_of_events
@@ -506,6 +506,7 @@ class TaskBlock:
 
     async def __aenter__(self) -> None:
         self._awaited = True
+        expecting_calls()
         if is_async_sql_session(within := transaction_of(self._session, self._outbox)):
             await self._deferred.enter_async_context(self._defer(within, awaits=self._awaits))
         self.__enter__()

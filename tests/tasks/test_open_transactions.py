@@ -332,12 +332,13 @@ def test_stopping_a_task_stops_the_calls_that_have_got_its_id(site, committed, s
     assert site.runs == [("a", 3)]
 
 
-def test_a_call_runs_if_the_task_that_it_has_found_is_revoked_before_the_commit(site, begin):
+def test_a_call_runs_if_the_task_that_it_has_found_is_revoked_by_another_thread_before_the_commit(site, begin):
     task = site.task(**NOW)
     first = task.delay("a", 1)
     with begin() as session:
         second = task.apply_async(("a", 2), session=session)
-        site.outbox.revoke(first.id)
+        with ThreadPoolExecutor(1) as other:
+            other.submit(site.outbox.revoke, first.id).result()
         third = task.apply_async(("a", 3), session=session)
     site.work()
     assert [(one.duplicate, one.get(1)) for one in (second, third)] == [(False, 3), (True, 3)]

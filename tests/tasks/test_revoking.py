@@ -1,12 +1,13 @@
 """A revocation holds before its call has committed, and against a retry by filter."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
 from unittest import mock
 
 import pytest
-from pymongo import MongoClient
+from pymongo import AsyncMongoClient, MongoClient
 
 from outbox_core.effects.pauses import PAUSE_COPY_AGE
 from outbox_core.effects.steps import Signal
@@ -102,6 +103,20 @@ def test_revoking_an_uncommitted_call_that_joins_a_waiting_task_revokes_both(sho
         second.revoke()
     shop.work()
     assert (shop.ran("value"), first.state, second.state) == ([], "REVOKED", "REVOKED")
+
+
+def test_an_awaited_call_that_joins_a_waiting_task_can_be_revoked_before_its_commit(shop, mongo_server):
+    async def call_and_revoke():
+        async with AsyncMongoClient(mongo_server.url) as client, client.start_session() as session:
+            await session.start_transaction()
+            second = await shop.value.aapply_async(("second",), unique_key="k", session=session)
+            await second.arevoke()
+            await session.commit_transaction()
+
+    shop.value.apply_async(("first",), unique_key="k", countdown=60)
+    asyncio.run(call_and_revoke())
+    shop.work()
+    assert (shop.ran("value"), shop.unfinished()) == ([], {})
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict, deque
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.chords import ChordStarted
@@ -37,7 +38,16 @@ class _Expecting(NamedTuple):
     is_uncommitted: Callable[[], bool]
 
 
-_expecting: deque[_Expecting] = deque(maxlen=_MAX_IDS)
+_expecting: ContextVar[deque[_Expecting] | None] = ContextVar("outbox_expecting", default=None)
+
+
+def expecting_calls() -> deque[_Expecting]:
+    """Return the latest unique calls of this thread or coroutine. The threads that it awaits from now on share them."""
+    calls = _expecting.get()
+    if calls is None:
+        calls = deque(maxlen=_MAX_IDS)
+        _expecting.set(calls)
+    return calls
 
 
 def recent_tenants() -> list[str]:
@@ -46,9 +56,9 @@ def recent_tenants() -> list[str]:
 
 
 def calls_known_as(task_ids: Container[str], tenant_id: str | None) -> list[str]:
-    """Return the own ids of this process's uncommitted unique calls whose results have one of these ids."""
-    calls = [call for call in _expecting.copy() if call.expected_id in task_ids and tenant_id in {None, call.tenant_id}]
-    return [call.task_id for call in calls if call.is_uncommitted()]
+    """Return the own ids of the caller's uncommitted unique calls whose results have one of these ids."""
+    calls = [call for call in expecting_calls().copy() if call.expected_id in task_ids]
+    return [call.task_id for call in calls if tenant_id in {None, call.tenant_id} and call.is_uncommitted()]
 
 
 def note_uncommitted(
@@ -62,7 +72,7 @@ def note_uncommitted(
     for task in tasks[-_MAX_IDS:]:
         _tenants.append(task.tenant_id)
         if expected and task.task_id in expected:
-            _expecting.append(_Expecting(task.tenant_id, task.task_id, expected[task.task_id], is_uncommitted))
+            expecting_calls().append(_Expecting(task.tenant_id, task.task_id, expected[task.task_id], is_uncommitted))
         place = task.chord_write.place if isinstance(task.chord_write, ChordStarted) else task.place
         for task_id in (task.task_id, *(place.later if place else ())):
             checks[task_id] = is_uncommitted
