@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from contextlib import contextmanager
+from contextvars import Context
 from dataclasses import dataclass, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any
@@ -159,6 +160,10 @@ class FaultyStore:
     def workers(self):
         return self._store.workers
 
+    @property
+    def parameters(self):
+        return self._store.parameters
+
     def tenant(self, tenant_id: str) -> TenantStore:
         store = self._store.tenant(tenant_id)
         proxies = {name: self._proxy(name, protocol, getattr(store, name)) for name, protocol in PORTS.items()}
@@ -231,7 +236,7 @@ class FaultyStore:
             if left and fault.when is when and fault.at in {name, number}:
                 self._left[fault] = left - 1
                 if fault.then is not None:
-                    fault.then()
+                    Context().run(fault.then)  # It acts for another process, outside this one's transaction.
                 if fault.error is None:
                     continue
                 self.dead = self.dead or issubclass(fault.error, Death)

@@ -9,6 +9,7 @@ from tests.simulation.crash.flow_plays import OF_FLOW
 from tests.simulation.crash.letter_plays import OF_LETTERS
 from tests.simulation.crash.lifecycle_plays import OF_LIFECYCLE
 from tests.simulation.crash.match_plays import OF_MATCHES
+from tests.simulation.crash.named_plays import OF_NAMED
 from tests.simulation.crash.pause_plays import OF_PAUSES
 from tests.simulation.crash.plays import OF_EFFECTS
 from tests.simulation.crash.staged_plays import OF_STAGED
@@ -26,6 +27,7 @@ PLAYS = (
     *OF_FLOW,
     *OF_STEPS,
     *OF_UNIQUE,
+    *OF_NAMED,
     *OF_STAGED,
     *OF_DATA,
     *OF_BACKFILLS,

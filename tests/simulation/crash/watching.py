@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextvars import Context
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -63,7 +62,7 @@ class Journal:
         tried = any((one.event_type, one.card_id, one.ended) == (event_type, card_id, None) for one in self.changes)
         begun = Change(event_type=event_type, card_id=card_id, began=self.tick())
         self.changes.append(begun)
-        answer = Context().run(call)  # Another actor may be stalled in a transaction on this thread.
+        answer = call()
         ended = replace(begun, ended=self.tick())
         if isinstance(answer, CardChanged):
             deleted_at = answer.card.deleted_at or answer.card.last_deleted_at
