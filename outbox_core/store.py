@@ -249,6 +249,9 @@ class Maintenance(LifecycleMaintenance, Protocol):
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         """Return the keys that `remember_revoked` has stored."""
 
+    def revoked_within(self, age: timedelta, limit: int) -> Sequence[str]:
+        """Return the keys of up to `limit` revocations that are younger than `age`, the latest first."""
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
 

@@ -75,6 +75,10 @@ class Checks:
         """Return whether the app has exempted a check, everywhere or for this subject."""
         return check.id in self._allowed or f"{check.id}:{subject}" in self._allowed
 
+    def refuses(self, check: Check, subject: str = "") -> bool:
+        """Return whether a failure of the check raises StrictModeError."""
+        return self.is_strict and not self.allows(check, subject)
+
     def fail(self, check: Check, subject: str, detail: str, *, example: str = "") -> None:
         """Warn at the application's line that is running, or with `strict` raise StrictModeError.
 

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.check_catalogue import Check
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from outbox_core.common.checks import Checks
+
+_found: ContextVar[list[ReusedId] | None] = ContextVar("outbox_reused_ids", default=None)
 
 
 class ReusedId(NamedTuple):
@@ -19,8 +25,11 @@ class ReusedId(NamedTuple):
     first_name: str
 
     def fail(self, checks: Checks) -> None:
-        """Warn, or with `strict` raise StrictModeError."""
-        checks.fail(Check.REUSED_ID, self.name, self._detail, example=self.reused_id)
+        """Warn, or with `strict` raise StrictModeError. Inside `failing_last`, that happens when the block ends."""
+        if (found := _found.get()) is None:
+            checks.fail(Check.REUSED_ID, self.name, self._detail, example=self.reused_id)
+        else:
+            found.append(self)
 
     def report(self, checks: Checks) -> None:
         """Like `fail`, without raising."""
@@ -28,8 +37,21 @@ class ReusedId(NamedTuple):
 
     def is_refused(self, checks: Checks) -> bool:
         """Return whether `fail` would raise StrictModeError."""
-        return checks.is_strict and not checks.allows(Check.REUSED_ID, self.name)
+        return checks.refuses(Check.REUSED_ID, self.name)
 
     @property
     def _detail(self) -> str:
         return f"The {self.kind} {self.name!r} has the {self.kind}_id of {self.first_name!r}"
+
+
+@contextmanager
+def failing_last(checks: Checks) -> Iterator[None]:
+    """Fail the check for the block's reused ids only when it ends, so that the rest of its work is stored."""
+    found: list[ReusedId] = []
+    token = _found.set(found)
+    try:
+        yield
+    finally:
+        _found.reset(token)
+    for reused in found:
+        reused.fail(checks)

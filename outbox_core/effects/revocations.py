@@ -23,6 +23,11 @@ if TYPE_CHECKING:
 _COMMIT_CHECK_S = 0.05
 
 
+def applies(revoked_at: datetime | None, called_at: datetime | None) -> bool:
+    """Return whether a remembered revocation applies to a call. It spares a later call with the same id."""
+    return revoked_at is not None and called_at is not None and revoked_at >= called_at
+
+
 def jobs_to_check(jobs: Sequence[Job], last_revoked_at: datetime | None) -> list[Job]:
     """Return the jobs that may have been revoked before their commit. `last_revoked_at` is None if it is not known."""
     marked = [job for job in jobs if job.effect.call and job.effect.call.in_transaction]
@@ -34,8 +39,7 @@ def apply_revocations(effects: EffectWriter, jobs: Sequence[Job]) -> None:
     times = effects.revocation_times([job.effect.effect_id for job in jobs])
     for job in jobs:
         effect = job.effect
-        revoked_at = times.get(effect.effect_id)
-        if effect.call and revoked_at and revoked_at >= effect.created_at:
+        if effect.call and applies(times.get(effect.effect_id), effect.created_at):
             job.effect = replace(effect, call=replace(effect.call, revoked=True))
 
 

@@ -242,6 +242,11 @@ class StoredEffect:
         return bool(self.document.get("revoked"))
 
     @property
+    def in_transaction(self) -> bool:
+        """Whether it was stored in an application's transaction, and has not been retried by an operator."""
+        return bool(self.document.get("in_transaction"))
+
+    @property
     def is_unfinished(self) -> bool:
         """Whether it waits or runs."""
         return self.state in UNFINISHED

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
+from outbox_core.common.reused_ids import failing_last
 from outbox_core.common.system import retry_transient
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
@@ -23,8 +24,6 @@ from outbox_core.errors import (
     ContentionError,
     EventConflictError,
     InvalidInputError,
-    OutboxWarning,
-    StrictModeError,
 )
 from outbox_core.events.append import (
     Appended,
@@ -219,14 +218,9 @@ def store_events(store: Store, runtime: Runtime, events: Sequence[TenantEvent], 
     by_tenant: dict[str, list[NewEvent]] = defaultdict(list)
     for one in events:
         by_tenant[one.tenant_id].append(one.event)
-    failed_checks = []
-    for tenant_id, own in by_tenant.items():
-        try:
+    with failing_last(runtime.checks):
+        for tenant_id, own in by_tenant.items():
             _store_tenants_events(store, runtime, store.tenant(tenant_id), own, within)
-        except (StrictModeError, OutboxWarning) as error:  # The other tenants' events must still be stored.
-            failed_checks.append(error)
-    if failed_checks:
-        raise failed_checks[0]
 
 
 def _store_tenants_events(

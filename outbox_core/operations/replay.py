@@ -13,6 +13,7 @@ from outbox_core.effects.ending import calls_after_operator, revoking
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.reruns import Rerun
+from outbox_core.effects.revocations import applies
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import DefinitiveError, RowsRefusedError
@@ -111,11 +112,10 @@ class PageSettler:
         now = effects.estimated_now()
         unfit = {}
         for row in failed:
-            revoked_at = revocations.get(row.call_key)
             without_steps = StoredEffect({"_id": row.effect_id, "created_at": row.created_at, "message": row.message})
             if is_stored_call_expired(without_steps if self._request.from_start else row, now):
                 unfit[row.effect_id] = "it has expired, so it would not run; cancel it, and call the task again"
-            elif revoked_at and row.created_at and revoked_at >= row.created_at:
+            elif applies(revocations.get(row.call_key), row.created_at):
                 unfit[row.effect_id] = "it was revoked; cancel it, or retry it by its id"
         return unfit
 

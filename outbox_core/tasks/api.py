@@ -25,6 +25,7 @@ from outbox_core.common.django_schemas import django_connections
 from outbox_core.common.django_threads import mongo_sessions
 from outbox_core.common.ids import Id, is_built_in
 from outbox_core.common.limits import MAX_COMMAND_ROWS
+from outbox_core.common.reused_ids import failing_last
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.batch_writes import note_batch_write
 from outbox_core.effects.chords import ChordStarted
@@ -35,14 +36,12 @@ from outbox_core.errors import (
     ConfigurationError,
     InvalidInputError,
     OutboxError,
-    OutboxWarning,
-    StrictModeError,
     TransientError,
 )
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction, store_events
 from outbox_core.tasks import framework
-from outbox_core.tasks.running.stopping import await_polls_if_unknown, revoke_again, revoke_tasks, valid_task_ids
+from outbox_core.tasks.running.stopping import await_polls_if_unknown, end_own_revoked, revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.staged import confirm_results
 from outbox_core.tasks.sending.uncommitted import expecting_calls, note_uncommitted
@@ -172,10 +171,13 @@ class TaskMethods(OutboxBase):
     def _store_work(self, work: Sequence[Work], within: object) -> frozenset[str] | None:
         tasks = [one for one in work if isinstance(one, NewTask)]
         duplicates = self._store_tasks(tasks, within) if tasks else None
-        if events := [one for one in work if isinstance(one, TenantEvent)]:
-            self._store_events(events, within)
-        if duplicates:  # Last, because the rest of the work must be stored even if this raises.
-            for reused in reused_task_ids(self.store, tasks, duplicates, within):
+        events = [one for one in work if isinstance(one, TenantEvent)]
+        if not (duplicates or events):
+            return duplicates
+        with failing_last(self.runtime.checks):
+            if events:
+                self._store_events(events, within)
+            for reused in reused_task_ids(self.store, tasks, duplicates, within) if duplicates else ():
                 reused.fail(self.runtime.checks)
         return duplicates
 
@@ -301,7 +303,7 @@ def enqueue_tasks(
     if confirm := _resolve(store, runtime, tasks, stored):
         on_commit(confirm)
     if delayed := [task for task in tasks if task.due]:
-        on_commit(partial(revoke_again, store, runtime, delayed, stored.at))
+        on_commit(partial(end_own_revoked, store, runtime, delayed))
     return stored.duplicates
 
 
@@ -476,16 +478,17 @@ class TaskBlock:
             self._flush(self._within)
 
     def _flush(self, within: object) -> None:
-        while self._work:
-            # Threads with a copy of the context may be adding calls.
-            work, self._work = self._work, []
-            try:
-                self._write(self._unwritten.take(work), within)
-            except (StrictModeError, OutboxWarning):  # All the other work has been stored.
-                raise
-            except BaseException:
-                self._work += work
-                raise
+        if not self._work:
+            return
+        with failing_last(self._outbox.runtime.checks):
+            while self._work:
+                # Threads with a copy of the context may be adding calls.
+                work, self._work = self._work, []
+                try:
+                    self._write(self._unwritten.take(work), within)
+                except BaseException:
+                    self._work += work
+                    raise
 
     def __enter__(self) -> None:
         self._within = transaction_of(self._session, self._outbox)
@@ -517,9 +520,9 @@ class TaskBlock:
             if self._work:
                 await self._in_thread(self._flush, self._within)
             elif self._unwritten.revoked and is_sql_transaction(self._within):
-                await self._in_thread(self._revoke_again, None)
+                await self._in_thread(self._renew_revocations, None)
 
-    def _revoke_again(self, _session: object) -> None:
+    def _renew_revocations(self, _session: object) -> None:
         """The relay applies only the revocations that are later than a call's row."""
         self._outbox.store.maintenance.remember_revoked(sorted(self._unwritten.revoked))
 

@@ -240,6 +240,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "forget_revoked",
         "check_chunks",  # It removes only what no tenant's document lists.
         "revoked",
+        "revoked_within",
         "lagging_tenants",  # As above.
         "due_consumers",  # Names of tenants and consumers alone.
         "lifecycle_tenants",  # Tenants' names alone.

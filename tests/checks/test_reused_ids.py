@@ -137,6 +137,32 @@ def test_a_batch_stores_its_other_work_once(flows, send):
     )
 
 
+def test_a_batch_reports_a_tasks_id_after_an_events_id(flows):
+    outbox = start(flows).app.outbox
+    with pytest.warns(OutboxWarning) as caught, outbox.batch():  # noqa: PT031 - the block's end warns
+        for name in ("value", "total"):
+            send_task(flows, name)
+            send_event(flows, name)
+    assert sorted(str(one.message).split()[1] for one in caught) == ["event", "task"]
+
+
+def test_a_batch_keeps_its_calls_when_a_check_refuses_the_whole_write(strict, monkeypatch):
+    outbox = strict.app.outbox
+    block = outbox.batch()
+
+    def refuse(*_):
+        raise StrictModeError("unverified-session")
+
+    with block:
+        strict.value.delay("kept")
+        with monkeypatch.context() as patch:
+            patch.setattr(outbox, "_store_tasks", refuse)
+            with pytest.raises(StrictModeError):
+                block.flush()
+    strict.work()
+    assert strict.ran("value") == ["kept"]
+
+
 def test_reused_id_fires_in_a_group(strict):
     with pytest.raises(StrictModeError):
         group(strict.value.s(1).set(task_id="one"), strict.total.s(2).set(task_id="one")).delay()

@@ -14,6 +14,7 @@ from outbox_core.effects.steps import Signal
 from outbox_core.stores.mongo.effects.revocations import Revocations
 from outbox_core.tasks.sending.after_commit import PendingRows
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal
+from outbox_core.worker.upkeep.ticks import dispatch_slices
 from tests.harness.workers import report
 from tests.tasks.flows import Flows
 from tests.tasks.test_canvas import OPERATOR
@@ -59,6 +60,20 @@ def test_a_delayed_call_that_is_revoked_before_its_commit_frees_its_ordering_key
     shop.value.apply_async(("next",), ordering_key="k")
     shop.work()
     assert (shop.ran("value"), delayed.state) == (["next"], "REVOKED")
+
+
+def test_the_sweep_ends_a_delayed_call_that_another_process_has_revoked_before_its_commit(shop, begin):
+    outbox = shop.app.outbox
+    outbox.revoke("later")
+    outbox.runtime.clock.sleep(0.05)
+    with begin() as session:
+        delayed = shop.value.apply_async(("revoked",), ordering_key="k", countdown=3600, session=session)
+        spared = shop.value.apply_async(("spared",), task_id="later", countdown=3600, session=session)
+        outbox.store.maintenance.remember_revoked([f"*|#task|{delayed.id}"])
+    shop.value.apply_async(("next",), ordering_key="k")
+    dispatch_slices(outbox.store, outbox.runtime)
+    shop.work()
+    assert (shop.ran("value"), delayed.state, spared.state) == (["next"], "REVOKED", "PENDING")
 
 
 def test_a_transactional_task_can_revoke_its_own_call(flows):

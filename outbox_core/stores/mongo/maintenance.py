@@ -165,6 +165,12 @@ class MongoMaintenance:
         with translated():
             return revocation_times(self._tolerant("revocations").find({"_id": {"$in": list(keys)}}))
 
+    def revoked_within(self, age: timedelta, limit: int) -> Sequence[str]:
+        recent = {"at": {"$gt": self.estimated_now() - age}}
+        with translated():
+            found = self._tolerant("revocations").find(recent, sort=[("at", -1)], limit=limit, batch_size=limit + 1)
+            return list(revocation_times(found))
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         join = {"from": "trigger_cursors", "localField": "_id", "foreignField": "_id", "as": "cursor"}
         is_ahead = {"$gt": [_number("last_seq"), _number("reached")]}

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, task_key
+from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, split_key, task_key
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.ending import storing_revoked
 from outbox_core.effects.flow import broker_queue
@@ -14,7 +15,7 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.matches import may_be_call_id
 from outbox_core.effects.model import DEFAULT_TENANT, Revoked
 from outbox_core.effects.pauses import PAUSE_COPY_AGE
-from outbox_core.effects.revocations import await_commit_or_polls
+from outbox_core.effects.revocations import applies, await_commit_or_polls
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.unread import report_unread_signals
 from outbox_core.errors import OutboxError
@@ -25,7 +26,6 @@ from outbox_core.tasks.sql.merged import merged_into
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
-    from datetime import datetime
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.stored import StoredEffect
@@ -35,8 +35,11 @@ if TYPE_CHECKING:
 
 _KEYS_PER_REVOKE = 10_000
 _MAX_LIKELY_TENANTS = 50
+_MAX_REMEMBERED = 1_000
+_LONGEST_TRANSACTION = timedelta(minutes=2)
+"""Twice MongoDB's default for `transactionLifetimeLimitSeconds`."""
 
-_not_found: deque[str] = deque(maxlen=1_000)
+_not_found: deque[str] = deque(maxlen=_MAX_REMEMBERED)
 """The latest ids that this process has revoked without finding their tasks."""
 
 
@@ -101,17 +104,29 @@ def _revoke(
     return revoked
 
 
-def revoke_again(store: Store, runtime: Runtime, calls: Sequence[NewTask], called_at: datetime) -> None:
-    """End the delayed calls that this process has revoked before their commit. Never raises a store error.
+def end_own_revoked(store: Store, runtime: Runtime, calls: Sequence[NewTask]) -> None:
+    """End the delayed calls that this process has revoked before their commit. Never raises a store error."""
+    if task_ids := list({call.task_id for call in calls}.intersection(_not_found.copy())):
+        with suppress(OutboxError):  # The sweep ends them.
+            _end_revoked(store, runtime, task_ids)
 
-    A worker would drop them only when they are due, and they would hold their ordering keys until then.
-    """
-    revoked_ids = set(_not_found.copy())
-    for call in (call for call in calls if call.task_id in revoked_ids):
-        with suppress(OutboxError):
-            times = store.tenant(call.tenant_id).effects.revocation_times([task_key(call.tenant_id, call.task_id)])
-            if any(revoked_at >= called_at for revoked_at in times.values()):
-                revoke_tasks(store, runtime, [call.task_id], call.tenant_id)
+
+def end_lately_revoked(store: Store, runtime: Runtime) -> None:
+    """End the delayed calls that any process has revoked before their commit."""
+    keys = store.maintenance.revoked_within(_LONGEST_TRANSACTION, _MAX_REMEMBERED)
+    if task_ids := list({split_key(key)[-1] for key in keys}):
+        _end_revoked(store, runtime, task_ids)
+
+
+def _end_revoked(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:
+    """A worker would drop these calls only when they are due, and they would hold their ordering keys until then."""
+    waiting = [task for task in store.results.tasks(task_ids) if task.is_unfinished and not task.is_revoked]
+    for tenant_id in {task.tenant_id for task in waiting}:
+        effects = store.tenant(tenant_id).effects
+        own = effects.relatives([task.task_id for task in waiting if task.tenant_id == tenant_id])
+        times = effects.revocation_times([task.effect_id for task in own])
+        revoked = [task for task in own if task.in_transaction and applies(times.get(task.effect_id), task.created_at)]
+        revoke_tasks(store, runtime, [task.task_id for task in revoked], tenant_id)
 
 
 def await_polls_if_unknown(store: Store, runtime: Runtime, task_ids: Sequence[str]) -> None:

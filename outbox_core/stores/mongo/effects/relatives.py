@@ -31,6 +31,8 @@ _FIELDS = [
     "done_at",
     "queue",
     "default_queue",
+    "in_transaction",
+    "created_at",
     "revoked",
     "members",
     "place",

@@ -15,6 +15,7 @@ from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import DueEffect, MergedCalls
+from outbox_core.effects.revocations import applies
 from outbox_core.effects.staged import StagedKey, is_staging_key, unmerged
 from outbox_core.effects.states import RELAY_STAGED, State
 from outbox_core.effects.stored import StoredEffect
@@ -228,7 +229,7 @@ def _was_revoked(document: Document) -> bool:
     """Return whether a staged call was revoked before its transaction committed."""
     called_at = StoredEffect(document).created_at
     times = revocation_times(document["revocations"]).values()
-    return called_at is not None and any(revoked_at >= called_at for revoked_at in times)
+    return any(applies(revoked_at, called_at) for revoked_at in times)
 
 
 def _plan_revoked_task(plan: _Plan, document: Document) -> None:
