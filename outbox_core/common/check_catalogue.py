@@ -73,7 +73,7 @@ class Check(Enum):
         "unrenewed-runs-continue",
         Stage.DEFINITION,
         "This pool cannot end a run, so in a network partition a limit can be exceeded and a key's calls can overlap.",
-        "Run such tasks in a prefork or gevent pool, or unset `OUTBOX_END_UNRENEWED_RUNS` for this worker.",
+        "Run limited or ordered tasks in a prefork or gevent pool, or unset this worker's `OUTBOX_END_UNRENEWED_RUNS`.",
     )
     UNKNOWN_CALL_OPTION = (
         "unknown-call-option",
@@ -132,7 +132,10 @@ class Check(Enum):
     REUSED_ID = (
         "reused-id",
         Stage.CALL,
-        "Work of another name has the id, so this is dropped as a duplicate. The rest of a batch or group is stored.",
+        (
+            "A task, event or signal is dropped as a duplicate, because one with a different name has the same id. "
+            "The rest of its batch or group is stored."
+        ),
         "Put the name in the id, as in `order-17-paid`.",
     )
     EVENT_WITH_RUN_ID = (
@@ -168,14 +171,20 @@ class Check(Enum):
     RELAY_NOT_CHECKED = (
         "relay-not-checked",
         Stage.REPORT,
-        "PostgreSQL cannot be used, so this can overtake a call, signal or event that waits there for the relay.",
+        "PostgreSQL cannot be read, so a new call, signal or event can overtake an earlier one that still waits there.",
         "Restore the server, or correct the address and the privileges of the user in `OUTBOX_POSTGRES_URL`.",
     )
     CALL_OVERTAKEN = (
         "call-overtaken",
         Stage.REPORT,
-        "A later call took the key before a worker had given it to a call by name, so they run out of order.",
-        "Import the task in every service that calls it, or pass the key with each call by name.",
+        "A later call took the key before a worker had computed it for a `send_task` call, so they run out of order.",
+        "Import the task in every service that calls it, or pass the key to each `send_task`.",
+    )
+    DUPLICATE_DIFFERS = (
+        "duplicate-differs",
+        Stage.REPORT,
+        "An event or a broker message is dropped as a duplicate of a stored one, although its content differs.",
+        "Give each its own id. If a repetition differs only in a value such as the time, add the check to `allow`.",
     )
     RESULT_OMITS_CHILDREN = (
         "result-omits-children",

@@ -6,6 +6,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.errors import OutboxError
 from outbox_core.events.model import Event, NewEvent
@@ -62,14 +63,14 @@ def tombstone_unused_sequences(store: TenantStore, seqs: Sequence[int]) -> None:
 
 def check_reused(store: TenantStore, checks: Checks, events: Sequence[NewEvent], stored_ids: Collection[str]) -> None:
     """Fail the check for `reused_event_ids`."""
-    for reused in reused_event_ids(store, events, stored_ids).values():
+    for reused in reused_event_ids(store, checks, events, stored_ids).values():
         reused.fail(checks)
 
 
 def reused_event_ids(
-    store: TenantStore, events: Sequence[NewEvent], stored_ids: Collection[str]
+    store: TenantStore, checks: Checks, events: Sequence[NewEvent], stored_ids: Collection[str]
 ) -> dict[int, ReusedId]:
-    """Return, by position, the duplicates of events of another name, and log those that differ in other ways.
+    """Return, by position, the duplicates of events of another name, and report those that differ in other ways.
 
     `stored_ids` were in the log already. Never raises a store error.
     """
@@ -92,6 +93,8 @@ def reused_event_ids(
                 store.tenant_id,
                 event.event_id,
             )
+            detail = f"The event {_name(event)!r} has the event_id of one with other data or attributes"
+            checks.report(Check.DUPLICATE_DIFFERS, _name(event), detail, example=event.event_id)
     return reused
 
 

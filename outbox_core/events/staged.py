@@ -141,7 +141,7 @@ class EventRelay:
         stored = store.log.find(first) if may_exist else {}
         checks = self._runtime.checks
         in_order = list(events)
-        for position, reused in reused_event_ids(store, list(events.values()), list(stored)).items():
+        for position, reused in reused_event_ids(store, checks, list(events.values()), list(stored)).items():
             if reused.is_refused(checks):
                 self._set_aside(in_order[position])
                 del events[in_order[position]]

@@ -16,7 +16,6 @@ from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import EVENT_BYTES_CEILING, RUN_TTL
-from outbox_core.common.reused_ids import ReusedId
 from outbox_core.effects.chunks import Chunk, chunk_ids, is_large, joined, packed, unpacked
 from outbox_core.effects.hints import hint_queue, hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
@@ -40,9 +39,8 @@ from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_c
 from outbox_core.tasks.steps.signalling import send_signal
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
-    from outbox_core.common.checks import Checks
     from outbox_core.effects.model import Enqueued
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
@@ -253,7 +251,9 @@ def _write(
             store_events(store, runtime, [content], opened)
             continue
         if calls:  # One of them may be the signal's recipient.
-            stored = enqueue_relayed(store, runtime, calls, opened, on_reused=ReusedId.fail)
+            stored = enqueue_relayed(store, runtime, calls, opened)
+            for reused in reused_task_ids(store, calls, stored.duplicates, opened):
+                reused.fail(runtime.checks)
             new = [call for call in calls if call.task_id not in stored.duplicates]
             added += [(call, stored.merged.get(call.task_id, call.task_id)) for call in new]
             calls = []
@@ -263,19 +263,10 @@ def _write(
     return added
 
 
-def enqueue_relayed(
-    store: Store,
-    runtime: Runtime,
-    calls: Sequence[NewTask],
-    opened: OutboxTransaction,
-    *,
-    on_reused: Callable[[ReusedId, Checks], None] = ReusedId.report,
-) -> Enqueued:
-    """Store calls whose senders have their ids already."""
+def enqueue_relayed(store: Store, runtime: Runtime, calls: Sequence[NewTask], opened: OutboxTransaction) -> Enqueued:
+    """Store calls whose senders have their ids already. The caller checks the duplicates."""
     effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
     stored = effects.enqueue(calls, opened.transaction)
-    for reused in reused_task_ids(store, calls, stored.duplicates, opened):
-        on_reused(reused, runtime.checks)
     opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))
     if copying := copying_results(calls, stored.merged):
         enqueue_tasks(store, runtime, copying, opened)

@@ -70,11 +70,14 @@ class Intake:
         service = self._consumer.outbox_service
         if service is None or service.dispatcher is None or task.name.startswith("outbox."):
             return False
-        has_key = task.outbox_flow.ordering_key or task.outbox_unique.unique_key or task.outbox_unique.debounce
-        return bool(has_key or service.outbox.runtime.quota(task_bot_id(task.name)))
+        runtime = service.outbox.runtime
+        bot_id = task_bot_id(task.name)
+        handler = runtime.tasks.get(bot_id)
+        return bool((handler and handler.has_keys) or runtime.quota(bot_id))
 
     def _read(self, task: Any, message: Any, body: Any) -> Received | None:
-        queue = delivered_queue(task.app, message.delivery_info or {})
+        delivery = message.delivery_info or {}
+        queue = delivered_queue(task.app, delivery)
         try:
             fields = _fields(message, body)
             if fields["id"] in state.revoked:
@@ -83,9 +86,8 @@ class Intake:
                 self._report(task.name, "it is a broadcast", fields["id"])
                 return None
             serializer = serializer_name(message.content_type)
-            return Received(
-                task.name, fields["id"], queue, serializer, encode_message(fields, serializer, MAX_CANVAS_BYTES)
-            )
+            text = encode_message(fields, serializer, MAX_CANVAS_BYTES)
+            return Received(task.name, fields["id"], queue, serializer, text, bool(delivery.get("redelivered")))
         except Exception as error:  # noqa: BLE001 - Celery's handler reports a malformed message
             self._report(task.name, f"reading it raised {type(error).__name__}")
             return None
