@@ -19,6 +19,10 @@ WRITES = {
     "delete_one": lambda rows: rows.delete_one({}),
     "find_one_and_update": lambda rows: rows.find_one_and_update({}, {"$set": {"n": 1}}, upsert=True),
     "bulk_write": lambda rows: rows.bulk_write([InsertOne({"n": 1})]),
+    "command": lambda rows: rows.database.command("insert", "rows", documents=[{"n": 1}]),
+    "command document": lambda rows: rows.database.command({"findAndModify": "rows", "update": {}, "upsert": True}),
+    "$merge": lambda rows: rows.database.aggregate([{"$documents": [{"n": 1}]}, {"$merge": "rows"}]),
+    "$out": lambda rows: rows.aggregate([{"$out": "rows"}]),
 }
 
 
@@ -107,6 +111,21 @@ def test_write_without_session_passes_for_deliberate_writes_and_those_of_the_out
     results = [correct.delay(), define_writer(app, WRITES["insert_one"]).delay()]
     app.outbox.run_slice("default")
     assert ([one.state for one in results], rows.count_documents({})) == (["SUCCESS"] * 2, 3)
+
+
+def test_write_without_session_passes_for_commands_and_pipelines_that_read_or_are_deliberate(make_app, rows):
+    app = make_app(strict=True)
+
+    def write(own):
+        own.database.command("count", "rows")
+        own.aggregate([{"$match": {}}])
+        own.database.command("insert", "rows", documents=[{}], session=app.tasks["write"].transaction.session)
+        with app.outbox.outside_transaction():
+            WRITES["$merge"](own)
+
+    result = define_writer(app, write).delay()
+    app.outbox.run_slice("default")
+    assert (result.state, rows.count_documents({})) == ("SUCCESS", 2)
 
 
 def write_then_fail(calls, write, _update):

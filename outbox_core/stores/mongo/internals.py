@@ -47,9 +47,31 @@ class Client(MongoClient[dict[str, Any]]):
         write = partial(super()._retryable_write, retryable, func, session, operation, *args, **kwargs)
         if self.around_write is None:
             return write()
-        if session is None and hasattr(MongoClient, "_get_bound_session"):
-            session = self._get_bound_session()
-        return self.around_write(self, session, operation, write)
+        return self.around_write(self, self._session_or_bound(session), operation, write)
+
+    def _retryable_read(
+        self, func: Any, read_pref: Any, session: Any, operation: str, *args: Any, **kwargs: Any
+    ) -> Any:
+        """The driver sends `Database.command`, and pipelines with `$merge` or `$out`, as reads."""
+        if getattr(getattr(func, "__self__", None), "_performs_write", False):
+            self._before_command(session, "update")
+        elif kwargs.get("is_run_command"):
+            self._before_command(session, operation)
+        return super()._retryable_read(func, read_pref, session, operation, *args, **kwargs)
+
+    def _conn_for_reads(self, read_preference: Any, session: Any, operation: str) -> Any:
+        """Earlier versions of the driver, such as 4.13, send `Database.command` through this method instead."""
+        self._before_command(session, operation)
+        return super()._conn_for_reads(read_preference, session, operation)
+
+    def _before_command(self, session: Any, operation: str) -> None:
+        """Show `around_write` a command for which the application has chosen no session."""
+        chosen = self._session_or_bound(session)
+        if self.around_write is not None and (chosen is None or getattr(chosen, "_implicit", False)):
+            self.around_write(self, None, operation, lambda: None)
+
+    def _session_or_bound(self, session: Any) -> Any:
+        return self._get_bound_session() if session is None and hasattr(MongoClient, "_get_bound_session") else session
 
     @contextmanager
     def _checkout(self, server: Any, session: Any) -> Iterator[Any]:  # type: ignore[override]
