@@ -213,6 +213,23 @@ def test_call_without_key_fires_for_a_call_of_an_earlier_release(shop, keys):
     assert shop.runs == [("a", 0)]
 
 
+def test_call_without_key_fires_for_a_unique_call_that_has_received_a_signal(shop):
+    shop.task(unique_key=by_account)
+    shop.call("a", 0)
+    shop.web.outbox.signal(shop.call("a", 1).id, "approved")
+    with pytest.warns(OutboxWarning, match=r"received a signal.*\[call-without-key:shop.book\]"):
+        shop.work()
+    assert sorted(shop.runs) == [("a", 0), ("a", 1)]
+
+
+@pytest.mark.parametrize("keys", [{"ordering_key": by_account}, {"unique_key": lambda *_: None}])
+def test_call_without_key_passes_a_call_with_a_signal_that_would_not_be_merged(shop, keys, recwarn):
+    shop.task(**keys)
+    shop.web.outbox.signal(shop.call("a", 1).id, "approved")
+    shop.work()
+    assert (shop.runs, recwarn.list) == ([("a", 1)], [])
+
+
 def test_call_without_key_passes_a_call_that_declines_its_key(shop):
     shop.task(ordering_key=by_account).apply_async(kwargs={"account": "a"}, ordering_key="")
     shop.task("refund", unique_key=by_account).delay(account="a")

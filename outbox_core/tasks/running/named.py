@@ -51,7 +51,7 @@ class KeyGiver:
         while calls := effects.without_keys(self._names, self._skipped_ids, spared):
             with_keys = [(call, keys) for call in calls if (keys := self._keys_or_skip(call))]
             for call in effects.overtaken(with_keys):
-                detail = f"task {call.name} is called by name"
+                detail = f"task {call.name} is called with send_task by a service that has not imported it"
                 run.runtime.checks.report(Check.CALL_OVERTAKEN, call.name, detail, example=call.task_id)
             effects.give_keys(with_keys, spared)
             if any(call.effect_id == own_id for call in calls):
@@ -87,6 +87,7 @@ class KeyGiver:
 
 
 def _reports(workers: WorkerStore) -> Sequence[Worker]:
+    """The cache of `recent` can lack a worker that has just started, whose running calls would lose their claims."""
     from outbox_core.effects.workers import CODE_FIELDS  # noqa: PLC0415 - a sender does not need it
 
     try:
@@ -134,13 +135,17 @@ def _unique(
     if set(named.options) & set(UNIQUE_OPTIONS):  # The sender has merged the call already.
         declared = [name for name in UNIQUE_OPTIONS if getattr(options, name) != getattr(_DEFAULTS, name)]
         if missing := [name for name in declared if name not in named.options]:
-            _fail(task, call, f"a call by name has its own options for merging, but not {' and '.join(missing)}")
+            _fail(task, call, f"a send_task call has its own options for merging, but not {' and '.join(missing)}")
         return None
     if not named.may_merge and not call.retries and key is None:
         check_exclusive(task)
-    if not named.may_merge or call.retries or call.steps or call.has_received:
+    if not named.may_merge or call.retries or call.steps:
         return None
     unique = options.unique(unique_scope(task, request), request["args"], request["kwargs"], key)
+    if unique and call.has_received:  # Merging the call, or failing it, would lose the signal.
+        detail = f"task {task.name}: a send_task call received a signal before a worker could merge it"
+        checks_of(task.app).report(Check.CALL_WITHOUT_KEY, task.name, detail, example=call.task_id)
+        return None
     ignores_result = {"ignore_result": request.get("ignore_result", task.ignore_result)}
     return unique and replace(unique, copies_result=copies_results(task, ignores_result))
 
