@@ -26,11 +26,11 @@ from kombu import serialization
 from kombu.utils import json
 
 from outbox_core.effects.running import assigned
-from outbox_core.errors import ConfigurationError
+from outbox_core.errors import ConfigurationError, StrictModeError
 from outbox_core.tasks.current import current_inline_call
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from contextlib import AbstractContextManager
 
     from celery.backends.base import Backend
@@ -207,10 +207,30 @@ def change_class(instance: object, cls: type) -> None:
 
 
 def add_attributes(step: object) -> None:
-    """Give every task `step` and `request.scheduled_for`, and `duplicate` to the results that Celery creates."""
+    """Give every task `step`, `request.scheduled_for` and a strict `retry`, and Celery's results `duplicate`."""
     Task.step = step
     AsyncResult.duplicate = None
     Context.__getattr__ = _missing_attribute
+    _extend_retry()
+
+
+@cache
+def _extend_retry() -> None:
+    """Let no task retry a StrictModeError. An ordinary task keeps its own class, so Celery's method is replaced."""
+    original = Task.retry
+
+    @wraps(original)
+    def retry(self: Task, *args: Any, **options: Any) -> Any:
+        raise_strict_error(options)
+        return original(self, *args, **options)
+
+    Task.retry = retry
+
+
+def raise_strict_error(retry_options: Mapping[str, Any]) -> None:
+    """Raise the cause of a retry if that is a StrictModeError, because the same code would fail again."""
+    if isinstance(cause := retry_options.get("exc") or sys.exception(), StrictModeError):
+        raise cause
 
 
 def add_async_methods(of_results: Iterable[Callable[..., Any]], of_signatures: Iterable[Callable[..., Any]]) -> None:

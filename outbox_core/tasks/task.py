@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -26,7 +25,7 @@ from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.holds import HoldTime, hold_limit, no_limit
 from outbox_core.effects.quotas import Limit, is_no_rate
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
-from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater, StrictModeError
+from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.settings import parse_task_retention
 from outbox_core.tasks import framework
@@ -35,7 +34,14 @@ from outbox_core.tasks.awaiting import apply_in_thread, replies_by_message
 from outbox_core.tasks.batched import for_batches, instead_of_function, running_batch
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.headers import NEW_KEYWORDS
-from outbox_core.tasks.internals import TIME_LIMITS, body_name, is_decorator_option, pydantic_cell, thread_request
+from outbox_core.tasks.internals import (
+    TIME_LIMITS,
+    body_name,
+    is_decorator_option,
+    pydantic_cell,
+    raise_strict_error,
+    thread_request,
+)
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
@@ -250,8 +256,7 @@ class DurableTask(Task):
         batch = running_batch.get()
         attempt = self._own_attempt()
         error = options.get("exc")
-        if isinstance(cause := error or sys.exception(), StrictModeError):  # The same code would fail again.
-            raise cause
+        raise_strict_error(options)
         if (batch and isinstance(error, RetryLater)) or (attempt and attempt.postponement(error)):
             raise options["exc"]  # From `autoretry_for`.
         if batch is not None and batch.task is self:

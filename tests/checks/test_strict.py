@@ -88,6 +88,19 @@ def test_a_strict_error_fails_a_task_without_automatic_retries(make_shop, option
     assert (shop.runs, result.state, type(result.result)) == (["tried"], "FAILURE", StrictModeError)
 
 
+@pytest.mark.parametrize(("error", "runs"), [(StrictModeError, 1), (InvalidInputError, 3)])
+def test_an_ordinary_task_retries_any_error_but_a_strict_one(make_shop, error, runs):
+    shop = make_shop(strict=True)
+    other = shop.task("shop.other")
+
+    def work():
+        shop.runs.append("tried")
+        other.apply_async(**{"coutdown": 5} if error is StrictModeError else {"unique_until": "never"})
+
+    result = shop.task("ordinary.work", work, autoretry_for=(Exception,), max_retries=2).apply()
+    assert (len(shop.runs), result.state, type(result.result)) == (runs, "FAILURE", error)
+
+
 def test_a_strict_error_fails_only_its_own_call_of_a_batch(make_shop):
     shop = make_shop(strict=True)
     other = shop.task("shop.other")
