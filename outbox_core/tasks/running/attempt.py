@@ -30,7 +30,7 @@ from celery.utils.functional import maybe_list
 
 from outbox_core.common.checks import is_too_late
 from outbox_core.common.limits import RUN_TTL
-from outbox_core.common.redaction import hidden_values, redact_text
+from outbox_core.common.redaction import REDACTED, hidden_values, redact_arguments, redact_text, redact_value
 from outbox_core.common.system import retry_transient
 from outbox_core.common.tracebacks import place_of
 from outbox_core.common.user_code import has_refused, reraise_shutdown
@@ -166,9 +166,24 @@ class Attempt:
         request.retries -= earlier
         try:
             return call_retry()
+        except MaxRetriesExceededError as error:
+            self._mask_arguments(error)
+            raise
         finally:
             request.retries += earlier
             self._earlier_retries = 0
+
+    def _mask_arguments(self, error: MaxRetriesExceededError) -> None:
+        """Celery puts the arguments in the error's text. Show them there as operators see them elsewhere."""
+        start = f"Can't retry {self.task.name}[{self.run.effect.task_id}] "
+        if not str(error).startswith(start):  # The task has passed another task's error to `retry`.
+            return
+        stored = read_message(self.run.call.message)
+        args = stored.get("argsrepr", tuple(redact_arguments(error.task_args, self.task.outbox_parameters)))
+        kwargs = stored.get("kwargsrepr", redact_value(error.task_kwargs))
+        masked = f"{start}args:{args} kwargs:{kwargs}"
+        if REDACTED in masked or stored.keys() & {"argsrepr", "kwargsrepr"}:
+            error.args = (masked,)
 
     def load_results(self, chord_id: str) -> list[Any]:
         """Return the results of the chord whose body this task is, and remember them for a retry."""
