@@ -15,10 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import billiard
 from celery import Celery, bootsteps, signals
-from celery.concurrency import get_implementation
 from celery.utils.imports import symbol_by_name
 
-from outbox_core.common.check_catalogue import Check
 from outbox_core.common.terminal import report_error
 from outbox_core.effects.hints import NoHints
 from outbox_core.errors import ConfigurationError, OutboxError, StrictModeError, UnreachableError
@@ -33,7 +31,6 @@ from outbox_core.tasks.sending.selection import (
     parse_patterns,
     patterns_of,
     select_tasks,
-    unused_patterns,
 )
 from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.task import is_in_memory
@@ -205,22 +202,6 @@ class Installation:
         """The entries that this worker fires."""
         return self.read_entries()[0]
 
-    def _warn_of_entries(self) -> None:
-        from outbox_core.tasks.periodic.entries import LEFT_TO_BEAT, NOT_DURABLE
-
-        _entries, reasons = self.read_entries()
-        for name, reason in reasons.items():
-            level = logging.INFO if reason in {NOT_DURABLE, LEFT_TO_BEAT} else logging.WARNING
-            _logger.log(level, "the entry %r of beat_schedule still depends on beat: %s", name, reason)
-
-    def _check_entries(self) -> None:
-        from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
-
-        for entry in self.read_entries()[0].by_key.values():
-            if entry.skipped:
-                detail = f"{entry.warning}; {LEAVE_TO_BEAT}"
-                self.tasks.checks.fail_definition(Check.OVERRIDE_SKIPPED, entry.task_name, detail)
-
     def _report_purge(self, queues: Sequence[str] | None, exclude_queues: Sequence[str] | None, **_: object) -> None:
         import click
 
@@ -314,6 +295,7 @@ class Installation:
         from outbox_core.worker.celery.forking import free_locks_after_fork
         from outbox_core.worker.celery.health import HealthFile
         from outbox_core.worker.celery.internals import hide_own_tasks
+        from outbox_core.worker.celery.start_checks import check_worker
 
         if worker.app is not self.app or is_in_memory(self.app):
             return
@@ -322,9 +304,7 @@ class Installation:
         self.tasks.share_shutdown()
         os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
         self._start()
-        check_ordinary_tasks(self.app)
-        self._check_entries()
-        self._check_pool(worker)
+        check_worker(self, worker)
         if self.settings.health_file:
             self._health = HealthFile(self.app, self.settings)
         for module in _WORKER_MODULES:
@@ -336,21 +316,6 @@ class Installation:
         # Otherwise each pool process copies the pages of the imported modules when it collects garbage.
         gc.collect()
         gc.freeze()
-
-    def _check_pool(self, worker: Any) -> None:
-        from outbox_core.worker.celery.feeder import can_end_runs
-
-        if not self.settings.limits.end_unrenewed_runs or can_end_runs(get_implementation(worker.pool_cls)):
-            return
-        runtime = self.outbox.runtime
-        consumed = set(self.app.amqp.queues.consume_from)
-        for name in (*self.tasks.keys(), *registry.ids()):
-            flow = runtime.flow(name)
-            handler = self.tasks.get(name)
-            queue = handler.route.queue if handler else flow.queue or self.duty_queues.effects
-            if (flow.limited or flow.ordering_key or runtime.limits.tenant_slots) and queue in consumed:
-                detail = f"{name} is limited or ordered, and this worker ignores OUTBOX_END_UNRENEWED_RUNS"
-                self.tasks.checks.fail_definition(Check.UNRENEWED_RUNS_CONTINUE, name, detail)
 
     def _consume_ticks(self) -> None:
         if has_tick_queue(self.app):
@@ -397,9 +362,10 @@ class Installation:
         if self._health:
             self._health.watch_worker(consumer)
         if self.in_worker:
+            from outbox_core.worker.celery.start_checks import warn_of_mistakes
+
             self._log_ready()
-            self._warn_of_mistakes()
-            self._warn_of_entries()
+            warn_of_mistakes(self)
 
     def _log_ready(self) -> None:
         database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
@@ -411,16 +377,6 @@ class Installation:
         else:
             _logger.info("outbox ready: database %s", database)
         _logger.info("durable tasks: %s", ", ".join(durable_names(self.app)) or "none")
-
-    def _warn_of_mistakes(self) -> None:
-        if not self.settings.uses_mongo and durable_names(self.app):
-            _logger.warning(
-                "this worker has only PostgreSQL, so it neither relays nor runs durable tasks; set OUTBOX_MONGO_URL"
-            )
-        for pattern in unused_patterns(self.app):
-            _logger.warning("durable=%r matches none of this worker's tasks", pattern)
-        if missing := self.missing_settings():
-            _logger.warning("this worker can exit or hang when Redis fails; set %s", ", ".join(missing))
 
     def _schedule_ticks(self, beat: Any) -> None:
         """Add to the running scheduler, because the application may assign `beat_schedule` after `install`."""

@@ -1,0 +1,66 @@
+"""The checks of an app and its settings that a worker makes when it starts."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+from celery.concurrency import get_implementation
+
+from outbox_core.common.check_catalogue import Check
+from outbox_core.handlers import registry
+from outbox_core.tasks.periodic.entries import LEFT_TO_BEAT, NOT_DURABLE
+from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
+from outbox_core.tasks.sending.selection import check_ordinary_tasks, durable_names, unused_patterns
+from outbox_core.worker.celery.feeder import can_end_runs
+
+if TYPE_CHECKING:
+    from outbox_core.worker.celery.install import Installation
+
+_logger = logging.getLogger("tasks.worker")
+
+
+def check_worker(installation: Installation, worker: Any) -> None:
+    """Check the tasks, the schedule and the pool. Raises ConfigurationError, and with `strict` StrictModeError."""
+    check_ordinary_tasks(installation.app)
+    _check_entries(installation)
+    _check_pool(installation, worker)
+
+
+def warn_of_mistakes(installation: Installation) -> None:
+    """Log the problems that do not stop a worker, and the entries of `beat_schedule` that it does not fire."""
+    if not installation.settings.uses_mongo and durable_names(installation.app):
+        _logger.warning(
+            "this worker has only PostgreSQL, so it neither relays nor runs durable tasks; set OUTBOX_MONGO_URL"
+        )
+    for pattern in unused_patterns(installation.app):
+        _logger.warning("durable=%r matches none of this worker's tasks", pattern)
+    if missing := installation.missing_settings():
+        _logger.warning("this worker can exit or hang when Redis fails; set %s", ", ".join(missing))
+    _entries, reasons = installation.read_entries()
+    for name, reason in reasons.items():
+        level = logging.INFO if reason in {NOT_DURABLE, LEFT_TO_BEAT} else logging.WARNING
+        _logger.log(level, "the entry %r of beat_schedule still depends on beat: %s", name, reason)
+
+
+def _check_entries(installation: Installation) -> None:
+    entries, _reasons = installation.read_entries()
+    for entry in entries.by_key.values():
+        if entry.skipped:
+            detail = f"{entry.warning}; {LEAVE_TO_BEAT}"
+            installation.tasks.checks.fail_definition(Check.OVERRIDE_SKIPPED, entry.task_name, detail)
+
+
+def _check_pool(installation: Installation, worker: Any) -> None:
+    if not installation.settings.limits.end_unrenewed_runs or can_end_runs(get_implementation(worker.pool_cls)):
+        return
+    runtime = installation.outbox.runtime
+    tasks = installation.tasks
+    consumed = set(installation.app.amqp.queues.consume_from)
+    for name in (*tasks.keys(), *registry.ids()):
+        flow = runtime.flow(name)
+        handler = tasks.get(name)
+        queue = handler.route.queue if handler else flow.queue or installation.duty_queues.effects
+        if (flow.limited or flow.ordering_key or runtime.limits.tenant_slots) and queue in consumed:
+            detail = f"{name} is limited or ordered, and this worker ignores OUTBOX_END_UNRENEWED_RUNS"
+            tasks.checks.fail_definition(Check.UNRENEWED_RUNS_CONTINUE, name, detail)
