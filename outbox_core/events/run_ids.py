@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.check_catalogue import Check
 from outbox_core.effects.causes import read_cause
 from outbox_core.events.subscriptions import mismatch
+from outbox_core.tasks.registry import handlers_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 def check_run_id(runtime: Runtime, event: NewEvent) -> None:
     """Check an event with a `run_id` against the subscribers that this process has imported."""
-    handlers = filter(None, map(runtime.tasks.get, runtime.tasks.keys()))
+    handlers = handlers_of(runtime.tasks).values()
     if detail := _missed(event, filter(None, (handler.declared for handler in handlers))):
         runtime.checks.fail(Check.EVENT_WITH_RUN_ID, event.attributes.type, detail, example=event.event_id)
 

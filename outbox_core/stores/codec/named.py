@@ -6,12 +6,13 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.payload import stored_count
 from outbox_core.common.process import PerProcess
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.named import named_field
 from outbox_core.effects.order import in_ms
 from outbox_core.effects.staged import key_of_calls
-from outbox_core.effects.states import State
+from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.stores.codec.unique import key_fields
 
 if TYPE_CHECKING:
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 
 NAMED_POSITION = "named_position"
 """The field of a call by name that has not been given its keys."""
+
+LACKS_KEYS = {NAMED_POSITION: {"$gt": 0}, "state": {"$in": [state.value for state in UNFINISHED]}}
+"""The filter of the index `named`, which a query must include to use it. Changing it needs a schema step."""
 
 _MAX_LEAD_MICROSECONDS = 10_000_000
 
@@ -53,8 +57,7 @@ def named_fields(named: Named, now: datetime) -> dict[str, Any]:
 
 def lacks_keys(document: Mapping[str, Any]) -> bool:
     """Return whether a call by name has not been given its keys. With a damaged position, it runs without them."""
-    position = document.get(NAMED_POSITION)
-    return isinstance(position, int) and not isinstance(position, bool) and position > 0
+    return stored_count(document, NAMED_POSITION) > 0
 
 
 def keys_update(stored: StoredEffect, keys: CallKeys) -> list[dict[str, Any]]:

@@ -24,7 +24,7 @@ from outbox_core.effects.model import BOARD, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.effects.workers import WORKER_TTL
 from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.stores.codec.named import NAMED_POSITION
+from outbox_core.stores.codec.named import LACKS_KEYS, NAMED_POSITION
 from outbox_core.stores.mongo.errors import REFUSALS, translated
 from outbox_core.stores.mongo.features import require_fit, required_features
 from outbox_core.stores.mongo.index_builds import read_indexes
@@ -626,12 +626,11 @@ _DELIVERIES = (
     ),
 )
 
-_LACKS_KEYS = {NAMED_POSITION: {"$gt": 0}, "state": {"$in": [state.value for state in UNFINISHED]}}
 _NAMED = (
     Collection(
         name="trigger_effects",
         # The calls by name that have not been given their keys, in the order stored. Other calls are not in it.
-        indexes=(_index("named", "tenant_id", "bot_id", NAMED_POSITION, "_id", partialFilterExpression=_LACKS_KEYS),),
+        indexes=(_index("named", "tenant_id", "bot_id", NAMED_POSITION, "_id", partialFilterExpression=LACKS_KEYS),),
     ),
 )
 

@@ -9,10 +9,10 @@ from pymongo import UpdateOne
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.payload import stored_count
 from outbox_core.effects.order import in_ms
-from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.named import NAMED_POSITION, keys_update
+from outbox_core.stores.codec.named import LACKS_KEYS, NAMED_POSITION, keys_update
 from outbox_core.stores.codec.staged import first_batch
 from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
@@ -130,8 +130,7 @@ class NamedCalls(EffectCollections):
         is_suspended = {"waits_for": {"$exists": True}}
         return {
             "tenant_id": self._tenant,
-            NAMED_POSITION: {"$gt": 0},
-            "state": {"$in": [state.value for state in UNFINISHED]},
+            **LACKS_KEYS,
             "revoked": {"$ne": True},
             "$nor": [may_be_running, is_suspended],
         }
