@@ -75,7 +75,9 @@ def change_card(
     TransientError if the store is unavailable for GAP_GRACE.
     """
     if cause.session is None:
-        check_no_transaction(runtime, "boards", "a card's change takes session= in a MongoDB transaction")
+        check_no_transaction(
+            runtime, "boards", "to join a MongoDB transaction, pass session=", change="a card is changed"
+        )
     event_id = cause.event_id or runtime.entropy.token()
     recorder = LifecycleRecorder(store, runtime)
 
@@ -287,7 +289,7 @@ def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
 
 def change_board(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
     """Run the change of a board in a transaction of its own."""
-    check_no_transaction(runtime, "boards")
+    check_no_transaction(runtime, "boards", change="a board is changed")
     return retry_transaction(store, runtime, body)
 
 

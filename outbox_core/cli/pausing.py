@@ -41,7 +41,9 @@ pause_options = stacked(
     by_or_login_option,
     json_option,
 )
-_yes_option = click.option("--yes", "-y", is_flag=True, help="Pause even if the name is unknown, as before a deploy.")
+_yes_option = click.option(
+    "--yes", "-y", is_flag=True, help="Pause an unknown name without asking, such as one that is not deployed yet."
+)
 resume_options = stacked(
     click.option("--why", default="", metavar="TEXT", help=f"Reason for the audit log.  [default: {NO_REASON}]"),
     by_or_login_option,

@@ -12,8 +12,12 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
 
 
-def check_no_transaction(runtime: Runtime, method: str, advice: str = "") -> None:
-    """Fail a check if a transaction is open. `method` is the name that `allow` exempts."""
+def check_no_transaction(runtime: Runtime, method: str, advice: str = "", *, change: str = "") -> None:
+    """Fail a check if a transaction is open. `method` is the name that `allow` exempts.
+
+    `change` says what happens, if that name is not a method of the outbox.
+    """
     if transaction_of(None, None) is not None or framework.unjoined_block():
-        detail = f"{method} is used in a transaction" + (f" ({advice})" if advice else "")
+        change = change or f"outbox.{method}() is called"
+        detail = f"{change} inside a transaction" + (f" ({advice})" if advice else "")
         runtime.checks.fail(Check.CHANGE_OUTSIDE_TRANSACTION, method, detail)

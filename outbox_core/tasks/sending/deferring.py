@@ -31,7 +31,8 @@ def watch_for_deferral(cls: Any, name: str) -> None:
         calls = _calls.get()
         result = call(*args, **kwargs)
         if host.commit_hooks() > hooks and _calls.get() == calls and not self.app.conf.task_always_eager:
-            checks_of(self.app).fail(Check.CALL_DEFERRED_TO_COMMIT, self.name, f"task {self.name} has its own {name}")
+            detail = f"{name}() of task {self.name} added an on_commit function instead of making the call"
+            checks_of(self.app).fail(Check.CALL_DEFERRED_TO_COMMIT, self.name, detail)
         return result
 
     if own is None or inspect.isfunction(own):
