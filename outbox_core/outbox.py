@@ -20,8 +20,8 @@ from outbox_core.operations.schedules.api import ScheduleOperatorMethods
 from outbox_core.operations.tasks.api import TaskOperatorMethods
 from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, load_settings
-from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.periodic.api import ScheduleMethods
+from outbox_core.tasks.sql.api import OnceMethods
 from outbox_core.tasks.steps.signalling import SignalMethods
 from outbox_core.worker.api import WorkerMethods
 
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 class Outbox(
     EventMethods,
-    TaskMethods,
+    OnceMethods,
     SignalMethods,
     ScheduleMethods,
     EventOperatorMethods,

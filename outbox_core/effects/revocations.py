@@ -8,6 +8,7 @@ return before the call can be marked as revoked, or before the workers' polls ha
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.pauses import PAUSE_COPY_AGE
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Clock
     from outbox_core.effects.job import Job
     from outbox_core.effects.store import EffectWriter
+
+LONGEST_TRANSACTION = timedelta(minutes=2)
+"""Twice MongoDB's default for `transactionLifetimeLimitSeconds`."""
 
 _COMMIT_CHECK_S = 0.05
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.tasks import framework
-from outbox_core.tasks.api import transaction_of
+from outbox_core.tasks.sending.joining import is_in_transaction
 
 if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
@@ -17,7 +16,7 @@ def check_no_transaction(runtime: Runtime, method: str, advice: str = "", *, cha
 
     `change` says what happens, if that name is not a method of the outbox.
     """
-    if transaction_of(None, None) is not None or framework.unjoined_block():
+    if is_in_transaction():
         change = change or f"outbox.{method}() is called"
         detail = f"{change} inside a transaction" + (f" ({advice})" if advice else "")
         runtime.checks.fail(Check.CHANGE_OUTSIDE_TRANSACTION, method, detail)

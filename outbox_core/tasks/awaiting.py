@@ -12,9 +12,10 @@ from celery.result import EagerResult, ResultSet, assert_will_not_block
 
 from outbox_core.common.ids import as_id
 from outbox_core.errors import ConfigurationError, InvalidInputError
-from outbox_core.tasks.api import current_batch, transaction_of
 from outbox_core.tasks.internals import is_awaited, keep_result, unproxied
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.sending.block import current_batch
+from outbox_core.tasks.sending.joining import transaction_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

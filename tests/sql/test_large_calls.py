@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 from celery import chord
 
-from outbox_core.tasks.api import enqueue_tasks
+from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql import rows as sql_rows
 from outbox_core.tasks.sql.rows import decode_row
 from tests.tasks.test_large_calls import BIG, MIB

@@ -32,7 +32,7 @@ NOW = {"debounce": 0}
 @pytest.fixture
 def senders_die(monkeypatch):
     """Each sender dies just after its commit, so that only a worker merges its calls."""
-    monkeypatch.setattr("outbox_core.tasks.api.confirm_results", lambda *_: None)
+    monkeypatch.setattr("outbox_core.tasks.sending.storing.confirm_results", lambda *_: None)
 
 
 def one_key(*_args):

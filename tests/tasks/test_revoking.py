@@ -12,9 +12,9 @@ from pymongo import AsyncMongoClient, MongoClient
 from outbox_core.effects.pauses import PAUSE_COPY_AGE
 from outbox_core.effects.steps import Signal
 from outbox_core.stores.mongo.effects.revocations import Revocations
+from outbox_core.tasks.running.stopping import end_lately_revoked
 from outbox_core.tasks.sending.after_commit import PendingRows
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal
-from outbox_core.worker.upkeep.ticks import dispatch_slices
 from tests.harness.workers import report
 from tests.tasks.flows import Flows
 from tests.tasks.test_canvas import OPERATOR
@@ -71,7 +71,7 @@ def test_the_sweep_ends_a_delayed_call_that_another_process_has_revoked_before_i
         spared = shop.value.apply_async(("spared",), task_id="later", countdown=3600, session=session)
         outbox.store.maintenance.remember_revoked([f"*|#task|{delayed.id}"])
     shop.value.apply_async(("next",), ordering_key="k")
-    dispatch_slices(outbox.store, outbox.runtime)
+    end_lately_revoked(outbox.store, outbox.runtime)
     shop.work()
     assert (shop.ran("value"), delayed.state, spared.state) == (["next"], "REVOKED", "PENDING")
 
@@ -200,6 +200,17 @@ def test_a_running_worker_drops_a_call_that_is_revoked_before_its_commit(deploy)
     assert kept.get(20) == 7
     wait_until(lambda: shop.row(revoked)["state"] == "done")
     assert shop.row(revoked)["outcome"] == "revoked"
+
+
+@pytest.mark.long
+def test_a_running_worker_ends_a_delayed_call_that_another_process_has_revoked_before_its_commit(deploy):
+    shop = deploy()
+    shop.worker()
+    with shop.database.client.start_session() as session, session.start_transaction():
+        delayed = shop.add.apply_async((1, 2), countdown=3600, session=session)
+        shop.app.outbox.store.maintenance.remember_revoked([f"*|#task|{delayed.id}"])
+    wait_until(lambda: shop.row(delayed)["state"] == "done", 30)
+    assert shop.row(delayed)["outcome"] == "revoked"
 
 
 def retry_by_filter(outbox):

@@ -15,7 +15,7 @@ from outbox_core.effects.held import HeldJobs
 from outbox_core.effects.model import DueEffect, NewTask
 from outbox_core.effects.outcomes import Delivered
 from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.tasks.api import enqueue_tasks
+from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.worker.dispatch.claim_size import ClaimSize
 from outbox_core.worker.dispatch.claimer import Claimer
 from outbox_core.worker.dispatch.messages import Found, RunEnded

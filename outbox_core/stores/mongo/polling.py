@@ -17,6 +17,7 @@ from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.flow import broker_queue, limited_queue, queue_prefixes
 from outbox_core.effects.order import EPOCH
+from outbox_core.effects.revocations import LONGEST_TRANSACTION
 from outbox_core.effects.states import State
 from outbox_core.effects.workers import PEER_FOR
 from outbox_core.errors import AccessDeniedError
@@ -113,6 +114,7 @@ class Polled:
     ticks: Mapping[str, timedelta]
     pause_is_over: bool = False
     last_revoked_at: datetime = EPOCH
+    has_recent_revocation: bool = False
     schedules: Sequence[DueSchedule] = ()
     searched: Sequence[Waiting] = ()
     joining_batches: Sequence[Waiting] = ()
@@ -151,12 +153,14 @@ class Polling:
             self._denied_until = time.monotonic() + _DENIED_RETRY_S
         searched = ((one["queue"], tenant["_id"]) for one in found["searched"] for tenant in one["tenants"])
         sample = found[_EFFECTS]
+        last_revoked_at = max(revocation_times(found[REVOCATIONS]).values(), default=EPOCH)
         return Polled(
             waiting=_waiting(sample),
             cut_at=_cut_at(sample),
             pauses=scopes_of(found[PAUSES]),
             pause_is_over=bool(scopes_of(one for one in found[PAUSES] if one["over"])),
-            last_revoked_at=max(revocation_times(found[REVOCATIONS]).values(), default=EPOCH),
+            last_revoked_at=last_revoked_at,
+            has_recent_revocation=now - last_revoked_at < LONGEST_TRANSACTION,
             peers=[decode_peer(one) for one in found[WORKERS]],
             undrained=_neglected(found["event_sequences"]),
             blocked=_neglected(found["blocked"]),

@@ -19,7 +19,6 @@ from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue, large_queue, moved_queue
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError, TransientError
-from outbox_core.tasks.api import current_batch
 from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
 from outbox_core.tasks.canvas.placing import place_of_chord
 from outbox_core.tasks.canvas.signatures import (
@@ -34,6 +33,7 @@ from outbox_core.tasks.canvas.signatures import (
 from outbox_core.tasks.current import NewChord, current_attempt
 from outbox_core.tasks.headers import context_headers, inherited_headers, short_headers
 from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
+from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.calls import check_follow_ons
 from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.serialization import encode_call, encode_message, without_object_ids

@@ -15,12 +15,12 @@ from celery.canvas import group
 from outbox_core.common.ids import as_id
 from outbox_core.effects.model import PUBLISH
 from outbox_core.effects.running import acting_for, assigned, current_tenant
-from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
 from outbox_core.tasks.canvas.signatures import first_durable, task_of
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
 from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas
 from outbox_core.tasks.sending.calls import build_call
+from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
 from outbox_core.tasks.sending.routing import expected_route
 from outbox_core.tasks.serialization import dump_body

@@ -13,7 +13,7 @@ from outbox_core.common.system import retry_transient
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.events.transaction import OutboxTransaction
-from outbox_core.tasks.api import transaction_of
+from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sql.rows import is_sql_transaction
 
 if TYPE_CHECKING:

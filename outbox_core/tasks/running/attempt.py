@@ -61,7 +61,6 @@ from outbox_core.errors import (
     RetryLaterExceededError,
     UnclearCommitError,
 )
-from outbox_core.tasks.api import django_transaction
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.batches import in_batches
@@ -74,6 +73,7 @@ from outbox_core.tasks.internals import TIME_LIMITS
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.logs import RunLog
 from outbox_core.tasks.sending.calls import RANK, ChordResults
+from outbox_core.tasks.sending.joining import django_transaction
 from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.steps.numbers import OverlapError
 from outbox_core.tasks.steps.stored import StoredStepLog

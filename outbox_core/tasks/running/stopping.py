@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
-from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, split_key, task_key
@@ -15,7 +14,7 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.matches import may_be_call_id
 from outbox_core.effects.model import DEFAULT_TENANT, Revoked
 from outbox_core.effects.pauses import PAUSE_COPY_AGE
-from outbox_core.effects.revocations import applies, await_commit_or_polls
+from outbox_core.effects.revocations import LONGEST_TRANSACTION, applies, await_commit_or_polls
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.unread import report_unread_signals
 from outbox_core.errors import OutboxError
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
 _KEYS_PER_REVOKE = 10_000
 _MAX_LIKELY_TENANTS = 50
 _MAX_REMEMBERED = 1_000
-_LONGEST_TRANSACTION = timedelta(minutes=2)
-"""Twice MongoDB's default for `transactionLifetimeLimitSeconds`."""
 
 _not_found: deque[str] = deque(maxlen=_MAX_REMEMBERED)
 """The latest ids that this process has revoked without finding their tasks."""
@@ -113,7 +110,7 @@ def end_own_revoked(store: Store, runtime: Runtime, calls: Sequence[NewTask]) ->
 
 def end_lately_revoked(store: Store, runtime: Runtime) -> None:
     """End the delayed calls that any process has revoked before their commit."""
-    keys = store.maintenance.revoked_within(_LONGEST_TRANSACTION, _MAX_REMEMBERED)
+    keys = store.maintenance.revoked_within(LONGEST_TRANSACTION, _MAX_REMEMBERED)
     if task_ids := list({split_key(key)[-1] for key in keys}):
         _end_revoked(store, runtime, task_ids)
 

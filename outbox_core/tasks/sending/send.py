@@ -17,8 +17,6 @@ from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.model import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks import framework
-from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
 from outbox_core.tasks.builtins import register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
@@ -38,6 +36,7 @@ from outbox_core.tasks.internals import (
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
+from outbox_core.tasks.sending.joining import is_in_transaction
 from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.notices import send_sent_event
 from outbox_core.tasks.sending.publishing import Publication
@@ -113,7 +112,7 @@ def _check_ordinary_call(app: Any, name: str, options: dict[str, Any]) -> None:
     check_call_options(app, name, options, is_durable=False)
     if options.get("retries") or name.startswith("outbox."):
         return
-    if transaction_of(None, None) is not None or framework.unjoined_block():
+    if is_in_transaction():
         checks_of(app).fail(Check.ORDINARY_CALL_IN_TRANSACTION, name, f"task {name} is called in a transaction")
 
 

@@ -32,8 +32,8 @@ from outbox_core.errors import (
 )
 from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
-from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.sending.reused import reused_task_ids
+from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.steps.signalling import send_signal

@@ -12,9 +12,9 @@ from outbox_core.effects.running import assigned, current_tenant
 from outbox_core.effects.steps import MAX_STEPS, StepKind, StoredStep, require_name, require_room
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.tasks.api import current_batch
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.display import hidden_in_step
+from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.steps.errors import decode_error, encode_error
 from outbox_core.tasks.steps.numbers import OverlapError, StepNumbers
 from outbox_core.tasks.steps.values import decode_value, encode_value

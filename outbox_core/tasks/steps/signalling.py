@@ -30,9 +30,10 @@ from outbox_core.errors import (
     UnreachableError,
 )
 from outbox_core.events.transaction import OutboxTransaction
-from outbox_core.tasks.api import check_outside_transactions, enqueue_tasks, transaction_of
 from outbox_core.tasks.display import read_message
+from outbox_core.tasks.sending.joining import check_outside_transactions, transaction_of
 from outbox_core.tasks.sending.reused import read_duplicates
+from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal, text_of_signals, texts_about
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.pausing import end_timed_pauses
 from outbox_core.errors import AccessDeniedError, OutboxError
+from outbox_core.tasks.running.stopping import end_lately_revoked
 from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
@@ -49,13 +50,14 @@ class Ticker:
         limits = outbox.settings.limits
         self._ticks = {
             "drain_tick": _Tick(outbox.drain_tick, limits.drain_tick, "drain"),
-            "sweep_tick": _Tick(outbox.sweep_tick, limits.sweep_tick, "sweep"),
+            "sweep_tick": _Tick(self._sweep, limits.sweep_tick, "sweep"),
             "repair_undrained": _Tick(outbox.repair_undrained, limits.repair_tick),
             "consumers_tick": _Tick(self._consumers_tick, limits.consumer_poll),
             "prune": _Tick(outbox.prune, limits.prune_tick),
         }
         self._passes: deque[Pass] = deque()
         self._pause_is_over = False
+        self._has_recent_revocation = False
         self._peer_ids: set[str] = set()
         self.loop = Loop("running periodic checks", self._step)
 
@@ -82,6 +84,7 @@ class Ticker:
         if not peer_ids >= self._peer_ids:  # A worker has left, perhaps the last with a version of `on`.
             self.receive("subscriptions")
         self._peer_ids = peer_ids
+        self._has_recent_revocation = polled.has_recent_revocation
         if polled.pause_is_over:
             self._pause_is_over = True
             self.loop.wake()
@@ -97,6 +100,11 @@ class Ticker:
     def continue_pruning(self, position: Pass) -> None:
         """Continue a pass after the ticks that are due."""
         self._passes.append(position)
+
+    def _sweep(self) -> None:
+        self._outbox.sweep_tick()
+        if self._has_recent_revocation:
+            end_lately_revoked(self._outbox.store, self._outbox.runtime)
 
     def _consumers_tick(self) -> None:
         # The tick reserves the consumers for this worker.

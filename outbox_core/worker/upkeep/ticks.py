@@ -13,7 +13,6 @@ from outbox_core.effects.hints import hint_queue, hint_unblock
 from outbox_core.effects.pausing import release_paused, resumable_subscriptions, sweep_lifted
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.scheduling import fire_schedules
-from outbox_core.tasks.running.stopping import end_lately_revoked
 from outbox_core.tasks.sending.staged import unblock_and_relay
 from outbox_core.telemetry.meters import Alarm
 
@@ -55,8 +54,8 @@ def hint_undrained(store: Store, runtime: Runtime) -> int:
 def dispatch_slices(store: Store, runtime: Runtime) -> int:
     """Send a hint for each tenant with due effects, even one with no subscriptions (E16), and return the count.
 
-    Also unblocks ordered effects, resumes effects whose pause was lifted (O09), fires schedules, and ends the calls
-    that were revoked before their commit. A duplicate tick from another beat costs one read.
+    Also unblocks ordered effects, resumes effects whose pause was lifted (O09) and fires schedules. A duplicate tick
+    from another beat costs one read.
     """
     if not store.maintenance.tick_due("sweep", runtime.limits.sweep_tick * TICK_SHARE):
         return 0
@@ -64,7 +63,6 @@ def dispatch_slices(store: Store, runtime: Runtime) -> int:
     dispatched = _dispatch_due(store, runtime)
     sweep_lifted(store, runtime)
     fire_schedules(store, runtime)
-    end_lately_revoked(store, runtime)
     return dispatched
 
 

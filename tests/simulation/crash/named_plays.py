@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.running import assigned
-from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.sending.calls import build_call
+from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.task import remote_task
 from tests.simulation.crash.plays import Handlers, Play
 from tests.simulation.crash.step_plays import _TASKS, _actor, _note, _noted, _rounds, _unblock, app

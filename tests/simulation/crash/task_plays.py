@@ -13,11 +13,11 @@ from outbox_core.effects.chords import CHECK, END
 from outbox_core.effects.flow import NO_FLOW, large_queue
 from outbox_core.effects.running import acting_for, assigned
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
-from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.send import extend_sending
+from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Handlers, Play, shared_claims

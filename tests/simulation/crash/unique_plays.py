@@ -3,8 +3,8 @@
 import json
 
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.sending.calls import build_call
+from outbox_core.tasks.sending.storing import enqueue_tasks
 from tests.simulation.crash.plays import CLAIM, Play
 from tests.simulation.crash.task_plays import _run, _tasks, _write_card, step
 

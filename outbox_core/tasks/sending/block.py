@@ -1,0 +1,147 @@
+"""The block of `Outbox.using` and `Outbox.batch`."""
+
+from __future__ import annotations
+
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    nullcontext,
+    suppress,
+)
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+from outbox_core.common.limits import MAX_COMMAND_ROWS
+from outbox_core.common.reused_ids import failing_last
+from outbox_core.effects.model import NewTask
+from outbox_core.effects.running import assigned, current_transaction
+from outbox_core.errors import (
+    OutboxError,
+)
+from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.sending.uncommitted import expecting_calls
+from outbox_core.tasks.sending.unwritten import UnwrittenCalls, enclosing_blocks
+from outbox_core.tasks.sql.rows import (
+    is_sql_transaction,
+)
+from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Container, Sequence
+
+    from outbox_core.base import OutboxBase
+    from outbox_core.events.model import TenantEvent
+
+    Work = NewTask | TenantEvent
+    Write = Callable[[Sequence[Work], object], object]
+    InThread = Callable[[Callable[[object], None], object], Awaitable[None]]
+    Defer = Callable[..., AbstractAsyncContextManager[None]]
+
+
+current_batch: ContextVar[TaskBlock | None] = ContextVar("outbox_batch", default=None)
+
+
+class TaskBlock:
+    """The context manager of `Outbox.using` and `Outbox.batch`.
+
+    `async with` always buffers, and writes only at the end, so that a call never blocks the event loop. Calls
+    in a SQL transaction are left to `SqlCalls`, because a savepoint or a commit may come before the end.
+    """
+
+    def __init__(
+        self, outbox: OutboxBase, write: Write, in_thread: InThread, defer: Defer, session: object, *, buffered: bool
+    ) -> None:
+        self._outbox = outbox
+        self._write = write
+        self._in_thread = in_thread
+        self._defer = defer
+        self._session = unscoped(session)
+        self._buffered = buffered
+        self._within: object = None
+        self._open = self._awaited = False
+        self._work: list[Work] = []
+        self._unwritten = UnwrittenCalls()
+        self._stack = ExitStack()
+        self._deferred = AsyncExitStack()
+        self._awaits = True
+
+    def without_awaits(self) -> TaskBlock:
+        """Declare that the body awaits nothing, so that an asynchronous SQL connection need not be watched."""
+        self._awaits = False
+        return self
+
+    def add(self, write: Write, work: Sequence[Work], within: object) -> bool:
+        """Buffer calls, unless they are for another outbox or transaction, which may end before this block does."""
+        if not self._open or within is not self._within or write != self._write:
+            return False
+        self._work += work
+        if len(self._work) >= MAX_COMMAND_ROWS and not self._awaited:
+            self._flush(within)
+        return True
+
+    def holds(self, task_ids: Container[str]) -> bool:
+        """Return whether one of these calls is still buffered."""
+        return any(isinstance(one, NewTask) and one.task_id in task_ids for one in self._work)
+
+    def flush(self) -> None:
+        """Store the buffered calls now, unless that would block an event loop."""
+        if self._open and not self._awaited:
+            self._flush(self._within)
+
+    def _flush(self, within: object) -> None:
+        if not self._work:
+            return
+        with failing_last(self._outbox.runtime.checks):
+            while self._work:
+                # Threads with a copy of the context may be adding calls.
+                work, self._work = self._work, []
+                try:
+                    self._write(self._unwritten.take(work), within)
+                except BaseException:
+                    self._work += work
+                    raise
+
+    def __enter__(self) -> None:
+        self._within = transaction_of(self._session, self._outbox)
+        if self._session is not None and not isinstance(self._within, OutboxTransaction):
+            # Emptied at the end, because an asyncio task created in the block keeps a copy of the context.
+            holder = [self._session]
+            self._stack.enter_context(assigned(current_transaction, holder))
+            self._stack.callback(holder.clear)
+        if self._awaited or (self._buffered and not is_sql_transaction(self._within)):
+            self._stack.enter_context(assigned(enclosing_blocks, (*enclosing_blocks.get(), self._unwritten)))
+        if (self._buffered or self._awaited) and not is_sql_transaction(self._within):
+            self._open = True
+            self._stack.enter_context(assigned(current_batch, self))
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        with self._close(kind):
+            self._flush(self._within)
+
+    async def __aenter__(self) -> None:
+        self._awaited = True
+        expecting_calls()
+        if is_async_sql_session(within := transaction_of(self._session, self._outbox)):
+            await self._deferred.enter_async_context(self._defer(within, awaits=self._awaits))
+        self.__enter__()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        with self._close(kind):
+            await self._deferred.aclose()
+            if self._work:
+                await self._in_thread(self._flush, self._within)
+            elif self._unwritten.revoked and is_sql_transaction(self._within):
+                await self._in_thread(self._renew_revocations, None)
+
+    def _renew_revocations(self, _session: object) -> None:
+        """The relay applies only the revocations that are later than a call's row."""
+        self._outbox.store.maintenance.remember_revoked(sorted(self._unwritten.revoked))
+
+    def _close(self, kind: type[BaseException] | None) -> AbstractContextManager[None]:
+        """Stop buffering. The block's error may have aborted its transaction, and a failed write must not hide it."""
+        self._open = False
+        self._stack.close()
+        return suppress(OutboxError) if kind is not None and self._within is not None else nullcontext()

@@ -1,0 +1,142 @@
+"""Store calls in MongoDB, at once or in a transaction."""
+
+from __future__ import annotations
+
+from contextlib import (
+    suppress,
+)
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+from weakref import ref
+
+from outbox_core.common.system import retry_transient
+from outbox_core.effects.batch_writes import note_batch_write
+from outbox_core.effects.chords import ChordStarted
+from outbox_core.effects.hints import hint_tasks, hint_when
+from outbox_core.effects.running import current_transaction
+from outbox_core.errors import (
+    TransientError,
+)
+from outbox_core.events.transaction import OutboxTransaction, retry_transaction
+from outbox_core.tasks.running.stopping import end_own_revoked
+from outbox_core.tasks.sending.staged import confirm_results
+from outbox_core.tasks.sending.uncommitted import note_uncommitted
+from outbox_core.tasks.sending.unique import resolve_results
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.common.transactions import CallersTransaction
+    from outbox_core.effects.model import Enqueued, NewTask
+    from outbox_core.effects.store import EffectWriter
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+
+
+def enqueue_tasks(
+    store: Store, runtime: Runtime, tasks: Sequence[NewTask], within: object = None
+) -> frozenset[str] | None:
+    """Store tasks, and send hints once they are committed. `within` is an OutboxTransaction, a session or None.
+
+    Returns the ids that were stored already, or None if a lost response hides that. Raises as an append does.
+    """
+    tenant_ids = list(dict.fromkeys(task.tenant_id for task in tasks))
+    tenant = store.tenant(tenant_ids[0])
+    effects = tenant.effects if len(tenant_ids) == 1 else store.group(tenant_ids).effects
+    if within is None:
+        if any(task.unique for task in tasks):
+            return _enqueue_unique(store, effects, runtime, tasks)
+        return _enqueue_with_retries(tenant, effects, runtime, tasks)
+    if isinstance(within, OutboxTransaction):
+        stored = effects.enqueue(tasks, within.transaction, in_application=True)
+        within.on_commit(partial(hint_tasks, runtime.hints, tasks, stored.at))
+        note_uncommitted(tasks, partial(_is_current, ref(within)), stored.expected)
+        note_batch_write()
+        on_commit = within.on_commit
+    else:
+        with tenant.transactions.adopt(within) as transaction:
+            stored = effects.enqueue(tasks, transaction, in_application=True)
+        hint_when(runtime.hints, transaction.has_ended, partial(hint_tasks, runtime.hints, tasks, stored.at))
+        note_uncommitted(tasks, lambda: not transaction.has_ended(), stored.expected)
+        on_commit = partial(_after_commit, transaction)
+    if confirm := _resolve(store, runtime, tasks, stored):
+        on_commit(confirm)
+    if delayed := [task for task in tasks if task.due]:
+        on_commit(partial(end_own_revoked, store, runtime, delayed))
+    return stored.duplicates
+
+
+def _resolve(store: Store, runtime: Runtime, tasks: Sequence[NewTask], stored: Enqueued) -> Callable[[], None] | None:
+    """Give the results their ids. Returns what must be called after the commit, if any id is only expected."""
+    results = resolve_results(tasks, stored.merged)
+    expecting = [task for task in tasks if task.task_id in stored.expected and task.task_id in results]
+    return partial(confirm_results, store, runtime, expecting, results) if expecting else None
+
+
+def _after_commit(transaction: CallersTransaction, callback: Callable[[], None]) -> None:
+    transaction.on_end(committed=callback)
+
+
+def _is_current(transaction: Callable[[], object]) -> bool:
+    return transaction() is not None and current_transaction.get() is transaction()
+
+
+def _enqueue_unique(
+    store: Store, effects: EffectWriter, runtime: Runtime, tasks: Sequence[NewTask]
+) -> frozenset[str] | None:
+    """Store the calls in a transaction of their own. The store recognizes one that is repeated."""
+    tenant = store.tenant(tasks[0].tenant_id)
+    tries = 0
+    is_new = len(tasks) == 1 and not tasks[0].may_exist
+    merged: Enqueued | None = None
+
+    def merge_at_once() -> Enqueued | None:
+        nonlocal merged
+        if is_new and merged is None:
+            with suppress(TransientError):  # The transaction is retried.
+                merged = tenant.effects.merge_at_once(tasks[0])
+        return merged
+
+    def write(opened: OutboxTransaction) -> Enqueued:
+        nonlocal tries, is_new
+        tries += 1
+        # Once another sender has stored the task, the calls that are merged at once would abort every transaction.
+        if tries > 1 and (stored := merge_at_once()):
+            return stored
+        calls = tasks if tries == 1 else [replace(task, may_exist=True) for task in tasks]
+        stored = effects.enqueue(calls, opened.transaction)
+        is_new = False  # The commit may be unclear.
+        return stored
+
+    stored = merge_at_once() or retry_transaction(tenant, runtime, write)
+    if confirm := _resolve(store, runtime, tasks, stored):
+        confirm()
+    hint_tasks(runtime.hints, tasks, stored.at)
+    return None if tries > 1 and stored.duplicates else stored.duplicates
+
+
+def _enqueue_with_retries(
+    tenant: TenantStore, effects: EffectWriter, runtime: Runtime, tasks: Sequence[NewTask]
+) -> frozenset[str] | None:
+    tries = 0
+    whole = any(isinstance(task.chord_write, ChordStarted) for task in tasks)
+    if whole:  # After an unclear commit, a duplicate key would abort the next transaction.
+        tasks = [replace(task, may_exist=True) for task in tasks]
+
+    def write() -> Enqueued:
+        nonlocal tries
+        tries += 1
+        if not whole:
+            return effects.enqueue(tasks)
+        with tenant.transactions.begin() as transaction:  # A chord that lacked a member would never end.
+            stored = effects.enqueue(tasks, transaction)
+            transaction.commit()
+        return stored
+
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    stored = retry_transient(runtime.clock, deadline, write)
+    hint_tasks(runtime.hints, tasks, stored.at)
+    if tries > 1 and stored.duplicates:
+        return None
+    return stored.duplicates

@@ -1,0 +1,65 @@
+"""`Outbox.run_once`."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from contextlib import (
+    nullcontext,
+)
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.errors import (
+    ConfigurationError,
+)
+from outbox_core.tasks.api import TaskMethods
+from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.sql.once import encode_result, receipt_for, require_session
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.tasks.sql.receipts import Receipts
+
+
+class OnceMethods(TaskMethods):
+    """Writes to PostgreSQL once for each task."""
+
+    def run_once(
+        self, name: str, function: Callable[..., object], /, *args: Any, session: object = None, **kwargs: Any
+    ) -> Any:
+        """Call a function in the current PostgreSQL transaction, unless this task has committed it under `name`.
+
+        Returns its result in JSON types, which is the same in every run. If it raises, its writes are undone. Raises
+        InvalidInputError outside a task or a PostgreSQL transaction, or if the result cannot be stored.
+        """
+        within = require_session(transaction_of(session, self), is_async=False)
+        receipt = receipt_for(self.runtime, name, within, [*args, *kwargs.values()])
+
+        def write() -> str:
+            with nullcontext() if session is None else self.using(within):
+                result = function(*args, **kwargs)
+            return encode_result(name, result, self.runtime.limits.max_event_bytes)
+
+        return json.loads(self._require_receipts().run(within, receipt, write))
+
+    async def arun_once(
+        self, name: str, function: Callable[..., object], /, *args: Any, session: object = None, **kwargs: Any
+    ) -> Any:
+        """Like `run_once`, for an asynchronous session. The function may be a coroutine function."""
+        within = require_session(transaction_of(session, self), is_async=True)
+        receipt = receipt_for(self.runtime, name, within, [*args, *kwargs.values()])
+
+        async def write() -> str:
+            async with self.using(within):
+                result = function(*args, **kwargs)
+                if inspect.isawaitable(result):
+                    result = await result
+            return encode_result(name, result, self.runtime.limits.max_event_bytes)
+
+        return json.loads(await self._require_receipts().arun(within, receipt, write))
+
+    def _require_receipts(self) -> Receipts:
+        if (receipts := self._receipts) is None:
+            raise ConfigurationError("run_once needs PostgreSQL: set OUTBOX_POSTGRES_URL")
+        return receipts
