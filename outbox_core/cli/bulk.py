@@ -6,7 +6,7 @@ import contextlib
 import re
 import signal
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import click
 
@@ -17,7 +17,10 @@ from outbox_core.errors import InvalidInputError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from outbox_core.effects.dead_letters import SettleReport
+    class _Report(Protocol):
+        @property
+        def seen(self) -> int: ...
+
 
 _LINE_EVERY = 5_000
 _RATE = re.compile(r"([0-9]{1,6})(?:/s)?", re.ASCII)
@@ -57,11 +60,11 @@ def parse_rate(text: str) -> int:
 
 
 @contextlib.contextmanager
-def progress_bar(label: str, total: Callable[[], int], *, hidden: bool) -> Iterator[Callable[[SettleReport], None]]:
+def progress_bar(label: str, total: Callable[[], int], *, hidden: bool) -> Iterator[Callable[[_Report], None]]:
     """Show a progress bar if stderr is a terminal, and otherwise a line now and then."""
     shown = 0
 
-    def show_line(report: SettleReport) -> None:
+    def show_line(report: _Report) -> None:
         nonlocal shown
         if report.seen >= shown + _LINE_EVERY and not hidden:
             shown = report.seen

@@ -15,6 +15,7 @@ from outbox_core.cli.options import json_option, options_text, page_options, par
 from outbox_core.cli.output import echo, print_json, relay_fields
 from outbox_core.cli.signal import signal
 from outbox_core.cli.task_changes import change_commands
+from outbox_core.cli.task_check import check
 from outbox_core.cli.task_filter import (
     TaskFilter,
     common_filter_options,
@@ -207,5 +208,5 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
         print_workflow(workflow, task_id, first=detail is None)
 
 
-for _command in (*change_commands(), signal, pause, resume, paused):
+for _command in (*change_commands(), check, signal, pause, resume, paused):
     tasks.add_command(_command)

@@ -144,6 +144,45 @@ class Check(Enum):
         "An event with a `run_id` starts no subscriber and no webhook.",
         "Put a correlation id in the event's data.",
     )
+    WORKFLOW_CHANGED = (
+        "workflow-changed",
+        Stage.CALL,
+        (
+            "A resumed run has not returned to the wait in which it was suspended, so it would go on without the "
+            "answer. With `strict`, the task does not fail: it is held, and tried again at least once a minute."
+        ),
+        (
+            "Roll the release back, keep the old path with `self.step.patched`, or run `outbox tasks run "
+            "--accept-changes`. If a test such as `while not ready():` decides whether to wait, put it in a step."
+        ),
+    )
+    CALL_OUTSIDE_STEP = (
+        "call-outside-step",
+        Stage.CALL,
+        "Code outside the steps runs each time that the task resumes, so the call, event or signal is repeated.",
+        "Make it in a step, or give it a fixed id.",
+    )
+    CALL_WHILE_SUSPENDING = (
+        "call-while-suspending",
+        Stage.CALL,
+        "A `finally` or `with` block around a wait also ends when the wait begins, so the clean-up comes too early.",
+        "Put the clean-up in a step. That runs only after the wait.",
+    )
+    STEP_ARGUMENTS_CHANGED = (
+        "step-arguments-changed",
+        Stage.CALL,
+        "Steps of one name are matched by position, so an item of the loop gets another's result and is skipped.",
+        "Put the item's id in the step's name, or read the list of items in an earlier step.",
+    )
+    HANDLED_STEP_RETRIED = (
+        "handled-step-retried",
+        Stage.CALL,
+        "The task goes on as though the step had never failed, so it can ship an order that it has refunded.",
+        (
+            "Return after a step that undoes work, or raise a new exception after the `except` block. If that step "
+            "only sends a notice, allow this check."
+        ),
+    )
     OVERRIDE_SKIPPED = (
         "override-skipped",
         Stage.CALL,
@@ -191,6 +230,12 @@ class Check(Enum):
         Stage.REPORT,
         "The list of the task's calls is too large for its result, so `children` and `collect` do not find them.",
         "Declare the task with `trail=False`.",
+    )
+    STEP_NOT_REACHED = (
+        "step-not-reached",
+        Stage.REPORT,
+        "If a release has renamed that step, its work has been done twice.",
+        "Keep the old name for the calls that have it, with `self.step.patched`.",
     )
     PATTERN_MATCHES_NO_TASK = (
         "pattern-matches-no-task",

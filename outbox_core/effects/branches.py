@@ -48,6 +48,11 @@ class Branches:
         if self._body is not None:
             self._parents[task] = asyncio.current_task(task.get_loop())
 
+    def has_others(self) -> bool:
+        """Return whether a task of the run is unfinished, apart from the current one and those that have started it."""
+        own = set(self._lineage(asyncio.current_task()))
+        return any(not task.done() and task not in own for task in list(self._parents))
+
     def interrupt(self) -> None:
         """Cancel the body and its steps, once. A second cancellation would end their clean-up."""
         if self._body is not None and not self.is_interrupted and not self._is_ending:

@@ -267,6 +267,7 @@ class HeldJobs:
         settled = replace(
             settled,
             failed_steps=result.failed_steps,
+            path=result.path,
             batch_limit=result.batch_limit,
             keep=job.keep,
             ran=job.run_period(result),

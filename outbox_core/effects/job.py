@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.flow import RetryPolicy
     from outbox_core.effects.model import Effect, NewTask
     from outbox_core.effects.outcomes import Outcome, Settlement
+    from outbox_core.effects.paths import PathChange
     from outbox_core.effects.steps import FailedSteps
     from outbox_core.store import TenantStore
     from outbox_core.telemetry.task_runs import Timing
@@ -51,6 +52,8 @@ class Result:
     """When the handler started, on the monotonic clock."""
     failed_steps: FailedSteps | None = None
     """The steps that are removed with the outcome."""
+    path: PathChange | None = None
+    """What the outcome changes about the task's open wait and patches."""
     has_steps: bool = False
     """Whether the task has used steps, and so may have signals that it has not read."""
     batch_limit: int = 0

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.effects.flow import Placement, RetryPolicy
     from outbox_core.effects.model import Effect, NewTask
+    from outbox_core.effects.paths import PathChange
     from outbox_core.effects.states import Edge
     from outbox_core.effects.steps import FailedSteps, Wait
 
@@ -98,6 +99,7 @@ class Failed:
 
     `error_class` groups dead letters: the exception's class name, or a name for the problem. An `expected` failure
     is a task's answer, so the task is done. For a task, `error_at` is the place in its code, and `log` its last lines.
+    `error_step` is the label of the step that raised the exception.
     """
 
     error: str
@@ -109,6 +111,7 @@ class Failed:
     expected: bool = False
     error_at: str = ""
     log: str = ""
+    error_step: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,6 +212,7 @@ class TransitionValues:
     error: str = ""
     error_class: str = ""
     error_at: str = ""
+    error_step: str = ""
     traceback: str = ""
     log: str = ""
     result: str = ""
@@ -218,6 +222,7 @@ class TransitionValues:
     from_start: bool = False
     stopped_workers: tuple[str, ...] = ()
     failed_steps: FailedSteps | None = None
+    path: PathChange | None = None
     replaced_by: tuple[str, ...] = ()
     wait: Wait | None = None
     retry: NewTask | None = None
@@ -242,6 +247,7 @@ class Settlement:
     error: str = ""
     error_class: str = ""
     error_at: str = ""
+    error_step: str = ""
     traceback: str = ""
     log: str = ""
     result: str = ""
@@ -249,6 +255,7 @@ class Settlement:
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
     failed_steps: FailedSteps | None = None
+    path: PathChange | None = None
     replaced_by: tuple[str, ...] = ()
     wait: Wait | None = None
     retry: NewTask | None = None
@@ -264,10 +271,12 @@ class Settlement:
             error=self.error,
             error_class=self.error_class,
             error_at=self.error_at,
+            error_step=self.error_step,
             traceback=self.traceback,
             log=self.log,
             result=self.result,
             failed_steps=self.failed_steps,
+            path=self.path,
             replaced_by=self.replaced_by,
             wait=self.wait,
             retry=self.retry,
@@ -316,12 +325,13 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
         case Retried(task, cause):
             failure = settlement(effect, replace(cause, expected=False), now, limits, jitter)
             return replace(failure, edge=states.RETRY_TASK, delay=task.delay(now), retry=task)
-        case Failed(error, definitive, run, error_class, traceback, result, expected, error_at, log):
+        case Failed(error, definitive, run, error_class, traceback, result, expected, error_at, log, error_step):
             failure = Settlement(
                 edge=states.FAIL,
                 error=bounded(error),
                 error_class=bounded_error_class(error_class),
                 error_at=error_at,
+                error_step=error_step,
                 traceback=traceback,
                 log=log,
                 result=result,

@@ -12,6 +12,7 @@ from datetime import datetime  # noqa: TC003 - the store validates these classes
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.paths import OpenWait, Patch, step_label
 from outbox_core.errors import ClaimLostError, InvalidInputError
 
 if TYPE_CHECKING:
@@ -27,6 +28,9 @@ MAX_SIGNAL_BYTES = 2 * 1024 * 1024
 """The limits of one task. With its call and its result, they fit in a document of 16 MiB."""
 
 _MAX_NAME_CHARS = 200
+
+StepKey = tuple[str, int]
+"""A step's name and number."""
 
 
 class StepKind(StrEnum):
@@ -77,11 +81,22 @@ class StoredStep:
     """The ids of a call's tasks, until the call has a value."""
     digests: tuple[str, ...] = ()
     """A hash of the name and arguments of each of a call's tasks, until the call has a value."""
+    arguments: str = ""
+    """A hash of the arguments of its function or its signature; see `hash_arguments`."""
+    in_handler: bool = False
+    """Whether it began while the task was handling an exception."""
+    handled_by: str = ""
+    """For a step that is set aside, the label of a step that the task has run because of its failure."""
+
+    @property
+    def key(self) -> StepKey:
+        """What identifies it in its task."""
+        return self.name, self.number
 
     @property
     def label(self) -> str:
         """The name, with its number if it is repeated."""
-        return self.name if self.number == 1 else f"{self.name} #{self.number}"
+        return step_label(self.name, self.number)
 
     @property
     def has_result(self) -> bool:
@@ -112,7 +127,8 @@ class Signal:
 class Workflow:
     """A task's steps and signals, by position. `received` counts its signals and the results of its calls.
 
-    `set_aside` are failed steps that a later run does not simply repeat: calls, and functions that have succeeded.
+    `set_aside` are failed steps that a later run does not simply repeat: calls, functions that have succeeded,
+    and those whose failure another step has handled. `error_step` is the label of the step that raised the last error.
     `retries_base` is the number of retries at the last finished step. `replacement` differs for each task that has
     taken over the id, and `replay` for each retry by an operator.
     """
@@ -124,11 +140,15 @@ class Workflow:
     retries_base: int = 0
     replacement: str = ""
     replay: str = ""
+    error_step: str = ""
+    open_wait: OpenWait | None = None
+    patches: dict[str, Patch] = field(default_factory=dict)
+    unreached: tuple[int, ...] = ()
 
     def still_set_aside(self) -> list[StoredStep]:
         """Return the steps that were set aside, and have not been stored again."""
-        stored = {(step.name, step.number) for step in self.steps.values()}
-        return [step for step in self.set_aside if (step.name, step.number) not in stored]
+        stored = {step.key for step in self.steps.values()}
+        return [step for step in self.set_aside if step.key not in stored]
 
     def unread_signals(self) -> list[Signal]:
         """Return the signals that no wait has taken, oldest first."""
@@ -173,12 +193,13 @@ class Caller:
 class Wait:
     """What a suspended task waits for, and until when. It resumes at once if it has `received` more than it had.
 
-    Without a `target`, it has only left its worker.
+    Without a `target`, it has only left its worker. If it `is_held`, its run has left its path, and is tried again.
     """
 
     target: str
     until: datetime
     received: int
+    is_held: bool = False
 
 
 @dataclass(frozen=True)

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         Unique,
     )
     from outbox_core.effects.outcomes import Settlement, TransitionValues
+    from outbox_core.effects.paths import PathChange
     from outbox_core.effects.pauses import Scope, Unrunnable
     from outbox_core.effects.staged import StagedKey
     from outbox_core.effects.steps import Caller, Recipient, Signal, StoredStep
@@ -242,6 +243,8 @@ class EffectStore(EffectWriter, Protocol):
         step: StoredStep,
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
+        *,
+        path: PathChange | None = None,
     ) -> None:
         """Write a step of the claim's only task, and reset its attempts. Raises ClaimLostError.
 

@@ -15,6 +15,7 @@ from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import LAUNCH, SUSPECT_ATTEMPTS, TASK, FirstCall, Origin
 from outbox_core.effects.named import Named, read_named
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, ENQUEUED, PROMOTED, UNSUCCESSFUL_OUTCOMES, DropReason
+from outbox_core.effects.paths import OpenWait, read_open_wait
 from outbox_core.effects.places import Place, stored_place
 from outbox_core.effects.staged import EVENTS_KEY, UNMERGED, StagedKey
 from outbox_core.effects.states import UNFINISHED, State
@@ -460,6 +461,32 @@ class StoredEffect:
     def waits_for(self) -> str:
         """The step that its last run ended in, as "KIND:NAME". The next claim removes it."""
         return stored_text(self.document, "waits_for")
+
+    @property
+    def open_wait(self) -> OpenWait | None:
+        """The wait to which its next run must return. It stays while the task runs, retries or has failed."""
+        return read_open_wait(self.document)
+
+    @property
+    def skipped_wait(self) -> str:
+        """The label of an open wait to which a run has not returned."""
+        return stored_text(self.document, "skipped_wait")
+
+    @property
+    def unreached_steps(self) -> set[str]:
+        """The keys in `steps` of those that its last complete run did not reach."""
+        positions = self.document.get("unreached")
+        return set(map(str, positions)) if isinstance(positions, list) else set()
+
+    @property
+    def patches(self) -> dict[str, bool]:
+        """The answer of `patched` for each name."""
+        return {stored_text(entry, "name"): entry.get("is_new") is True for _key, entry in self._by_position("patches")}
+
+    @property
+    def error_step(self) -> str:
+        """The label of the step that raised its last error."""
+        return stored_text(self.document, "error_step")
 
     @property
     def is_suspended(self) -> bool:

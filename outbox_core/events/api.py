@@ -14,17 +14,25 @@ from outbox_core.common.limits import Duration, as_duration
 from outbox_core.common.payload import to_json
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.append import append_events, append_in_session, check_event, event_of_fields, new_event, traced
+from outbox_core.events.append import (
+    Appended,
+    append_events,
+    append_in_session,
+    check_event,
+    event_of_fields,
+    new_event,
+    traced,
+)
 from outbox_core.events.model import NewEvent, TenantEvent
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.events.unjoined import check_no_transaction
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sql.rows import is_sql_session
+from outbox_core.tasks.steps.outside import should_send
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.events.append import Appended
     from outbox_core.events.keywords import AppendKeywords, MatchKeywords, PublishKeywords
     from outbox_core.events.schedules import Schedule
     from outbox_core.events.subscribing import NamedTask
@@ -70,6 +78,8 @@ class EventMethods(TaskMethods):
         tenant_id = require_id(current_tenant.get() if tenant is None else as_id(tenant), "tenant")
         event = event_of_fields(runtime.entropy, {**fields, "type": type, "data": data}, "publish")
         check_event(event, runtime.limits)
+        if not should_send(f"the event {type!r}", has_id=fields.get("event_id") is not None):
+            return event.event_id
         with runtime.spans.append(tenant_id, [event]) as carrier:
             (event,) = traced([event], carrier)
             if event.attributes.run_id:
@@ -119,6 +129,8 @@ class EventMethods(TaskMethods):
             raise InvalidInputError(f"events: expected a list of events, not {events!r:.80}")
         entropy = self.runtime.entropy
         new_events = [one if isinstance(one, NewEvent) else event_of_fields(entropy, one, "events") for one in events]
+        if not should_send("an append", has_id=True):
+            return [Appended(event.event_id, 0) for event in new_events]
         if session is None:
             return append_events(self.tenant(tenant), self.runtime, new_events)
         return append_in_session(self.tenant(tenant), self.runtime, new_events, session)

@@ -39,6 +39,7 @@ from outbox_core.tasks.sql.rows import (
     texts_about,
     texts_of_keys,
 )
+from outbox_core.tasks.steps.outside import should_send
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -184,6 +185,8 @@ class TaskMethods(OutboxBase):
             raise ConfigurationError(
                 "a revocation is stored in MongoDB, but only PostgreSQL is configured: set OUTBOX_MONGO_URL"
             )
+        if not should_send("a revocation", has_id=True):
+            return []
         valid = valid_task_ids(task_ids)
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         revoked = revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)

@@ -113,6 +113,10 @@ class CurrentAttempt(Protocol):
 
     def steps(self) -> Any: ...
 
+    def check_call(self, what: str, *, has_id: bool) -> None: ...
+
+    def check_write(self, what: str) -> None: ...
+
 
 current_attempt: ContextVar[CurrentAttempt | None] = ContextVar("outbox_attempt", default=None)
 

@@ -105,6 +105,8 @@ class TaskSteps(Protocol):
     @property
     def idempotency_key(self) -> str: ...
 
+    def patched(self, name: str) -> bool: ...
+
     @overload
     def run(
         self, name: str, function: Callable[_P, Coroutine[Any, Any, _T]], /, *args: _P.args, **kwargs: _P.kwargs
@@ -131,6 +133,8 @@ class AsyncTaskSteps(Protocol):
 
     @property
     def idempotency_key(self) -> str: ...
+
+    def patched(self, name: str) -> bool: ...
 
     @overload
     async def run(

@@ -56,7 +56,8 @@ class TaskScan:
     With `blocked`, only those of the waiting tasks match that wait for their ordering key.
 
     Claimed tasks are running if they are among the `started` ones, or if that is None. `error` is an exception's class
-    and `error_at` its place. With `workflows`, only tasks that have steps or relatives match.
+    and `error_at` its place. With `workflows`, only tasks that have steps or relatives match. With `open_waits`,
+    only those match that a run may resume from a wait.
 
     `kinds` can add the runs of bots and projections. `among` are the only effect ids that can match.
     Unless `with_merged`, those and a `subscription` leave out a task that also stands for the calls of others.
@@ -79,6 +80,7 @@ class TaskScan:
     error: str | None = None
     error_at: str | None = None
     workflows: bool = False
+    open_waits: bool = False
     with_own: bool = False
     with_erased: bool = True
     with_merged: bool = True

@@ -45,6 +45,7 @@ from outbox_core.tasks.internals import (
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
+from outbox_core.tasks.steps.outside import replaying
 from outbox_core.tasks.threads import call_as_run, value_in_run
 from outbox_core.telemetry.context import bound
 
@@ -273,6 +274,15 @@ class DurableTask(Task):
         attempt = self._own_attempt()
         replace = partial(super().replace, sig)
         return replace() if attempt is None else attempt.replace(sig, replace)
+
+    def update_state(self, *args: Any, **options: Any) -> None:
+        """Store the task's progress, unless `outbox tasks check` is replaying it."""
+        if not replaying.is_set():
+            super().update_state(*args, **options)
+
+    def send_event(self, *args: Any, **fields: Any) -> Any:
+        """Send a monitoring event, unless `outbox tasks check` is replaying the task."""
+        return None if replaying.is_set() else super().send_event(*args, **fields)
 
     def hold_limit(self, until: HoldTime) -> None:
         """Let nothing start under this task's limit for a duration, or until a datetime or a Retry-After value.

@@ -53,6 +53,7 @@ MAX_STRETCH = 10_000
 
 _SEARCHED_ROWS = 500
 _CHANGED_ROWS = 100
+_REPLAYED_ROWS = 50
 _MILLISECOND = timedelta(milliseconds=1)
 _CURSOR = re.compile(r"(-?[0-9]{1,15})@(.*)", re.DOTALL)
 
@@ -213,6 +214,28 @@ class TaskQuery:
         pages = (page for one in scans for page in self._pages(one, min(_CHANGED_ROWS, rate)))
         return _apply(changer, pages, limiter, report, progress)
 
+    def count_open_waits(self) -> int:
+        """Count the matching tasks that have an open wait."""
+        return self._count(self._scan_of_open_waits())
+
+    def with_open_waits(self) -> Iterator[StoredEffect]:
+        """Yield each of those tasks once. One that changes meanwhile moves to the end of the scan."""
+        seen: set[int] = set()
+        for rows in self._pages(self._scan_of_open_waits(), _REPLAYED_ROWS):
+            for row in rows:
+                if row.open_wait is not None and hash(row.effect_id) not in seen:
+                    seen.add(hash(row.effect_id))
+                    yield row
+
+    def _scan_of_open_waits(self) -> TaskScan:
+        scan = self._scan_now()
+        ended = states_for(TaskAction.ERASE, discard=False)
+        states = tuple(state for state in scan.states if state not in ended or state is TaskState.FAILED)
+        called_before = scan.now + _MILLISECOND
+        return replace(
+            scan, states=states, kinds=(TASK,), oldest_first=True, open_waits=True, called_before=called_before
+        )
+
     def _check_new_id(self, action: TaskAction, new_id: str | None) -> None:
         if new_id is None:
             return
@@ -355,7 +378,8 @@ def _is_selected(scan: TaskScan, task: StoredEffect) -> bool:
     counts_as_suspended = task.is_continued and TaskState.SUSPENDED in scan.states
     if task_state(task, scan.now) not in scan.states and not counts_as_suspended:
         return False
-    if task.is_erased and not scan.with_erased:
+    may_resume = task.open_wait is not None and not task.is_revoked
+    if (task.is_erased and not scan.with_erased) or (scan.open_waits and not may_resume):
         return False
     if scan.blocked and task.state != State.BLOCKED:
         return False

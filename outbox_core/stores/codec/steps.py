@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -11,17 +12,23 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.chunks import chunk_ids
 from outbox_core.effects.flow import large_queue
 from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.paths import read_open_wait
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import Signal, StepKind, StoredStep, Workflow, wait_target
 from outbox_core.stores.codec.base import with_chunks
+from outbox_core.stores.codec.paths import path_values
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
+    from outbox_core.effects.paths import PathChange
     from outbox_core.effects.steps import FailedSteps
 
-WORKFLOW_FIELDS = ("steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay")
+WORKFLOW_FIELDS = (
+    "steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay", "error_step", "patches",
+    "unreached",
+)  # fmt: skip
 CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
 """A filter for the tasks whose ids the last task of a canvas will take over."""
 
@@ -48,20 +55,28 @@ def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
         raise ValueError("received is not a positive number")
     if any(step.signal is not None and step.signal not in workflow.signals for step in workflow.steps.values()):
         raise ValueError("a step has taken a signal that is not stored")
-    return workflow
+    return replace(workflow, open_wait=read_open_wait(document))
 
 
-def step_update(position: int, step: StoredStep, retries: int, lease_ends: datetime | None) -> dict[str, Any]:
+def step_update(
+    position: int, step: StoredStep, retries: int, lease_ends: datetime | None, path: PathChange | None
+) -> dict[str, Any]:
     """Return the update that records a step.
 
     It is not a pipeline, which would cost more with each earlier step. A step is progress, so crashes are counted anew.
     """
-    fields = {f"steps.{position}": _step_document(step), "attempts": 0}
+    fields: dict[str, Any] = {f"steps.{position}": _step_document(step), "attempts": 0}
+    if path is not None:
+        fields |= path_values(path)
     if retries and step.is_progress:
         fields["retries_base"] = retries
     if lease_ends is not None:
         fields["not_before"] = lease_ends
-    return {"$set": fields, "$unset": {"waiting_since": ""}} if step.is_progress else {"$set": fields}
+    if step.is_progress:
+        fields["waiting_since"] = None
+    update = {"$set": {name: value for name, value in fields.items() if value is not None}}
+    removed = {name: "" for name, value in fields.items() if value is None}
+    return {**update, "$unset": removed} if removed else update
 
 
 def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
 from outbox_core.effects.flow import queue_prefixes, stored_forms
 from outbox_core.effects.model import ACCUMULATE, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
+from outbox_core.effects.paths import OPEN_WAIT
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import EVENT_FIELDS
 from outbox_core.stores.codec.base import prefix_range
@@ -158,6 +159,9 @@ def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:
         yield {"merged_calls": {"$gt": 0}}
     if not scan.with_merged and scan.subscription:
         yield {"origin.shared": True}
+    if scan.open_waits:
+        yield {**_NOT_SUSPENDED, OPEN_WAIT: {"$exists": False}}
+        yield {"revoked": True}
     if not scan.with_erased:
         yield {"erased": True}
     if TASK not in scan.kinds:

@@ -10,6 +10,7 @@ from outbox_core.effects.chunks import chunk_ids
 from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import RESTORED, TASK
 from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.paths import OPEN_WAIT
 from outbox_core.effects.states import (
     CRASHED,
     PASS_OVER,
@@ -31,6 +32,7 @@ from outbox_core.effects.states import (
 from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.base import with_chunks
 from outbox_core.stores.codec.effects import call_fields
+from outbox_core.stores.codec.paths import PATH_FIELDS, claimed_open_wait, path_fields
 from outbox_core.stores.codec.steps import failed_steps_fields
 
 if TYPE_CHECKING:
@@ -119,12 +121,14 @@ def edge_update(
     if edge.fence is Fence.MINT:
         if not values.claim_id:
             raise InvariantError(f"{edge.name} without a claim_id")
+        # A malformed count may hide an earlier claim, and a first claim skips the check for a finished run.
+        claims = _plus_one("claims", unreadable=1)
         fields |= {
             "claim_id": {"$literal": values.claim_id},
             "claimed_by": {"$literal": values.worker},
             "claimed_at": NOW,
-            # A malformed count may hide an earlier claim, and a first claim skips the check for a finished run.
-            "claims": _plus_one("claims", unreadable=1),
+            "claims": claims,
+            OPEN_WAIT: claimed_open_wait(claims),
             "waits_for": "$$REMOVE",
             "batch_size": "$$REMOVE",
         }
@@ -148,7 +152,7 @@ def edge_update(
         fields["ran"] = own_entry({effect_id: list(period) for effect_id, period in ran.items()})
     if results:
         fields["result"] = {"$ifNull": [own_entry(results), "$result"]}
-    if edge.remembered:
+    if edge.remembered and not (values.wait and values.wait.is_held):  # Those runs would fill the history.
         fields["history"] = _history(edge, values, fields.get("ran"))
     return [{"$set": fields}]
 
@@ -169,7 +173,7 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
         fields["in_transaction"] = "$$REMOVE"
     if edge is REPLAY and values.failed_steps:
-        fields["waits_for"] = "$$REMOVE"
+        fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
     if edge in (REPLAY, RERUN) and values.operation:
         fields["replay"] = {"$cond": ["$set_aside", {"$literal": values.operation}, "$$REMOVE"]}
     if edge is RERUN:  # It is a new call, from which `expires` counts.
@@ -221,11 +225,14 @@ def _given(values: TransitionValues) -> dict[str, Any]:
     if values.error:
         fields |= {"last_error": {"$literal": values.error}, "error_class": {"$literal": values.error_class}}
         details = {"traceback": values.traceback, "error_at": values.error_at, "log": values.log}
+        details["error_step"] = values.error_step
         fields |= {name: {"$literal": text} if text else "$$REMOVE" for name, text in details.items()}
     if values.result:
         fields["result"] = {"$literal": values.result}
     if values.from_start:
-        fields |= {"steps": "$$REMOVE", "waits_for": "$$REMOVE", "set_aside": "$$REMOVE"}
+        fields |= dict.fromkeys(("steps", "waits_for", "set_aside", *PATH_FIELDS), "$$REMOVE")
+    if values.path is not None:
+        fields |= path_fields(values.path)
     if values.failed_steps is not None:
         fields |= failed_steps_fields(values.failed_steps)
     if values.replaced_by:  # The id is kept until the last of them takes it over.

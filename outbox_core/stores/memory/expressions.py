@@ -209,6 +209,7 @@ _EAGER: dict[str, Callable[..., Any]] = {
     "$lt": _compared(operator.lt),
     "$lte": _compared(operator.le),
     "$max": lambda *values: max(_items(values), key=order, default=None),
+    "$mergeObjects": lambda first, second: {**first, **second},
     "$min": lambda *values: min(_items(values), key=order, default=None),
     "$divide": _unless_null(lambda first, second: _number(first) / _number(second)),
     "$multiply": _unless_null(lambda *values: reduce(operator.mul, map(_number, values))),

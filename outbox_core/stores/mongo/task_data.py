@@ -22,6 +22,7 @@ from outbox_core.effects.states import DISCARD, UNFINISHED, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.chords import CHORDS, chord_key
 from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.paths import PATH_FIELDS
 from outbox_core.stores.codec.results import RESULTS, result_key
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
@@ -51,6 +52,8 @@ _DATA = (
     "log",
     "history",
     "waits_for",
+    "error_step",
+    *PATH_FIELDS,
     "chunks",
     "review_at",
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
@@ -12,7 +13,7 @@ from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 _CHANGES_OF_DATA = frozenset({"insert", "update", "delete", "findAndModify", "bulkWrite"})
 _HOOKS = frozenset({__name__, "outbox_core.stores.mongo.internals"})
@@ -35,6 +36,23 @@ def checked_write(client: object, session: object, operation: str, write: Callab
     if session is own_session and _has_changed_data(operation, result):
         note_batch_write()
     return result
+
+
+@contextmanager
+def refusing_writes(client: Any, refuse: Callable[[], None]) -> Iterator[None]:  # noqa: ANN401 - also the stand-in
+    """Call `refuse`, which raises, before each change of data through a client, in any thread."""
+
+    def around_write(_client: object, _session: object, operation: str, write: Callable[[], Any]) -> Any:  # noqa: ANN401
+        if operation in _CHANGES_OF_DATA:
+            refuse()
+        return write()
+
+    usual = getattr(client, "around_write", None)
+    client.around_write = around_write
+    try:
+        yield
+    finally:
+        client.around_write = usual
 
 
 def _is_called_by_store() -> bool:

@@ -25,6 +25,7 @@ from outbox_core.tasks.sending.publish_errors import failing_as_publish
 from outbox_core.tasks.sending.routing import expected_route
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.sql.rows import is_sql_transaction
+from outbox_core.tasks.steps.outside import should_send
 from outbox_core.tasks.task import is_durable, remote_task
 
 if TYPE_CHECKING:
@@ -120,6 +121,9 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
         if not hasattr(app, "outbox") or (canvas_of(app) and options.get("session") is None):
             return original(signature, *args, **options)
         durable = first_durable(app, [signature, *(options.get("chain") or ())])
+        first = durable or {"task": "a canvas", "options": {}}
+        if not should_send(f"a call of {first['task']}", has_id="task_id" in first["options"]):
+            return signature.clone().freeze()
         if durable is None:
             return original(signature, *args, **options)
         session = options.pop("session", None)  # Celery would copy it with the other options.

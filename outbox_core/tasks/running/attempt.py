@@ -7,11 +7,11 @@ import logging
 import math
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from celery import signals, states
 from celery.app.task import Context
@@ -51,6 +51,7 @@ from outbox_core.effects.outcomes import (
     Suspended,
     overdue_text,
 )
+from outbox_core.effects.paths import WITHOUT_STEPS
 from outbox_core.effects.running import assigned, current_transaction, failure_from_exception
 from outbox_core.errors import (
     BotOverstayedError,
@@ -75,8 +76,8 @@ from outbox_core.tasks.running.logs import RunLog
 from outbox_core.tasks.sending.calls import RANK, ChordResults
 from outbox_core.tasks.sending.joining import django_transaction
 from outbox_core.tasks.sending.selection import warn_once
-from outbox_core.tasks.steps.numbers import OverlapError
-from outbox_core.tasks.steps.stored import StoredStepLog
+from outbox_core.tasks.steps.checked import CheckedStepLog
+from outbox_core.tasks.steps.log import Suspension
 from outbox_core.tasks.task import around_body, outbox_of
 
 if TYPE_CHECKING:
@@ -104,6 +105,8 @@ class Attempt:
     If it `is_batched`, the task's function has been called already, and its body only gives this call's outcome.
     """
 
+    _steps_class: ClassVar[type[CheckedStepLog]] = CheckedStepLog
+
     def __init__(self, task: DurableTask, run: ClaimedTask, worker: WorkerState) -> None:
         self.task = task
         self.run = run
@@ -122,7 +125,7 @@ class Attempt:
         self.traced: Any = None
         self.stored_result = ""
         self.raised: Exception | None = None
-        self._steps: StoredStepLog | None = None
+        self._steps: CheckedStepLog | None = None
         self._chunks: list[Chunk] = []
         self._lock = threading.Lock()
         self._log = RunLog()
@@ -147,15 +150,40 @@ class Attempt:
         """The values of the call's secret arguments and, after a failure, of its secret steps."""
         return hidden_values(self._request.get("args", ()), self._request.get("kwargs"), self.task.outbox_parameters)
 
-    def steps(self) -> StoredStepLog:
+    def steps(self) -> CheckedStepLog:
         """Return the run's steps. Raises ConfigurationError outside the task's body."""
         if not self._body_started or self._body_ended:
             raise ConfigurationError(f"task {self.task.name}: only its body can have steps, not its handlers")
         with self._lock:
             if self._steps is None:
-                self._steps = StoredStepLog(self.task, self.run, self._worker.is_leaving, self._transaction)
+                self._steps = self._steps_class(self.task, self.run, self._worker.is_leaving, self._transaction)
                 self.run.note_steps()
         return self._steps
+
+    def check_call(self, what: str, *, has_id: bool) -> None:
+        """Check a call, event or signal that the body makes outside its steps."""
+        if self._steps is not None and not self._body_ended:
+            self._steps.check_call(what, has_id=has_id)
+
+    def check_write(self, what: str) -> None:
+        """Check a write that the body makes outside its steps, and that no earlier run has made."""
+        if self._steps is not None and not self._body_ended:
+            self._steps.check_write(what)
+
+    def held_without_steps(self) -> Outcome | None:
+        """Return the outcome of a call that is held, because it has an open wait and its task can have no steps."""
+        if not self._has_open_wait or not (self.task.transactional or self.task.outbox_flow.batch):
+            return None
+        steps = self._steps_class(self.task, self.run, self._worker.is_leaving, None)
+        with suppress(Suspension):
+            steps.leave_path(WITHOUT_STEPS)
+        steps.finish(None, is_retry=True)
+        return steps.stopped
+
+    @property
+    def _has_open_wait(self) -> bool:
+        workflow = self.run.call.workflow
+        return workflow is not None and workflow.open_wait is not None
 
     def retry(self, request: Any, call_retry: Callable[[], Any]) -> Any:
         """Call Celery's `retry`, which sees only the retries since the last finished step."""
@@ -230,6 +258,8 @@ class Attempt:
 
     def replace(self, replacement: Any, call_replace: Callable[[], Any]) -> Any:
         """Call Celery's `replace`, which sends the replacement and raises Ignore."""
+        if self._steps is not None:
+            self._steps.before_replacing()
         inherit_scheduled_for(self.task.app, replacement, self._request.get("scheduled_for"))
         self._replacing = True
         try:
@@ -538,25 +568,23 @@ class Attempt:
 
     def _run_body(self, body: Callable[[], Any]) -> Outcome | None:
         """Return the outcome if a step has ended the run, whatever the body then returned or raised."""
+        if self._has_open_wait and not (self.task.transactional or self.is_batched):
+            self.steps()
         try:
             self._result = self._check.call(body)
         except BaseException as error:  # The body may raise anything after a step has ended its run.
             reraise_shutdown(error)
             if self._steps is None:
                 raise
-            self._steps.close()
-            if isinstance(error, OverlapError):
-                raise
+            self._steps.finish(error, is_retry=self._retry is not None)
             if self._steps.stopped is None:
-                self._steps.forget_failures(error)
                 raise
             if isinstance(error, Exception):
                 _logger.exception("task %s raised while it was being suspended", self.task.name)
-        if self._steps is None:
-            return None
-        self._steps.close()
-        if self._steps.stopped is None:
-            self._steps.require_awaited(ended=True)
+        else:
+            if self._steps is None:
+                return None
+            self._steps.finish(None, is_retry=self._retry is not None)
         self._lost = self._steps.lost
         return self._steps.stopped
 
@@ -614,9 +642,12 @@ class Attempt:
         handled = error.__context__ if isinstance(error, MaxRetriesExceededError) else None
         places = (place_of(one, self.task.__module__) for one in (handled, error, retry) if one is not None)
         place = next(filter(None, places), "")
+        step = ""
         if self._steps is not None:
             self.hidden = [*self.hidden, *self._steps.hidden()]
-        return replace(failure_from_exception(error, self.hidden), error_at=place, log=self._log.text(self.hidden))
+            step = self._steps.step_that_raised(error)
+        failed = failure_from_exception(error, self.hidden)
+        return replace(failed, error_at=place, error_step=step, log=self._log.text(self.hidden))
 
 
 def time_limits(

@@ -13,6 +13,7 @@ from outbox_core.effects.causes import caused_by, caused_by_batch, current_cause
 from outbox_core.effects.flow import Placement, broker_queue, is_left_queue, limited_bot, limited_queue, unlimited_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
+from outbox_core.effects.paths import PathChange
 from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.running import acting_for, assigned, contended, current_batch_effects, running
 from outbox_core.effects.unique import expiry
@@ -196,6 +197,10 @@ class ClaimedTask:
     def remove_steps(self, failed: FailedSteps) -> None:
         """Remove stored steps in the write that stores the outcome."""
         self.job.result.failed_steps = failed
+
+    def change_path(self, change: PathChange) -> None:
+        """Change the open wait and the patches in the write that stores the outcome."""
+        self.job.result.path = None if change == PathChange() else change
 
     def note_steps(self) -> None:
         """Note that the task has steps, so that it may have been sent signals."""

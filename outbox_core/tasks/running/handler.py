@@ -211,6 +211,8 @@ class Handler:
         request = self._with_reprs(request)
         self._report_skipped(run, request)
         attempt = Attempt(self.task, run, self._worker)
+        if held := attempt.held_without_steps():
+            return held
         if run.call.debounce_key and run.effect.claims > 1:
             workflow = run.call.workflow
             if not (workflow and workflow.steps):

@@ -16,6 +16,7 @@ from outbox_core.tasks.internals import change_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.notices import announce_revoked
+from outbox_core.tasks.steps.outside import replaying, should_send
 from outbox_core.tasks.task import is_in_memory
 
 if TYPE_CHECKING:
@@ -32,6 +33,8 @@ class DurableControl(Control):
 
         A termination is stored too, because a worker that is shutting down or reconnecting misses the broadcast.
         """
+        if not should_send("a revocation", has_id=True):
+            return None
         if is_in_memory(self.app):
             return super().revoke(task_id, destination, terminate, *args, **kwargs)
         ends_run = terminate and not destination and _ends_a_run(args[0] if args else kwargs.get("signal"))
@@ -53,6 +56,10 @@ class DurableControl(Control):
         if revoked and not broadcast:
             announce_revoked(self.app, [task.task_id for task in revoked], destination)
         return replies
+
+    def broadcast(self, *args: Any, **options: Any) -> Any:
+        """Send a command to the workers, unless `outbox tasks check` is replaying the caller."""
+        return None if replaying.is_set() else super().broadcast(*args, **options)
 
     def purge(self, *args: Any, **options: Any) -> Any:
         """Discard the broker's messages, and warn of the stored calls that remain."""

@@ -44,6 +44,7 @@ from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
+from outbox_core.tasks.steps.outside import replaying, should_send
 from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, is_in_memory, outbox_of, remote_task
 
 if TYPE_CHECKING:
@@ -84,6 +85,8 @@ def send_task(
         return publish(name, args, kwargs, *rest, **options)
     canvas = canvas_of(app)
     task = _durable_task(app, name, options) or _builtin(app, name, kwargs, options, canvas)
+    if canvas is None and not _should_send(name, task, options):
+        return app.AsyncResult(options.get("task_id") or uuid())
     if task is None:
         if options.get("session") is not None:
             raise InvalidInputError(f"task {name} cannot join a transaction, because it is not durable")
@@ -105,6 +108,14 @@ def send_task(
         detail = str(error)
     checks_of(app).fail(Check.TASK_STAYS_ORDINARY, name, detail)
     return publish(name, args, kwargs, **options)
+
+
+def _should_send(name: str, task: DurableTask | None, options: dict[str, Any]) -> bool:
+    """Only a stored call is recognized by its id. The running task's own retry needs no check."""
+    attempt = current_attempt.get()
+    if attempt is None or options.get("task_id") == attempt.run.effect.task_id:
+        return not replaying.is_set()
+    return should_send(f"a call of {name}", has_id=task is not None and bool(options.get("task_id")))
 
 
 def _check_ordinary_call(app: Any, name: str, options: dict[str, Any]) -> None:

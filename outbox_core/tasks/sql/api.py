@@ -15,6 +15,7 @@ from outbox_core.errors import (
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sql.once import encode_result, receipt_for, require_session
+from outbox_core.tasks.steps.outside import writing_once
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,7 +38,7 @@ class OnceMethods(TaskMethods):
         receipt = receipt_for(self.runtime, name, within, [*args, *kwargs.values()])
 
         def write() -> str:
-            with nullcontext() if session is None else self.using(within):
+            with writing_once(name), nullcontext() if session is None else self.using(within):
                 result = function(*args, **kwargs)
             return encode_result(name, result, self.runtime.limits.max_event_bytes)
 
@@ -51,10 +52,11 @@ class OnceMethods(TaskMethods):
         receipt = receipt_for(self.runtime, name, within, [*args, *kwargs.values()])
 
         async def write() -> str:
-            async with self.using(within):
-                result = function(*args, **kwargs)
-                if inspect.isawaitable(result):
-                    result = await result
+            with writing_once(name):
+                async with self.using(within):
+                    result = function(*args, **kwargs)
+                    if inspect.isawaitable(result):
+                        result = await result
             return encode_result(name, result, self.runtime.limits.max_event_bytes)
 
         return json.loads(await self._require_receipts().arun(within, receipt, write))

@@ -24,7 +24,8 @@ from outbox_core.effects.steps import StepKind, StoredStep
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.tasks.batched import running_batch
 from outbox_core.tasks.current import current_attempt, current_step, running_attempts
-from outbox_core.tasks.steps.calls import require_durable
+from outbox_core.tasks.steps.arguments import hash_arguments
+from outbox_core.tasks.steps.calls import hash_signature, require_durable
 from outbox_core.tasks.steps.log import StepLog, Suspension
 from outbox_core.tasks.task import calling_task, is_durable
 
@@ -54,8 +55,16 @@ class _Steps:
         log, step = running
         return sha256(join_key(log.identity, str(step.number), step.name).encode()).hexdigest()[:32]
 
-    def _entered(self, name: str, kind: StepKind) -> AbstractContextManager[StoredStep]:
-        return self._log.entered(name, self._log.number(name), kind)
+    def patched(self, name: str) -> bool:
+        """Return whether this call takes the new path of a changed workflow. It is not awaited.
+
+        The answer is False for a call that had already passed this place when the patch was released, and otherwise
+        True. It is stored, so that every run of the call gets the same answer for this name.
+        """
+        return self._log.patched(name)
+
+    def _entered(self, name: str, kind: StepKind, arguments: str = "") -> AbstractContextManager[StoredStep]:
+        return self._log.entered(name, self._log.number(name), kind, arguments)
 
     def _transaction(self, step: StoredStep, body: Callable[[OutboxTransaction], object]) -> Any:
         require_synchronous(body, f"the body of step {step.label!r}")
@@ -112,7 +121,7 @@ class Steps(_Steps):
     def run(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function, unless an earlier run has stored its result. A crash during the call repeats it."""
         log = self._log
-        with self._entered(name, StepKind.RUN) as step:
+        with self._entered(name, StepKind.RUN, hash_arguments(function, args, kwargs)) as step:
             if step.has_result:
                 return log.result(step)
             _require_function(step, function)
@@ -125,7 +134,7 @@ class Steps(_Steps):
 
     def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Any:
         """Commit the writes of `body(transaction)` exactly once, and return its result. It may be called again."""
-        with self._entered(name, StepKind.TRANSACTION) as step:
+        with self._entered(name, StepKind.TRANSACTION, hash_arguments(body, (), {})) as step:
             return self._transaction(step, body)
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> None:
@@ -140,7 +149,7 @@ class Steps(_Steps):
 
     def call(self, name: str, /, signature: Any) -> Any:
         """Start a durable signature, suspend the task until it has ended, and return its result or raise its error."""
-        with self._entered(name, StepKind.CALL) as step:
+        with self._entered(name, StepKind.CALL, hash_signature(signature)) as step:
             return self._call(step, signature)
 
 
@@ -149,7 +158,8 @@ class AsyncSteps(_Steps):
 
     def run(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaited:
         """Like `Steps.run`. A synchronous function is called in a thread."""
-        return self._tracked(name, StepKind.RUN, partial(self._run, function, args, kwargs))
+        work = partial(self._run, function, args, kwargs)
+        return self._tracked(name, StepKind.RUN, work, hash_arguments(function, args, kwargs))
 
     def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Awaited:
         """Like `Steps.transaction`. The body is synchronous, and is called in a thread."""
@@ -157,6 +167,7 @@ class AsyncSteps(_Steps):
             name,
             StepKind.TRANSACTION,
             lambda step: self._in_thread(self._transaction, step, body, executor=orm_executor()),
+            hash_arguments(body, (), {}),
         )
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> Awaited:
@@ -169,9 +180,14 @@ class AsyncSteps(_Steps):
 
     def call(self, name: str, /, signature: Any) -> Awaited:
         """Like `Steps.call`."""
-        return self._tracked(name, StepKind.CALL, lambda step: self._after_yielding(self._call, step, signature))
+        arguments = hash_signature(signature)
+        return self._tracked(
+            name, StepKind.CALL, lambda step: self._after_yielding(self._call, step, signature), arguments
+        )
 
-    def _tracked(self, name: str, kind: StepKind, work: Callable[[StoredStep], Awaited]) -> Awaited:
+    def _tracked(
+        self, name: str, kind: StepKind, work: Callable[[StoredStep], Awaited], arguments: str = ""
+    ) -> Awaited:
         """Track a step until it is awaited. Python would only warn, and the task would go on without the step."""
         log = self._log
         number = log.number(name)
@@ -180,7 +196,10 @@ class AsyncSteps(_Steps):
         async def step() -> Any:
             del log.unawaited[token]
             try:
-                with log.entered(name, number, kind) as entered, (current_branches.get() or Branches()).step():
+                with (
+                    log.entered(name, number, kind, arguments) as entered,
+                    (current_branches.get() or Branches()).step(),
+                ):
                     return await work(entered)
             except Suspension:
                 while log.in_progress:  # noqa: ASYNC110 - a task group would cancel the overlapping steps

@@ -63,7 +63,7 @@ def restart_call(
     rerun.finish()
     for queue in rerun.queues:
         opened.on_commit(partial(run.announce, queue))
-    return replace(step, ended_claim="", at=run.now())
+    return replace(step, ended_claim="", handled_by="", at=run.now())
 
 
 def _is_changed(step: StoredStep, chord: Chord, digests: Sequence[str]) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial, reduce
 from hashlib import sha256
+from itertools import islice
 from operator import or_
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +24,7 @@ from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected
 from outbox_core.tasks.canvas.signatures import HELD_KEYS, first_durable, held_keys
+from outbox_core.tasks.steps.arguments import MAX_ITEMS, hash_arguments
 from outbox_core.tasks.steps.errors import encode_error
 from outbox_core.tasks.steps.values import encode_call_result
 from outbox_core.tasks.task import calling_task
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
 RESUME = "outbox.resume"
 """The name of the chord's body. No task has it: the chord's end calls `end_call` instead."""
 
+_CANVASES = {"chain", "group", "chord"}
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
@@ -76,15 +79,30 @@ def digests_of(signature: Any) -> tuple[str, ...]:
     return tuple(_digests(_without_chunks(signature)))
 
 
+def hash_signature(signature: object) -> str:
+    """Return `hash_arguments` for the tasks of a signature, or "" for anything else."""
+    if not isinstance(signature, Signature):
+        return ""
+    if signature.subtask_type not in _CANVASES:
+        return hash_arguments(None, signature.args, signature.kwargs)
+    tasks = islice(_tasks(signature), MAX_ITEMS)
+    return hash_arguments(None, [[hash_arguments(None, task["args"], task["kwargs"]) for task in tasks]], {})
+
+
 def _digests(signature: Any) -> Iterator[str]:
-    if signature.get("subtask_type") not in {"chain", "group", "chord"}:
-        text = repr((signature["task"], list(signature["args"]), sorted(signature["kwargs"].items())))
+    for task in _tasks(signature):
+        text = repr((task["task"], list(task["args"]), sorted(task["kwargs"].items())))
         yield sha256(_ADDRESS.sub("", text).encode(errors="replace")).hexdigest()[:12]
+
+
+def _tasks(signature: Any) -> Iterator[Any]:
+    if signature.get("subtask_type") not in _CANVASES:
+        yield signature
         return
     for name in ("tasks", "header", "body"):
         parts = signature["kwargs"].get(name) or ()
         for part in [parts] if isinstance(parts, dict) else parts:
-            yield from _digests(part)
+            yield from _tasks(part)
 
 
 def _without_chunks(signature: Any) -> Any:

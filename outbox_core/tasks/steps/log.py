@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -28,7 +29,12 @@ if TYPE_CHECKING:
 
 
 _WITH_FUNCTION = {StepKind.RUN, StepKind.TRANSACTION}
-_WAITS = {StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.CALL}
+WAITS = {StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.CALL}
+
+
+def is_same_kind(stored: StepKind, kind: StepKind) -> bool:
+    """Return whether a method may use the result that another one has stored."""
+    return stored is kind or {stored, kind} == _WITH_FUNCTION
 
 
 class Suspension(BaseException):
@@ -46,7 +52,7 @@ class StepLog:
         self.identity = identity
         self.in_progress: list[StepKind | None] = []
         self.unawaited: dict[object, tuple[str, ref[Any]]] = {}
-        self._steps = {(step.name, step.number): step for step in stored}
+        self._steps = {step.key: step for step in stored}
         self._known = set(self._steps)
         self._size = sum(step.size for step in self._steps.values())
         self._numbers = StepNumbers()
@@ -65,26 +71,44 @@ class StepLog:
     def number(self, name: str) -> int:
         """Count a use of a name, and return its number."""
         require_name(name, "a step's name")
-        outer = current_step.get()
-        if outer is not None and outer[0] is self:
-            raise InvalidInputError(f"step {name!r} cannot be inside step {outer[1].label!r}; call it from the task")
+        self._require_outside_steps(f"step {name!r}")
         with self._lock:
             return self._numbers.take(name)
 
+    def patched(self, name: str) -> bool:
+        """Return whether the call takes the new path of this name. An eager call always does."""
+        require_name(name, "a patch's name")
+        self._require_outside_steps(f"patched({name!r})")
+        return True
+
+    def _require_outside_steps(self, what: str) -> None:
+        outer = current_step.get()
+        if outer is not None and outer[0] is self:
+            raise InvalidInputError(f"{what} cannot be inside step {outer[1].label!r}; call it from the task")
+
     @contextmanager
-    def entered(self, name: str, number: int, kind: StepKind) -> Iterator[StoredStep]:
+    def entered(self, name: str, number: int, kind: StepKind, arguments: str = "") -> Iterator[StoredStep]:
         """Yield the stored step, or a new one. The run does not end before the block does. No I/O."""
         with self._lock:
             if self._closed:
                 raise Suspension(f"step {name!r} did not run, because the task's run had ended")
-            if kind in _WAITS and not _WAITS.isdisjoint(self.in_progress):
+            if kind in WAITS and not WAITS.isdisjoint(self.in_progress):
                 raise OverlapError(f"step {name!r}: a task waits for one thing at a time; await them in turn")
-            step = self._begin(name, number, kind)
+            step = self._begin(name, number, kind, arguments)
             self.in_progress.append(kind)
         try:
             yield step
+        except Exception as error:
+            if any(failure is error for failure, _step in self._failures):
+                self._note_ended(step)
+            raise
+        else:
+            self._note_ended(step)
         finally:
             self._leave(kind)
+
+    def _note_ended(self, step: StoredStep) -> None:
+        """Note that a step has given its value or its error to the task."""
 
     def keep_open(self) -> Callable[..., None]:
         """Keep the run from ending until the returned function is called."""
@@ -103,16 +127,19 @@ class StepLog:
             self._closed = True
             self._lock.wait_for(lambda: not self.in_progress)
 
-    def _begin(self, name: str, number: int, kind: StepKind) -> StoredStep:
+    def _begin(self, name: str, number: int, kind: StepKind, arguments: str) -> StoredStep:
         self.require_awaited(ended=False)
         self._caught += self._raised
         self._raised.clear()
         if (name, number) not in self._known and len(self._known) >= MAX_STEPS:
             raise InvalidInputError(f"a task has at most {MAX_STEPS} steps; continue in another with self.replace")
         self._known.add((name, number))
-        now = self.now()
-        step = self._steps.get((name, number)) or StoredStep(name=name, number=number, kind=kind, at=now, began=now)
-        if step.kind is not kind and {step.kind, kind} != _WITH_FUNCTION:
+        step = self._steps.get((name, number))
+        if step is None:
+            now = self.now()
+            new = StoredStep(name=name, number=number, kind=kind, at=now, began=now, arguments=arguments)
+            return new if sys.exception() is None else replace(new, in_handler=True)
+        if not is_same_kind(step.kind, kind):
             raise InvalidInputError(f"step {step.label!r} was stored by {step.kind}, not {kind}; give it a new name")
         return step
 
@@ -131,7 +158,7 @@ class StepLog:
 
     def is_stored(self, step: StoredStep) -> bool:
         """Return whether a step has been written, even if it has not ended."""
-        return (step.name, step.number) in self._steps
+        return step.key in self._steps
 
     def with_value(self, step: StoredStep, value: object) -> StoredStep:
         """Return the step as ended with a value. Raises InvalidInputError if that cannot be stored."""
@@ -201,9 +228,9 @@ class StepLog:
 
     def _record(self, step: StoredStep) -> None:
         with self._lock:
-            earlier = self._steps.get((step.name, step.number))
+            earlier = self._steps.get(step.key)
             self._size += step.size - (earlier.size if earlier else 0)
-            self._steps[step.name, step.number] = step
+            self._steps[step.key] = step
 
     # What an eager call does in place
 

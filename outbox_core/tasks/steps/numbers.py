@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from outbox_core.effects.branches import current_branches
 from outbox_core.effects.coroutines import current_body
 from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.errors import InvalidInputError
@@ -17,6 +18,14 @@ if TYPE_CHECKING:
 
 class OverlapError(InvalidInputError):
     """Steps overlap in a way that cannot be resumed. This fails the task, even if a wait has suspended it."""
+
+
+class Branch(NamedTuple):
+    """The asyncio task or thread that has come to a step. `has_others` is known only for asyncio tasks."""
+
+    runner: object
+    is_body: bool
+    has_others: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +43,14 @@ class StepNumbers:
     def __init__(self) -> None:
         self._body = current_body.get() or threading.current_thread()
         self._uses: dict[str, _Use] = {}
+
+    def branch(self, *, with_others: bool) -> Branch:
+        """Describe the current branch. Looking for the others takes time in proportion to their number."""
+        task = asyncio.current_task() if in_event_loop() else None
+        runner = task or threading.current_thread()
+        is_body = runner is self._body or runner is current_body.get()
+        branches = current_branches.get() if task and (with_others or is_body) else None
+        return Branch(runner, is_body, branches is not None and branches.has_others())
 
     def take(self, name: str) -> int:
         """Return the number of this use. Raises OverlapError."""

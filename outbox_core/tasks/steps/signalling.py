@@ -36,6 +36,7 @@ from outbox_core.tasks.sending.reused import read_duplicates
 from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.merged import followed
 from outbox_core.tasks.sql.rows import SqlSignal, encode_signal, text_of_signals, texts_about
+from outbox_core.tasks.steps.outside import should_send
 
 if TYPE_CHECKING:
     from outbox_core.common.checks import Checks
@@ -70,12 +71,15 @@ class SignalMethods(OutboxBase):
         runtime = self.runtime
         target: str = as_id(task_id)
         require_event_id(target, "task_id")
+        has_id = signal_id is not None
         signal_id = runtime.entropy.token() if signal_id is None else as_id(signal_id)
         require_event_id(signal_id, "signal_id")
         require_json(value, "the signal's value", runtime.limits.max_event_bytes)
         text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
         signal = Signal(signal_id, require_name(name, "a signal's name"), text)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
+        if not should_send(f"the signal {name!r}", has_id=has_id):
+            return
         within = transaction_of(session, self)
         if within is None:
             check_outside_transactions(self, [signal.name])

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import logging
 import math
+import sys
+from collections import defaultdict
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -33,7 +35,8 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks import framework
 from outbox_core.tasks.steps.call_retries import restart_call
 from outbox_core.tasks.steps.calls import is_empty, start_call
-from outbox_core.tasks.steps.log import StepLog, Suspension
+from outbox_core.tasks.steps.log import WAITS, StepLog, Suspension
+from outbox_core.tasks.steps.path import RunPath
 from outbox_core.tasks.steps.signalling import undelivered_signals
 
 if TYPE_CHECKING:
@@ -41,6 +44,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.steps import StepKey
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
 
@@ -68,19 +72,24 @@ class StoredStepLog(StepLog):
         self.retries_base = self._workflow.retries_base
         self._is_leaving = is_leaving
         self._transaction = transaction
-        self._set_aside = {(step.name, step.number): step for step in set_aside}
+        self._set_aside = {step.key: step for step in set_aside}
         self.stopped: Suspended | Postponed | None = None
         self.lost: ClaimLostError | None = None
-        self._positions = {(step.name, step.number): at for at, step in self._workflow.steps.items()}
+        self._positions = {step.key: at for at, step in self._workflow.steps.items()}
         self._next_position = max(self._workflow.steps, default=-1) + 1
         self._taken = {step.signal for step in self._steps.values()}
+        self._handlers: dict[StepKey, list[StepKey]] = defaultdict(list)
+        """The steps that have begun while the task was handling each step's failure."""
+        self.path = RunPath(self._workflow, run.effect.claims)
 
     def now(self) -> datetime:
         """Estimate the server time."""
         return self.run.now()
 
-    def _begin(self, name: str, number: int, kind: StepKind) -> StoredStep:
+    def _begin(self, name: str, number: int, kind: StepKind, arguments: str) -> StoredStep:
         """Also end a run that has stopped, in case the task caught the suspension."""
+        branch = self._numbers.branch(with_others=kind in WAITS)
+        self.path.note_branch(branch)
         if self.stopped:
             raise Suspension
         if current_transaction.get() not in (None, [], self._transaction) or framework.current().has_open_block():
@@ -88,7 +97,28 @@ class StoredStepLog(StepLog):
                 f"step {name!r} cannot be inside a transaction or an atomic() block, whose rollback would not undo it; "
                 "open the block inside the step's function"
             )
-        return super()._begin(name, number, kind)
+        self._check_step(name, number, kind, arguments)
+        step = super()._begin(name, number, kind, arguments)
+        self.path.note_begun(step)
+        if kind in WAITS:
+            self.path.note_waiting(step, branch, beside_steps=any(self.in_progress))
+        for failed in self._causes(sys.exception(), set()):
+            self._handlers[failed.key].append(step.key)
+        return step
+
+    def _check_step(self, name: str, number: int, kind: StepKind, arguments: str) -> None:
+        """Raise if a step must not begin."""
+
+    def _note_ended(self, step: StoredStep) -> None:
+        if step.kind in WAITS:
+            with self._lock:
+                self.path.note_passed()
+
+    def patched(self, name: str) -> bool:
+        """Return the stored answer, or else whether the run has returned to its open wait and all its stored steps."""
+        super().patched(name)
+        with self._lock:
+            return self.path.patched(name)
 
     def before_work(self) -> None:
         """Also leave the step to another worker if this one is shutting down."""
@@ -123,7 +153,7 @@ class StoredStepLog(StepLog):
 
     def _note_stored(self, step: StoredStep) -> None:
         super()._record(step)
-        self._set_aside.pop((step.name, step.number), None)
+        self._set_aside.pop(step.key, None)
         if step.is_progress:
             self.has_progressed = True
             self.retries_base = self.run.call.retries
@@ -133,7 +163,7 @@ class StoredStepLog(StepLog):
         if is_empty(signature):
             return self.record(self.with_value(step, []))
 
-        failed = self._set_aside.get((step.name, step.number))
+        failed = self._set_aside.get(step.key)
 
         def body(transaction: OutboxTransaction) -> StoredStep:
             if failed is not None and failed.chord_id:
@@ -196,16 +226,26 @@ class StoredStepLog(StepLog):
         causes = list(self._causes(ending, set()))
         failed = [step for step in dict.fromkeys([*self._raised, *causes]) if self.is_stored(step)]
         for step in failed:
-            aside = replace(step, caught=False, replay=self._workflow.replay)
+            handled_by = self._handler_of(step)
+            aside = replace(step, caught=False, replay=self._workflow.replay, handled_by=handled_by)
             if step.succeeded:
-                self._set_aside[step.name, step.number] = aside
-            elif step.chord_id:
+                self._set_aside[step.key] = aside
+            elif step.chord_id or handled_by:
                 claim_id = self.run.claim_id if step in self._raised and step in causes else ""
-                self._set_aside[step.name, step.number] = replace(aside, error="", ended_claim=claim_id)
-        keys = [(step.name, step.number) for step in failed]
+                self._set_aside[step.key] = replace(aside, error="", ended_claim=claim_id)
+        keys = [step.key for step in failed]
         if keys:
             positions = tuple(self._positions[key] for key in keys if key in self._positions)
             self.run.remove_steps(FailedSteps(positions, tuple(self._set_aside.values())))
+
+    def _handler_of(self, failed: StoredStep) -> str:
+        """Return the label of a step that has done work because of a failure, or "". A wait does none."""
+        handlers = (self._steps.get(key) for key in self._handlers[failed.key])
+        return next((step.label for step in handlers if step is not None and step.value), "")
+
+    def step_that_raised(self, error: BaseException) -> str:
+        """Return the label of the step whose failure an exception stands for, or ""."""
+        return next((step.label for step in self._causes(error, set())), "")
 
     def _causes(self, error: object, seen: set[int]) -> Iterator[StoredStep]:
         """Yield the failed steps that an exception stands for. What preceded one of them has been handled."""
@@ -226,9 +266,10 @@ class StoredStepLog(StepLog):
         lease_ends: datetime | None = None,
     ) -> None:
         with self._lock:
-            position = self._positions.setdefault((step.name, step.number), self._next_position)
+            position = self._positions.setdefault(step.key, self._next_position)
             self._next_position = max(self._next_position, position + 1)
-        self.run.store.effects.record_step(self.run.claim, position, step, transaction, lease_ends)
+            path = self.path.change_with(step, self.run.now())
+        self.run.store.effects.record_step(self.run.claim, position, step, transaction, lease_ends, path=path)
 
     def _patiently(self, call: Callable[[], _T]) -> _T:
         """Retry for as long as MongoDB is down, because only the fence decides whether a write is too late."""
@@ -255,7 +296,7 @@ class StoredStepLog(StepLog):
         current = self._patiently(lambda: store.effects.recipient(task_id))
         return current is None or current.received == self._workflow.received
 
-    def suspend(self, step: StoredStep) -> NoReturn:
+    def suspend(self, step: StoredStep) -> None:
         """End the run until a step's time, or until its signal or its call's result arrives."""
         self.record_caught()
         now = self.run.now()

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import Claim
+    from outbox_core.effects.paths import PathChange
     from outbox_core.effects.steps import Signal, StoredStep
 
 INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "replacement")
@@ -52,11 +53,13 @@ class StepWrites(EffectCollections):
         step: StoredStep,
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
+        *,
+        path: PathChange | None = None,
     ) -> None:
         effect_id = claim.effects[0].effect_id
         retries = claim.effects[0].call.retries if claim.effects[0].call else 0
         query = edge_filter(states.RENEW, self._tenant, [effect_id], claim.claim_id)
-        update = step_update(position, step, retries, lease_ends)
+        update = step_update(position, step, retries, lease_ends, path)
         if self._update({**query, "revoked": {"$ne": True}}, update, transaction):
             return
         if self._update(query, update, transaction):

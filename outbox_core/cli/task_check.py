@@ -1,0 +1,86 @@
+"""`outbox tasks check`."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from outbox_core.cli.bulk import ctrl_c, progress_bar
+from outbox_core.cli.opening import celery_app, load_handlers, opened
+from outbox_core.cli.options import json_option
+from outbox_core.cli.output import counted, echo, print_json, print_table
+from outbox_core.cli.task_filter import TaskFilter, filter_options
+from outbox_core.common.terminal import Exit, say
+from outbox_core.errors import ConfigurationError, InvalidInputError
+
+if TYPE_CHECKING:
+    from outbox_core.operations.tasks.checking import CheckReport
+
+
+@click.command(short_help="Before a deploy, find the waiting tasks that the new code would disturb.")
+@click.argument("task_ids", metavar="[TASK_ID]...", nargs=-1)
+@filter_options
+@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@json_option
+@click.pass_context
+def check(ctx: click.Context, /, *, task_ids: tuple[str, ...], yes: bool, as_json: bool, **terms: Any) -> None:  # noqa: ANN401
+    """Replay the tasks that have an open wait with this code, and list those that would not return to it.
+
+    Run it as `celery -A APP outbox tasks check`, with the new release's code. No step's function runs, and the calls,
+    events and signals of a replay are discarded. All other code outside the steps does run, as at each resumption.
+
+    Exits with 1 if a task leaves its path, or if the command was stopped.
+
+    \b
+    JSON: {"checked": N, "departures": [{"name", "wait", "place", "count",
+      "task_ids"}], "other_services": {NAME: N}, "ended": BOOL}
+    A group lists at most 1,000 ids.
+    """  # noqa: D301 - click's no-wrap marker
+    from outbox_core.operations.tasks.checking import TaskChecker  # noqa: PLC0415 - it loads Celery's tracer
+
+    if celery_app() is None:
+        raise ConfigurationError("`tasks check` runs the tasks' code; use `celery -A APP outbox tasks check`")
+    filters = TaskFilter(**terms)
+    with opened() as outbox:
+        query = filters.query(outbox, *task_ids)
+        total = query.count_open_waits()
+        if not total:
+            filters.report_unknown(outbox)
+        elif not yes:
+            _confirm(total)
+        # What the tasks print must not be taken for the report.
+        with contextlib.redirect_stdout(sys.stderr):
+            load_handlers(outbox)
+            with progress_bar("check", lambda: total, hidden=as_json) as progress, ctrl_c() as stopping:
+                report = TaskChecker(outbox).check(query.with_open_waits(), progress, stopping)
+    _print_report(report, as_json=as_json)
+    ctx.exit(Exit.REFUSED if report.departures or not report.ended else Exit.OK)
+
+
+def _confirm(total: int) -> None:
+    what = f"the code outside the steps of {counted(total, 'task')}"
+    if not sys.stdin.isatty():
+        raise InvalidInputError(f"{what} would run; add --yes to go ahead")
+    click.confirm(f"Run {what}?", abort=True, err=True)
+
+
+def _print_report(report: CheckReport, *, as_json: bool) -> None:
+    groups = sorted(report.departures.values(), key=lambda group: -group.count)
+    for name, count in sorted(report.other_services.items()):
+        say(f"{name}: {counted(count, 'task')} of another service not checked")
+    if not report.ended:
+        say("stopped before all tasks were checked")
+    if as_json:
+        print_json({**vars(report), "departures": list(map(asdict, groups))})
+        return
+    if groups:
+        rows = [(group.name, group.wait, group.place, group.count, group.task_ids[0]) for group in groups]
+        print_table(("name", "waits in", "would first come to", "tasks", "example"), rows)
+    leaving = sum(group.count for group in groups)
+    echo(f"{counted(report.checked, 'task')} checked; {leaving or 'none'} would not return to the open wait")
+    if groups:
+        say("keep their path with self.step.patched; see docs/how-to/release-workflow.md")

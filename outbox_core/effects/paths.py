@@ -1,0 +1,90 @@
+"""What a task stores about the path that its runs take through its steps, so that a changed workflow is noticed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime  # noqa: TC003 - dataclass fields
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.payload import stored_count, stored_ids, stored_text, stored_time
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+OPEN_WAIT = "open_wait"
+END = "the end of the task"
+REPLACEMENT = "a call of replace"
+WITHOUT_STEPS = "a transactional or batch version of the task"
+"""The places, other than steps, at which a run can leave its path."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class OpenWait:
+    """The wait to which a resumed run must return. The defaults are for a suspension by release 0.5.0."""
+
+    target: str
+    """The kind and name of its step; see `wait_target`."""
+    number: int = 0
+    """The number of its step, or 0 for the latest step of that name."""
+    claims: int = 0
+    """The task's count of claims. A claim by release 0.5.0, which may pass the wait, does not update it."""
+    beside_branches: bool = True
+    """Whether other asyncio tasks or threads of the run were in progress."""
+    in_branch: bool = True
+    """Whether the wait was in such a branch, and not in the task's own function."""
+    patches: tuple[str, ...] = ()
+    """The names that the run had passed to `patched`."""
+    held_at: str = ""
+    """Where the latest run was stopped, because it had left its path, such as "step 'pay'" or END."""
+    held_since: datetime | None = None
+    """When a run was first stopped."""
+
+    @property
+    def label(self) -> str:
+        """The name of its step, with the number if it is repeated."""
+        return step_label(self.target.partition(":")[2], self.number)
+
+
+@dataclass(frozen=True)
+class Patch:
+    """The answer of `patched` for one name."""
+
+    name: str
+    is_new: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class PathChange:
+    """What the write of a step or an outcome changes. The defaults change nothing."""
+
+    open_wait: OpenWait | None = None
+    closes_wait: bool = False
+    patches: tuple[Patch, ...] = ()
+    forgotten_patches: tuple[str, ...] = ()
+    skipped_wait: str = ""
+    """The label of an open wait to which the run did not return."""
+    unreached: tuple[int, ...] | None = None
+    """The positions of the finished steps that the run did not reach."""
+
+
+def step_label(name: str, number: int) -> str:
+    """Return a step's name, with its number if it is repeated."""
+    return f"{name} #{number}" if number > 1 else name
+
+
+def read_open_wait(document: Mapping[str, Any]) -> OpenWait | None:
+    """Return the open wait of a task's document, which may be damaged. A claim applies the same rule."""
+    stored = document.get(OPEN_WAIT)
+    if not isinstance(stored, dict) or stored.get("claims") != document.get("claims", 0):
+        target = stored_text(document, "waits_for")
+        return OpenWait(target=target) if target else None
+    return OpenWait(
+        target=stored_text(stored, "target"),
+        number=stored_count(stored, "number"),
+        claims=stored_count(stored, "claims"),
+        beside_branches=stored.get("beside_branches") is not False,
+        in_branch=stored.get("in_branch") is not False,
+        patches=tuple(stored_ids(stored.get("patches"))),
+        held_at=stored_text(stored, "held_at"),
+        held_since=stored_time(stored, "held_since"),
+    )

@@ -1,0 +1,145 @@
+"""Find the waiting tasks that the present code would not lead back to their open waits."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.job import Job
+from outbox_core.errors import InvalidInputError
+from outbox_core.stores.codec.effects import decode_effect
+from outbox_core.stores.mongo.store import driver_database
+from outbox_core.stores.mongo.write_checks import refusing_writes
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.running.claimed import ClaimedTask
+from outbox_core.tasks.running.replay import Replay, replay
+from outbox_core.tasks.steps.outside import replaying
+from outbox_core.telemetry.meters import Meters
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from datetime import datetime
+
+    from outbox_core.effects.model import Effect
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.wiring import Wiring
+
+_MAX_GROUPS = 1_000
+_MAX_IDS = 1_000
+_OTHER_PLACES = "other places"
+
+
+@dataclass
+class Departure:
+    """The tasks of one name that come to a `place` before their `wait`. `task_ids` are the first of them."""
+
+    name: str
+    wait: str
+    place: str
+    count: int = 0
+    task_ids: list[str] = field(default_factory=list)
+
+
+@dataclass
+class CheckReport:
+    """`other_services` counts, by name, the tasks that were not replayed because the app does not have them."""
+
+    checked: int = 0
+    departures: dict[tuple[str, str, str], Departure] = field(default_factory=dict)
+    other_services: dict[str, int] = field(default_factory=dict)
+    ended: bool = True
+
+    @property
+    def seen(self) -> int:
+        """How many tasks have been looked at."""
+        return self.checked + sum(self.other_services.values())
+
+
+class TaskChecker:
+    """Replays tasks one at a time, in this process. Nothing else in the process can call a task meanwhile."""
+
+    def __init__(self, outbox: Wiring) -> None:
+        self._store = outbox.store
+        self._runtime = replace(outbox.runtime, meters=Meters())
+        self._workers = outbox.store.workers.all()
+        self._report = CheckReport()
+
+    def check(
+        self, tasks: Iterable[StoredEffect], progress: Callable[[CheckReport], object], stopping: Callable[[], bool]
+    ) -> CheckReport:
+        """Replay tasks that have an open wait. Raises TransientError."""
+        for task in tasks:
+            if stopping():
+                return replace(self._report, ended=False)
+            self._check(task)
+            progress(self._report)
+        return self._report
+
+    def _check(self, task: StoredEffect) -> None:
+        tasks: Any = self._runtime.tasks
+        handler = tasks.get(task.name)
+        if not self._is_of_this_service(task, has_task=handler is not None):
+            others = self._report.other_services
+            others[task.name] = others.get(task.name, 0) + 1
+            return
+        self._report.checked += 1
+        if handler is None:
+            self._add(task, "a task that the app does not have")
+            return
+        try:
+            effect = decode_effect({**task.document, "claims": max(task.claims, 1)})
+        except ValueError:
+            self._add(task, "a stored task that cannot be read")
+            return
+        new_run = partial(self._new_run, effect, self._store.maintenance.estimated_now())
+        with self._discarding():
+            place = replay(handler, new_run, tasks)
+        if place:
+            self._add(task, place)
+
+    def _is_of_this_service(self, task: StoredEffect, *, has_task: bool) -> bool:
+        """A task that the app lacks has been removed or renamed, unless only another service has had it."""
+        own = self._runtime.service
+        owners = [worker.service for worker in self._workers if task.name in worker.tasks]
+        return has_task or not owners or any(owner.name in {own.name, ""} for owner in owners)
+
+    def _new_run(self, effect: Effect, now: datetime) -> ClaimedTask:
+        clock = self._runtime.clock
+        job = Job(
+            effect=effect,
+            claim_id="",
+            worker="",
+            claimed_at=now,
+            sent_at=clock.monotonic(),
+            lease_ends=0.0,
+            clock=clock,
+        )
+        return ClaimedTask(self._store.tenant, self._runtime, job)
+
+    @contextmanager
+    def _discarding(self) -> Iterator[None]:
+        replaying.set()
+        try:
+            with refusing_writes(driver_database(self._store).client, _refuse_write):
+                yield
+        finally:
+            replaying.clear()
+
+    def _add(self, task: StoredEffect, place: str) -> None:
+        groups = self._report.departures
+        key = (task.name, task.open_wait.label if task.open_wait else "", place)
+        if key not in groups and len(groups) >= _MAX_GROUPS:  # The names of steps may contain ids.
+            key = (task.name, "", _OTHER_PLACES)
+        group = groups.setdefault(key, Departure(*key))
+        group.count += 1
+        if len(group.task_ids) < _MAX_IDS:
+            group.task_ids.append(task.task_id)
+
+
+def _refuse_write() -> None:
+    attempt = current_attempt.get()
+    if isinstance(attempt, Replay):
+        attempt.end_at("a change to the outbox outside a step")
+    raise InvalidInputError("`outbox tasks check` does not let a task change the outbox")

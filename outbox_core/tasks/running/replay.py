@@ -1,0 +1,154 @@
+"""Replay a task up to its open wait without any effect, to learn whether the present code returns to that wait."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
+
+from celery.app.task import Context
+
+from outbox_core.common.tracebacks import place_of
+from outbox_core.effects.coroutines import current_body
+from outbox_core.effects.outcomes import Suspended
+from outbox_core.effects.paths import WITHOUT_STEPS
+from outbox_core.effects.running import acting_for, assigned
+from outbox_core.effects.steps import Wait
+from outbox_core.errors import BotOverstayedError, StrictModeError
+from outbox_core.tasks.current import current_attempt, running_attempts
+from outbox_core.tasks.headers import RESULTS_OF
+from outbox_core.tasks.internals import as_current_task
+from outbox_core.tasks.running.attempt import Attempt
+from outbox_core.tasks.steps.checked import CheckedStepLog
+from outbox_core.tasks.steps.log import Suspension
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from outbox_core.effects.steps import StepKind, StoredStep
+    from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.running.handler import Handler
+    from outbox_core.tasks.running.worker_state import WorkerState
+
+TIME_LIMIT = timedelta(seconds=30)
+_BRANCH_WAIT_S = 2.0
+"""How long a branch that has come to a new step waits for another one to come to the open wait."""
+
+
+class _ReplayedSteps(CheckedStepLog):
+    """Stops at the open wait, or at the first `departure` from the path to it. It calls and writes nothing."""
+
+    departure = ""
+
+    @property
+    def _is_strict(self) -> bool:
+        return True
+
+    def _check_step(self, name: str, number: int, kind: StepKind, arguments: str) -> None:
+        super()._check_step(name, number, kind, arguments)
+        if self.path.is_expected(name, number):
+            self._lock.notify_all()
+            self._stop(Suspended(Wait("", self.now(), 0)))
+
+    def _report_departure(self, place: str, _wait: str) -> None:
+        self.departure = place
+
+    def before_work(self) -> None:
+        """Only a branch gets here, because any other new step has stopped the run."""
+        self._end_branch("a new step in a branch")
+
+    def check_write(self, what: str) -> None:
+        """End the replay, because the function must not run."""
+        super().check_write(what)
+        self._end_branch(what)
+
+    def _end_branch(self, place: str) -> NoReturn:
+        with self._lock:
+            self._lock.wait_for(lambda: self.stopped, _BRANCH_WAIT_S)
+        self.leave_path(place)
+        raise Suspension
+
+    def _write(self, step: StoredStep, *_: Any) -> None:
+        """A caught failure would be stored here."""
+
+
+class Replay(Attempt):
+    """Calls the task's function directly, so no handler or signal runs."""
+
+    _steps_class: ClassVar[type[CheckedStepLog]] = _ReplayedSteps
+
+    def __init__(self, handler: Handler, run: ClaimedTask, worker: WorkerState) -> None:
+        super().__init__(handler.task, run, worker)
+        self._handler = handler
+
+    def departure(self) -> str:
+        """Return where the task leaves the path to its open wait, or "" if it returns to that wait."""
+        if self.task.transactional or self.task.outbox_flow.batch:
+            return WITHOUT_STEPS
+        self._body_started = True
+        steps: Any = self.steps()
+        if steps.path.expected is None:
+            return ""
+        try:
+            with self._as_run():
+                self._run_body(lambda: self.task(*self._request["args"], **self._request["kwargs"]))
+        except (Exception, BotOverstayedError, SystemExit) as error:  # noqa: BLE001 - the task is user code
+            return self._describe(error)
+        return str(steps.departure)
+
+    def end_at(self, place: str) -> NoReturn:
+        """End the replay, because the task does something that a replay cannot."""
+        self.steps().leave_path(place)
+        raise Suspension
+
+    def retry(self, _request: Any, _call_retry: Callable[[], Any]) -> Any:
+        """End the replay."""
+        self.end_at("a call of retry")
+
+    def store_chunks(self, *_others: object) -> None:
+        """Store nothing."""
+
+    @contextmanager
+    def _as_run(self) -> Iterator[None]:
+        request = self._request = self._handler.request(self.run)
+        if RESULTS_OF in request:
+            request["args"][0] = self.load_results(request.pop(RESULTS_OF))
+        if self.task.outbox_async:
+            self._worker.lifespan.enter()
+        running_attempts.add(self)
+        try:
+            with (
+                acting_for(self.run.effect.tenant_id),
+                assigned(current_attempt, self),
+                assigned(current_body, threading.current_thread()),
+                as_current_task(self.task, Context(request, called_directly=False)),
+                self.run.limited(TIME_LIMIT),
+            ):
+                yield
+        finally:
+            running_attempts.discard(self)
+
+    def _describe(self, error: BaseException) -> str:
+        """Leave out the message, so that tasks with the same cause form one group."""
+        if isinstance(error, BotOverstayedError):
+            return f"code that took longer than {TIME_LIMIT.total_seconds():g} s"
+        if isinstance(error, StrictModeError):
+            return f"the check {str(error).rpartition(' ')[2]}"
+        place = place_of(error, self.task.__module__)
+        return f"the exception {type(error).__name__}" + (f" in {place}" if place else "")
+
+
+def replay(handler: Handler, new_run: Callable[[], ClaimedTask], worker: WorkerState) -> str:
+    """Return `Replay.departure`. Like a worker, this tries again if the first run forgets the answers of patches."""
+    run = new_run()
+    departure = Replay(handler, run, worker).departure()
+    change = run.job.result.path
+    workflow = run.call.workflow
+    if change is None or workflow is None or not change.forgotten_patches:
+        return departure
+    kept = {key: patch for key, patch in workflow.patches.items() if patch.name not in change.forgotten_patches}
+    run = new_run()
+    run.call = replace(run.call, workflow=replace(workflow, patches=kept))
+    return Replay(handler, run, worker).departure()

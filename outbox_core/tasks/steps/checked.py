@@ -1,0 +1,153 @@
+"""The checks of a claimed run's steps. Under `strict`, a run that leaves its path is stopped and tried again later."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.check_catalogue import Check
+from outbox_core.effects.outcomes import Suspended
+from outbox_core.effects.paths import END, REPLACEMENT, PathChange, step_label
+from outbox_core.effects.steps import StepKind
+from outbox_core.errors import StrictModeError
+from outbox_core.tasks.steps.arguments import differ
+from outbox_core.tasks.steps.log import WAITS, Suspension, is_same_kind
+from outbox_core.tasks.steps.numbers import OverlapError
+from outbox_core.tasks.steps.stored import StoredStepLog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.effects.steps import StoredStep
+    from outbox_core.tasks.running.claimed import ClaimedTask
+
+
+class CheckedStepLog(StoredStepLog):
+    """A failed check fails the task even if the task catches its error, which is kept in `refusal`."""
+
+    def __init__(self, task: Any, run: ClaimedTask, is_leaving: Callable[[], bool], transaction: object) -> None:
+        super().__init__(task, run, is_leaving, transaction)
+        self.refusal: StrictModeError | None = None
+        self._checks = run.runtime.checks
+        self._held: PathChange | None = None
+        self._other_arguments: set[str] = set()
+
+    # The path
+
+    @property
+    def _is_strict(self) -> bool:
+        return self._checks.refuses(Check.WORKFLOW_CHANGED, self.task.name)
+
+    def _check_step(self, name: str, number: int, kind: StepKind, arguments: str) -> None:
+        if self.refusal is not None:
+            raise self.refusal
+        stored = self._steps.get((name, number))
+        if self.path.expected and self._is_strict and self._leaves_path(stored, kind):
+            self.leave_path(f"step {step_label(name, number)!r}")
+        if stored is None:
+            self._check_handled(name, number)
+        elif differ(stored.arguments, arguments):
+            self._other_arguments.add(name)
+        if name in self._other_arguments and self._is_repeated(name, number):
+            self._other_arguments.remove(name)
+            self._fail(Check.STEP_ARGUMENTS_CHANGED, f"step {name!r} was stored for other arguments")
+
+    def _leaves_path(self, stored: StoredStep | None, kind: StepKind) -> bool:
+        if stored is not None and not is_same_kind(stored.kind, kind):
+            return True
+        if stored is not None and (self.path.is_expected(*stored.key) or stored.has_result or kind is StepKind.SLEEP):
+            return False
+        return not self.path.may_begin_new_step(self._numbers.branch(with_others=kind in WAITS))
+
+    def leave_path(self, place: str) -> None:
+        """Note that the run cannot return to its open wait after this place. Under `strict`, raises Suspension."""
+        wait = self.path.expected
+        if wait is None or self.stopped is not None:
+            return
+        outcome, change = self.path.held(wait, place, self.run.now())
+        if not (self._is_strict and change.forgotten_patches):
+            self._report_departure(place, wait.label)
+        if self._is_strict:
+            self._held = change
+            self._stop(outcome)
+
+    def before_replacing(self) -> None:
+        """Raise if the task must not be replaced."""
+        if self.refusal is not None:
+            raise self.refusal
+        if self.stopped is not None:
+            raise Suspension
+        self.leave_path(REPLACEMENT)
+
+    def _report_departure(self, place: str, wait: str) -> None:
+        detail = f"task {self.task.name} came to {place} before its wait {wait!r}"
+        self._checks.report(Check.WORKFLOW_CHANGED, self.task.name, detail, example=self.run.effect.task_id)
+
+    def suspend(self, step: StoredStep) -> None:
+        """Also check that this is the open wait, or follows it."""
+        self.leave_path(f"step {step.label!r}")
+        super().suspend(step)
+
+    # Steps
+
+    def _is_repeated(self, name: str, number: int) -> bool:
+        """A later use of the name may have failed, which left no step."""
+        return number > 1 or (name, 2) in self._known or self._workflow.error_step == step_label(name, 2)
+
+    def _check_handled(self, name: str, number: int) -> None:
+        failed = self._set_aside.get((name, number))
+        if failed is not None and failed.handled_by:
+            detail = f"step {failed.label!r} is retried, although step {failed.handled_by!r} has handled its failure"
+            self._fail(Check.HANDLED_STEP_RETRIED, detail)
+
+    def check_call(self, what: str, *, has_id: bool) -> None:
+        """Check a call, event or signal that the task makes outside its steps. One with an id is not repeated."""
+        if self.stopped is not None:
+            self._fail(Check.CALL_WHILE_SUSPENDING, f"{what} is made while the run ends in order to wait")
+        elif not has_id and not self.path.may_begin_new_step(self._numbers.branch(with_others=False)):
+            self._fail(Check.CALL_OUTSIDE_STEP, f"{what} is made outside a step, before the wait from which it resumes")
+
+    def check_write(self, what: str) -> None:
+        """Check a write that no earlier run has made, as a step that is not stored is checked."""
+        self.check_call(what, has_id=True)
+        if self._is_strict and not self.path.may_begin_new_step(self._numbers.branch(with_others=False)):
+            self.leave_path(what)
+
+    def _fail(self, check: Check, detail: str) -> None:
+        name = self.task.name
+        try:
+            self._checks.fail(check, name, f"task {name}: {detail}", example=self.run.effect.task_id)
+        except StrictModeError as error:
+            if self.stopped is None or self._is_waiting:  # Any other stop is not the task's doing.
+                self.refusal = self.refusal or error
+            raise
+
+    # The end of the run
+
+    @property
+    def _is_waiting(self) -> bool:
+        """Whether the run has stopped in one of the task's own waits."""
+        return isinstance(self.stopped, Suspended) and bool(self.stopped.wait.target) and self._held is None
+
+    def finish(self, error: BaseException | None, *, is_retry: bool) -> None:
+        """End the run after its body has returned or raised. Raises what must fail the task in any case."""
+        self.close()
+        has_returned = error is None and not is_retry and self.refusal is None
+        if self.stopped is None and error is None:
+            self.require_awaited(ended=True)
+        if has_returned:
+            with suppress(Suspension):
+                self.leave_path(END)
+        if isinstance(error, OverlapError):
+            raise error
+        # Without its stored failures, the next run could not return to its open wait.
+        if error is not None and self.stopped is None and not (self.path.expected and self._is_strict):
+            self.forget_failures(error)
+        has_succeeded = has_returned and self.stopped is None
+        is_complete = has_succeeded or (self._is_waiting and self.refusal is None)
+        self.run.change_path(self._held or self.path.change_at_end(is_complete=is_complete))
+        if self.refusal is not None:
+            raise self.refusal
+        if has_succeeded and (left := self.path.left_behind()):
+            detail = f"task {self.task.name} has run a new step, and did not reach step {left[0].label!r}"
+            self._checks.report(Check.STEP_NOT_REACHED, self.task.name, detail, example=self.run.effect.task_id)

@@ -1,0 +1,45 @@
+"""The calls, events and signals that a task makes outside its steps."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.running import assigned
+from outbox_core.tasks.current import current_attempt, current_step
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from outbox_core.tasks.current import CurrentAttempt
+
+replaying = threading.Event()
+"""Set while `outbox tasks check` replays tasks. It applies to the whole process, because tasks can start threads."""
+
+_in_run_once: ContextVar[bool] = ContextVar("outbox_in_run_once", default=False)
+
+
+def should_send(what: str, *, has_id: bool) -> bool:
+    """Check that a running task does not repeat or misplace this, and return False if a replay discards it.
+
+    `what` names it, as in "a call of shop.mail". May raise StrictModeError.
+    """
+    if attempt := _attempt_outside_steps():
+        attempt.check_call(what, has_id=has_id)
+    return not replaying.is_set()
+
+
+@contextmanager
+def writing_once(name: str) -> Iterator[None]:
+    """Run the function of a `run_once` that has no receipt. Like a new step, it must follow the open wait."""
+    if attempt := _attempt_outside_steps():
+        attempt.check_write(f"run_once {name!r}")
+    with assigned(_in_run_once, value=True):
+        yield
+
+
+def _attempt_outside_steps() -> CurrentAttempt | None:
+    attempt = current_attempt.get()
+    return attempt if attempt is not None and current_step.get() is None and not _in_run_once.get() else None

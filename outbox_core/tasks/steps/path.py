@@ -1,0 +1,159 @@
+"""Follow a resumed run back to its open wait and its stored steps, and answer `patched`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.outcomes import Suspended
+from outbox_core.effects.paths import OpenWait, Patch, PathChange
+from outbox_core.effects.steps import MAX_STEPS, Wait, Workflow, wait_target
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from outbox_core.effects.steps import StoredStep
+    from outbox_core.tasks.steps.numbers import Branch
+
+_SHORTEST_HOLD = timedelta(seconds=1)
+_LONGEST_HOLD = timedelta(minutes=1)
+
+
+class RunPath:
+    """`expected` is the open wait until the run has returned to it. The `StepLog`'s lock protects this object."""
+
+    def __init__(self, workflow: Workflow, claims: int) -> None:
+        self.expected = _with_number(workflow)
+        self._workflow = workflow
+        self._claims = claims
+        self._unreached = {step.key: step for step in (*workflow.steps.values(), *workflow.set_aside)}
+        self._is_out_of_order = False
+        self._stored_patches = {patch.name: patch.is_new for patch in workflow.patches.values()}
+        self._asked: dict[str, bool] = {}
+        self._is_wait_stored = workflow.open_wait is not None
+        self._waiting: tuple[StoredStep, Branch] | None = None
+        self._has_other_branches = False
+
+    # Steps
+
+    def is_expected(self, name: str, number: int) -> bool:
+        """Return whether a step is the open wait, and the run has not returned to it."""
+        wait = self.expected
+        return wait is not None and (wait.target.partition(":")[2], wait.number) == (name, number)
+
+    def may_begin_new_step(self, branch: Branch) -> bool:
+        """Return whether a step that is not stored keeps the run on its path.
+
+        A branch that was in progress at the suspension may come to its next step before the run comes to the wait.
+        """
+        wait = self.expected
+        if wait is None:
+            return True
+        return wait.beside_branches and (not branch.is_body or (wait.in_branch and branch.has_others))
+
+    def note_begun(self, step: StoredStep) -> None:
+        """Note that the run has come to a step."""
+        if self._unreached.pop(step.key, None) is None and self._unreached:
+            self._is_out_of_order = True
+        if self.is_expected(*step.key):
+            self.expected = None
+
+    def note_waiting(self, step: StoredStep, branch: Branch, *, beside_steps: bool) -> None:
+        """Note that a wait has begun. It may end at once."""
+        self._waiting = (step, branch)
+        self._has_other_branches = beside_steps or branch.has_others
+
+    def note_branch(self, branch: Branch) -> None:
+        """Note that a branch has come to a step, even if the run has stopped."""
+        if self._waiting is not None and branch.runner is not self._waiting[1].runner:
+            self._has_other_branches = True
+
+    def note_passed(self) -> None:
+        """Note that the wait in progress has ended."""
+        self._waiting = None
+
+    def patched(self, name: str) -> bool:
+        """Return whether the call takes the new path of this name. Raises InvalidInputError."""
+        if name not in self._asked:
+            if name not in self._stored_patches and len({*self._asked, *self._stored_patches}) >= MAX_STEPS:
+                raise InvalidInputError(f"a task has at most {MAX_STEPS} patches; give `patched` a constant name")
+            has_caught_up = self.expected is None and not self._unreached
+            self._asked[name] = self._stored_patches.get(name, has_caught_up)
+        return self._asked[name]
+
+    def left_behind(self) -> list[StoredStep]:
+        """Return the unreached steps, if a new step has run before them. That is how a renamed step appears."""
+        finished = [step for step in self._unreached.values() if step.value and not step.in_handler]
+        return finished if self._is_out_of_order else []
+
+    # Writes
+
+    def change_with(self, step: StoredStep, now: datetime) -> PathChange:
+        """Return what is written with a step. A wait is open from its first write, in case the run then crashes."""
+        change = self._change(ended=step if step.has_result else None)
+        is_waiting = self._waiting is not None and self._waiting[0].key == step.key
+        is_over = step.has_result or (step.until is not None and step.until <= now)
+        if self.expected is not None or not is_waiting or is_over:
+            return change
+        self._is_wait_stored = True
+        return replace(change, open_wait=self._open_wait())
+
+    def change_at_end(self, *, is_complete: bool) -> PathChange:
+        """Return what is written with the outcome. A complete run has returned, or is suspended in a wait."""
+        change = self._change()
+        if not is_complete:
+            return change
+        unreached = tuple(at for at, step in self._workflow.steps.items() if step.key in self._unreached)
+        is_known = self._waiting is None or not self._has_other_branches
+        return replace(
+            change,
+            open_wait=self._open_wait(),
+            closes_wait=self._is_wait_stored,
+            skipped_wait=self.expected.label if self.expected else "",
+            unreached=unreached if is_known and unreached != self._workflow.unreached else None,
+        )
+
+    def held(self, wait: OpenWait, place: str, now: datetime) -> tuple[Suspended, PathChange]:
+        """Return the outcome of a run that was stopped at a place, because it had not returned to this wait.
+
+        During a deploy, code without a patch may have continued a call that had taken the patch's new path. The call
+        has then been on the old path, so that answer is forgotten, and the next run follows the old path too.
+        """
+        received = self._workflow.received
+        if forgotten := tuple(name for name, is_new in self._asked.items() if is_new and name not in wait.patches):
+            return Suspended(Wait(wait.target, now, received, is_held=True)), PathChange(forgotten_patches=forgotten)
+        since = wait.held_since or now
+        delay = min(max(now - since, _SHORTEST_HOLD), _LONGEST_HOLD)
+        held = replace(wait, claims=self._claims, held_at=place, held_since=since)
+        return Suspended(Wait(wait.target, now + delay, received, is_held=True)), PathChange(open_wait=held)
+
+    def _change(self, ended: StoredStep | None = None) -> PathChange:
+        is_waiting = self._waiting is not None and not (ended and ended.key == self._waiting[0].key)
+        patches = [Patch(name, is_new) for name, is_new in self._asked.items() if name not in self._stored_patches]
+        has_passed = self.expected is None and not is_waiting
+        return PathChange(closes_wait=self._is_wait_stored and has_passed, patches=tuple(patches))
+
+    def _open_wait(self) -> OpenWait | None:
+        if self._waiting is None:
+            return None
+        step, branch = self._waiting
+        return OpenWait(
+            target=wait_target(step.kind, step.name),
+            number=step.number,
+            claims=self._claims,
+            beside_branches=self._has_other_branches,
+            in_branch=not branch.is_body,
+            patches=tuple(self._asked),
+        )
+
+
+def _with_number(workflow: Workflow) -> OpenWait | None:
+    """Return the open wait, unless its step is gone, as after a retry from the start by release 0.5.0."""
+    wait = workflow.open_wait
+    if wait is None:
+        return None
+    numbers = [step.number for step in workflow.steps.values() if wait_target(step.kind, step.name) == wait.target]
+    number = wait.number or max(numbers, default=0)
+    return replace(wait, number=number) if number in numbers else None

@@ -1,0 +1,153 @@
+"""`outbox tasks check` says what a release would do to waiting tasks, and changes nothing."""
+
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+
+import pytest
+from celery import chord, group, signals
+from click.testing import CliRunner
+
+from outbox_core.cli import outbox as commands
+from tests.tasks.deployment import published
+from tests.tasks.flows import Flows
+from tests.workflows.releases import Service
+from tests.workflows.test_releases import pays, replaces, returns, reviewed, waits_elsewhere
+
+pytestmark = pytest.mark.promise("T17")
+
+
+@pytest.fixture
+def service(app):
+    service = Service(Flows(app), strict=False)
+    service.start(partial(reviewed, service))
+    return service
+
+
+def documents(service):
+    database = service.outbox.store.database
+    return {name: list(database[name].find()) for name in database.list_collection_names()}
+
+
+def places(cli, *words, code=1):
+    return [group["place"] for group in cli("tasks", "check", "--yes", "--json", *words, code=code)["departures"]]
+
+
+def retries(service, _step):
+    service.task.retry()
+
+
+def holds_a_limit(service, _step):
+    service.outbox.pause_tasks("process", by="task", why="a test")
+
+
+@pytest.mark.parametrize(
+    ("changed", "place"),
+    [
+        (pays, "step 'pay'"),
+        (returns, "the end of the task"),
+        (waits_elsewhere, "step 'approval'"),
+        (replaces, "a call of replace"),
+        (retries, "a call of retry"),
+        (holds_a_limit, "a change to the outbox outside a step"),
+        (lambda *_: {}["missing"], "the exception KeyError in "),
+    ],
+)
+def test_a_task_that_leaves_its_path_is_named_and_nothing_changes(service, cli, changed, place):
+    before = documents(service)
+    service.release(partial(changed, service))
+    (found,) = places(cli)
+    assert found.startswith(place)
+    assert (documents(service), service.done) == (before, ["ask"])
+
+
+@pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
+def test_what_a_replay_sends_is_discarded(service, cli):
+    flows = service.flows
+    outbox = service.outbox
+    received = []
+
+    def code(step):
+        print("progress")  # noqa: T201 - it must not reach the JSON
+        flows.value.delay("mail")
+        flows.plain.delay("mail")
+        group(flows.value.s(1), flows.plain.s(2)).delay()
+        chord([flows.plain.s(1)], flows.plain.s()).delay()
+        outbox.publish("asked")
+        outbox.append("default", type="asked")
+        outbox.signal("one", "review")
+        outbox.revoke("one")
+        flows.app.control.revoke("one")
+        flows.app.control.rate_limit("plain", "1/s")
+        service.task.update_state(state="PROGRESS")
+        service.task.send_event("task-progress")
+        reviewed(service, step)
+
+    def receive(**_):
+        received.append(1)
+
+    before = documents(service)
+    service.release(code)
+    watched = (signals.task_prerun, signals.before_task_publish, signals.task_postrun)
+    for signal in watched:
+        signal.connect(receive)
+    assert cli("tasks", "check", "--yes", "--json") == {
+        "checked": 1,
+        "departures": [],
+        "other_services": {},
+        "ended": True,
+    }
+    for signal in watched:
+        signal.disconnect(receive)
+    assert (documents(service), published(flows.app), received) == (before, [], [])
+    assert flows.app.AsyncResult("one").state != "PROGRESS"
+
+
+def test_tasks_are_grouped_and_those_without_an_open_wait_do_not_run(service, cli):
+    service.start(partial(reviewed, service), task_id="two")
+    service.start(lambda step: step.sleep("cool-off", 60), task_id="three")
+    service.task.apply_async(task_id="new")
+    service.release(lambda step: (service.flows.do("outside"), pays(service, step)))
+    report = cli("tasks", "check", "--yes", "--json", code=1)
+    assert [(one["wait"], one["task_ids"]) for one in report["departures"]] == [
+        ("review", ["one", "two"]),
+        ("cool-off", ["three"]),
+    ]
+    assert service.done.count("outside") == 3
+    assert "3 tasks checked; 3 would not return" in cli("tasks", "check", "--yes", code=1)
+    assert places(cli, "new", code=0) == places(cli, "--tenant", "acme", code=0) == []
+
+
+def test_a_failed_task_with_an_open_wait_is_checked(service, cli):
+    service.release(lambda _: 1 / 0)
+    service.signal("review")
+    service.release(partial(pays, service))
+    assert places(cli) == ["step 'pay'"]
+
+
+def test_a_failed_check_and_a_removed_task_are_named(app, cli):
+    service = Service(Flows(app))
+    service.start(partial(reviewed, service))
+
+    def code(step):
+        with suppress(Exception):
+            service.flows.value.delay("mail")
+        reviewed(service, step)
+
+    service.release(code)
+    assert places(cli) == ["the check [call-outside-step:process]"]
+    service.edit({"$set": {"bot_id": "former"}})
+    assert places(cli) == ["a task that the app does not have"]
+
+
+def test_a_replay_that_does_not_end_is_stopped(service, cli, monkeypatch):
+    monkeypatch.setattr("outbox_core.tasks.running.replay.TIME_LIMIT", timedelta(seconds=0.2))
+    service.release(lambda _: service.flows.app.AsyncResult("never").get(5, disable_sync_subtasks=False))
+    assert places(cli) == ["code that took longer than 0.2 s"]
+
+
+def test_the_command_asks_first_and_needs_the_app(service, cli):
+    service.release(lambda _: service.flows.do("outside"))
+    assert "the code outside the steps of 1 task would run; add --yes" in cli("tasks", "check", code=2)
+    assert "celery -A APP outbox tasks check" in CliRunner().invoke(commands, ["tasks", "check", "--yes"]).output
+    assert service.done == ["ask"]

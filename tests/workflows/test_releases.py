@@ -1,0 +1,414 @@
+"""A resumed run returns to its open wait, and `patched` keeps a call on its path."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from itertools import pairwise
+
+import pytest
+
+from outbox_core import InvalidInputError, OutboxWarning, StepTimeoutError
+from tests.workflows.releases import Service
+
+pytestmark = [pytest.mark.quick, pytest.mark.promise("T17")]
+
+ignoring_warnings = pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
+
+
+@pytest.fixture
+def service(flows):
+    return Service(flows)
+
+
+def reviewed(service, step):
+    service.do(step, "ask")
+    if step.wait_for("review"):
+        service.do(step, "pay")
+
+
+def pays(service, step):
+    service.do(step, "pay")
+
+
+def returns(_service, _step):
+    return "paid"
+
+
+def waits_elsewhere(_service, step):
+    step.wait_for("approval")
+
+
+def replaces(service, _step):
+    service.task.replace(service.flows.value.s("pay"))
+
+
+def sleeps_instead(_service, step):
+    step.sleep("review", 0)
+
+
+def catches(service, step):
+    with suppress(BaseException):
+        service.do(step, "pay")
+    service.task.replace(service.flows.value.s("pay"))
+
+
+@pytest.mark.parametrize(
+    ("changed", "place"),
+    [
+        (pays, "step 'pay'"),
+        (returns, "the end of the task"),
+        (waits_elsewhere, "step 'approval'"),
+        (replaces, "a call of replace"),
+        (sleeps_instead, "step 'review'"),
+        (catches, "step 'pay'"),
+    ],
+)
+def test_workflow_changed_fires_and_a_rollback_continues_the_task(service, changed, place):
+    service.release(partial(reviewed, service))
+    service.task.apply_async(task_id="one", link_error=service.flows.errback.s())
+    service.flows.work()
+    service.release(partial(changed, service))
+    with pytest.warns(OutboxWarning, match="before its wait 'review'.*workflow-changed:process"):
+        service.signal("review", value=False)
+    assert (service.state, service.held_at, service.flows.runs) == ("suspended", place, [("value", "ask")])
+    service.release(partial(reviewed, service))
+    service.resume()
+    assert (service.state, service.done, service.row.open_wait) == ("succeeded", ["ask"], None)
+
+
+@ignoring_warnings
+@pytest.mark.parametrize("option", ["transactional", "batch"])
+def test_a_task_that_can_no_longer_have_steps_does_not_run(service, option, monkeypatch):
+    service.start(partial(reviewed, service))
+    service.release(lambda _: service.flows.do("pay"))
+    if option == "batch":
+        monkeypatch.setattr(service.task, "outbox_flow", type("Flow", (), {"batch": True}))
+    else:
+        monkeypatch.setattr(service.task, "transactional", True)
+    service.signal("review")
+    assert (service.state, service.done) == ("suspended", ["ask"])
+
+
+@ignoring_warnings
+def test_a_held_task_is_tried_at_growing_intervals_and_keeps_its_history(timed, kit):
+    service = Service(timed)
+    service.start(partial(reviewed, service))
+    history = service.row.history
+    times = []
+    service.release(lambda _: times.append(kit.now))
+    service.signal("review")
+    kit.run_for(timedelta(minutes=4))
+    gaps = [round((later - earlier).total_seconds()) for earlier, later in pairwise(times)]
+    assert gaps == [1, 1, 2, 4, 8, 16, 32, 60, 60]
+    assert service.row.history == history
+
+
+@pytest.mark.parametrize(("changed", "state"), [(pays, "succeeded"), (waits_elsewhere, "suspended")])
+def test_without_strict_the_skipped_wait_is_reported(flows, changed, state):
+    service = Service(flows, strict=False)
+    service.start(partial(reviewed, service))
+    service.release(lambda step: (service.do(step, "ask"), changed(service, step)))
+    with pytest.warns(OutboxWarning, match="workflow-changed"):
+        service.signal("review")
+    assert (service.state, service.row.skipped_wait) == (state, "review")
+
+
+def test_without_strict_a_step_before_the_wait_is_legal(flows):
+    service = Service(flows, strict=False)
+    service.start(partial(reviewed, service))
+    service.release(lambda step: (service.do(step, "scan"), reviewed(service, step)))
+    service.signal("review", value=True)
+    assert (service.done, service.row.skipped_wait) == (["ask", "scan", "pay"], "")
+
+
+def test_workflow_changed_passes_for_reordered_and_later_steps(service):
+    service.start(lambda step: (service.do(step, "scan"), reviewed(service, step)))
+
+    def changed(step):
+        service.do(step, "ask")
+        service.do(step, "scan")
+        step.wait_for("review")
+        service.do(step, "archive")
+
+    service.release(changed)
+    service.signal("review")
+    assert (service.state, service.done) == ("succeeded", ["scan", "ask", "archive"])
+
+
+@pytest.mark.parametrize("wait", ["sleep", "timeout"])
+def test_workflow_changed_passes_for_a_wait_before_a_retry(timed, kit, wait):
+    service = Service(timed)
+    timed.broken.add("ship")
+
+    def backing_off(step):
+        try:
+            service.do(step, "ship")
+        except OSError:
+            with suppress(StepTimeoutError):
+                step.sleep("pause", 5) if wait == "sleep" else step.wait_for("repaired", 5)
+            raise service.task.retry(countdown=1) from None
+
+    service.start(backing_off)
+    timed.broken.clear()
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["ship"])
+
+
+@ignoring_warnings
+@pytest.mark.parametrize("how", ["retry", "failure", "crash"])
+def test_the_wait_stays_open_through_a_run_that_does_not_reach_it(timed, kit, how):
+    service = Service(timed)
+    service.start(partial(reviewed, service))
+
+    def broken(_step):
+        if how == "retry":
+            raise service.task.retry(countdown=60)
+        raise SystemExit if how == "crash" else OSError
+
+    service.release(broken)
+    with suppress(SystemExit):
+        service.signal("review")
+    service.release(partial(pays, service))
+    kit.advance(timedelta(minutes=10))
+    service.outbox.tenant("default").effects.reclaim()
+    service.change("retry")
+    assert (service.held_at, service.done) == ("step 'pay'", ["ask"])
+
+
+def test_an_error_before_the_wait_keeps_the_failure_that_has_led_to_it(timed, kit):
+    service = Service(timed, autoretry_for=(OSError,))
+    timed.broken.add("ship")
+
+    def escalating(step):
+        try:
+            service.do(step, "ship")
+        except OSError:
+            timed.do("database")
+            return step.wait_for("decision")
+
+    service.start(escalating)
+    timed.broken.add("database")
+    service.signal("decision")
+    timed.broken.clear()
+    kit.run_to_the_end()
+    assert (service.state, "ship" in service.done) == ("succeeded", False)
+
+
+@ignoring_warnings
+def test_the_wait_of_a_loop_has_a_number(service):
+    def rounds(count, step):
+        for _ in range(count):
+            step.wait_for("review")
+        service.do(step, "pay")
+
+    service.start(partial(rounds, 2))
+    service.signal("review")
+    service.release(partial(rounds, 1))
+    service.resume()
+    assert (service.row.open_wait.label, service.held_at) == ("review #2", "step 'pay'")
+
+
+@ignoring_warnings
+def test_a_wait_is_open_before_its_suspension_is_stored(timed, kit, monkeypatch):
+    service = Service(timed)
+
+    def crash(*_):
+        raise SystemExit
+
+    with monkeypatch.context() as patch, suppress(SystemExit):
+        patch.setattr("outbox_core.tasks.steps.stored.StoredStepLog.suspend", crash)
+        service.start(partial(reviewed, service))
+    service.release(partial(pays, service))
+    kit.advance(timedelta(minutes=10))
+    service.outbox.tenant("default").effects.reclaim()
+    timed.work()
+    assert service.held_at == "step 'pay'"
+
+
+@pytest.mark.parametrize("options", [{"from_start": True}, {"from_step": "ask"}])
+def test_a_retry_from_an_earlier_step_drops_the_wait(service, options):
+    service.start(partial(reviewed, service))
+    service.release(lambda _: 1 / 0)
+    service.signal("review")
+    service.release(partial(pays, service))
+    service.change("retry", **options)
+    assert (service.state, service.done) == ("succeeded", ["ask", "pay"])
+
+
+# Rows that release 0.5.0 has written
+
+
+@ignoring_warnings
+def test_a_suspension_by_an_earlier_release_is_an_open_wait(service):
+    service.start(partial(reviewed, service))
+    service.edit({"$unset": {"open_wait": ""}})
+    service.release(partial(pays, service))
+    service.signal("review")
+    assert service.held_at == "step 'pay'"
+
+
+@pytest.mark.parametrize("update", [{"$inc": {"claims": 1}}, {"$set": {"steps": {}}}, {"$set": {"open_wait": "?"}}])
+def test_a_wait_that_an_earlier_release_may_have_passed_is_ignored(service, update):
+    service.start(partial(reviewed, service))
+    service.edit({**update, "$unset": {"waits_for": ""}})
+    service.release(lambda step: (service.do(step, "ask"), pays(service, step)))
+    service.resume()
+    assert service.state == "succeeded"
+
+
+# Branches
+
+
+async def in_gather(service, step):
+    async def later():
+        await asyncio.sleep(0.05)
+        await step.wait_for("review")
+
+    async def working():
+        await step.run("first", asyncio.sleep, 0.2)
+        await service.do(step, "second")
+
+    await asyncio.gather(working(), later())
+
+
+async def beside_the_body(service, step):
+    async def later():
+        await asyncio.sleep(0.05)
+        await step.wait_for("review")
+
+    waiting = asyncio.create_task(later())
+    await step.run("first", asyncio.sleep, 0.2)
+    await service.do(step, "second")
+    await waiting
+
+
+def in_thread(service, step):
+    def working():
+        step.run("first", asyncio.sleep, 0.2)
+        service.do(step, "second")
+
+    with ThreadPoolExecutor(1) as pool:
+        branch = pool.submit(working)
+        with suppress(TimeoutError):
+            branch.exception(0.05)
+        step.wait_for("review")
+
+
+@pytest.mark.parametrize("code", [in_gather, beside_the_body, in_thread])
+def test_a_branch_that_was_in_progress_may_go_on_before_the_wait(timed, code, cli):
+    service = Service(timed, is_async=code is not in_thread)
+    service.start(partial(code, service))
+    assert (service.state, service.done) == ("suspended", [])
+    assert cli("tasks", "check", "--yes", "--json")["departures"] == []
+    assert service.done == []
+    service.signal("review")
+    assert (service.state, service.done) == ("succeeded", ["second"])
+
+
+@ignoring_warnings
+def test_a_step_in_a_branch_is_held_if_no_branch_was_in_progress(timed):
+    service = Service(timed, is_async=True)
+
+    async def code(second, step):
+        await asyncio.gather(service.do(step, "scan"), service.do(step, second))
+        await step.wait_for("review")
+
+    service.start(partial(code, "ask"))
+    service.release(partial(code, "pay"))
+    service.signal("review")
+    assert (service.held_at, sorted(service.done)) == ("step 'pay'", ["ask", "scan"])
+
+
+# Patches
+
+
+def patched(service, step):
+    if step.patched("no review"):
+        service.do(step, "pay")
+    else:
+        reviewed(service, step)
+
+
+def test_a_patch_keeps_a_waiting_call_on_the_old_path_and_gives_a_new_call_the_new_one(service):
+    service.start(partial(reviewed, service))
+    service.start(partial(patched, service), task_id="two")
+    assert service.done == ["ask", "pay"]
+    service.signal("review", value=False)
+    assert (service.state, service.done, service.row.patches) == ("succeeded", ["ask", "pay"], {"no review": False})
+
+
+def test_a_patch_after_the_open_wait_is_new_and_has_one_answer(service):
+    answers = []
+
+    def code(step):
+        step.wait_for("start")
+        answers.append(step.patched("a.b $c"))
+        step.wait_for("next")
+        answers.append(step.patched("a.b $c"))
+
+    service.start(lambda step: step.wait_for("start"))
+    service.release(code)
+    service.signal("start")
+    service.signal("next")
+    assert answers == [True, True, True]
+
+
+def test_a_patch_is_old_for_a_retry_with_stored_steps_until_it_runs_from_the_start(service):
+    service.flows.broken.add("pay")
+    service.start(lambda step: (service.do(step, "scan"), pays(service, step)))
+    service.release(lambda step: (service.do(step, "read" if step.patched("read") else "scan"), pays(service, step)))
+    service.change("retry")
+    assert (service.done, service.row.patches, service.row.error_step) == (["scan"], {"read": False}, "pay")
+    service.change("retry", from_start=True)
+    assert (service.done, service.row.patches) == (["scan", "read"], {"read": True})
+
+
+def test_a_call_that_the_old_release_has_continued_stays_on_the_old_path(service, cli):
+    def code(step, *, has_patch):
+        for _ in range(2):
+            if has_patch and step.patched("scan"):
+                service.do(step, "scan")
+            step.wait_for("review")
+
+    service.start(partial(code, has_patch=True))
+    service.release(partial(code, has_patch=False))
+    service.signal("review")
+    service.release(partial(code, has_patch=True))
+    assert cli("tasks", "check", "--yes", "--json")["departures"] == []
+    service.signal("review")
+    assert (service.state, service.done) == ("succeeded", ["scan"])
+
+
+def test_a_patch_can_be_removed_during_a_rolling_deploy(service):
+    def code(step, *, has_patch):
+        service.do(step, "read" if not has_patch or step.patched("read") else "scan")
+        for _ in range(3):
+            step.wait_for("review")
+
+    service.start(partial(code, has_patch=True))
+    for has_patch in (False, True, False):
+        service.release(partial(code, has_patch=has_patch))
+        service.signal("review")
+    assert (service.state, service.done) == ("succeeded", ["read"])
+
+
+@pytest.mark.parametrize(
+    ("code", "says"),
+    [
+        (lambda step: step.run("outer", step.patched, "inner"), "patched('inner') cannot be inside step 'outer'"),
+        (lambda step: step.patched(""), "a patch's name must be"),
+    ],
+)
+def test_a_misused_patch_is_refused_and_stores_nothing(service, code, says):
+    service.start(code)
+    assert (service.state, service.row.patches, service.row.steps) == ("failed", {}, {})
+    assert says in service.error
+    with pytest.raises(InvalidInputError):
+        service.task.apply(throw=True)
+
+
+def test_an_eager_call_takes_the_new_path(service):
+    service.release(lambda step: step.patched("new"))
+    assert service.task.apply().get() is True
