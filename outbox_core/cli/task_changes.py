@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 
 _HELP = {
     TaskAction.RETRY: "Run failed tasks again.\n\nThey get a fresh set of retries, and keep their finished steps.",
-    TaskAction.RUN: "Run scheduled and retrying tasks now.\n\nThey still wait for a pause, a limit or an ordering key.",
+    TaskAction.RUN: "Run scheduled and retrying tasks now.\n\nThey still wait for a pause, a limit or an ordering key. "
+    "Suspended tasks are included by id, --state suspended, --step or --accept-changes. They run their code again, and "
+    "their waits do not end.",
     TaskAction.CANCEL: "Cancel tasks that are not running.\n\nTheir results become REVOKED, and the rest of their "
     "chains never run. Failed tasks are cancelled only by id or with --state failed.",
     TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nAdd --state running to leave the others.",
@@ -75,7 +77,10 @@ def change_commands() -> list[click.Command]:
         "--from-step", metavar="STEP", help="Run this step again, and those that finished after it."
     )
     to = click.option("--to", required=True, metavar="QUEUE", help="The new queue.")
-    own = {TaskAction.RETRY: [from_start, from_step], TaskAction.MOVE: [to]}
+    accept = click.option(
+        "--accept-changes", is_flag=True, help="Let tasks continue without returning to the wait that they are in."
+    )
+    own = {TaskAction.RETRY: [from_start, from_step], TaskAction.RUN: [accept], TaskAction.MOVE: [to]}
     return [_command(action, *own.get(action, ())) for action in TaskAction]
 
 
@@ -106,16 +111,18 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         from_start: bool = False,
         from_step: str | None = None,
         to: str | None = None,
+        accept_changes: bool = False,
         **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
         filters = TaskFilter(**terms)
-        _require_selection(action, task_ids, filters, every=every)
+        states = states_for(action, discard=True, accept_changes=accept_changes)
+        _require_selection(action, task_ids, filters, states, every=every)
         if action is TaskAction.MOVE:  # A queue that is given up may also hold bots.
             filters = replace(filters, kind=filters.kind or "all")
         if not dry_run:
             require_why(why)
         options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate)}
-        options |= {"from_start": from_start, "from_step": from_step, "to": to}
+        options |= {"from_start": from_start, "from_step": from_step, "to": to, "accept_changes": accept_changes}
         with opened() as outbox:
             query = filters.query(outbox, *task_ids)
             named = query.page().tasks if task_ids else ()
@@ -125,13 +132,12 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             if action is TaskAction.ERASE and filters.search:
                 say("warning: --search does not find hidden or large arguments, results, or the rest of a workflow")
             if not task_ids:
-                _report_unselected(outbox, action, filters)
+                _report_unselected(outbox, action, filters, counts)
             if not counts.seen:
                 filters.report_unknown(outbox)
             if counts.settled and not dry_run:
                 if not yes and (action is TaskAction.ERASE or not task_ids):
-                    verb = "repeat" if action is TaskAction.AGAIN else action
-                    confirm(verb, counted(counts.settled, "task"), _DONE[action])
+                    _confirm(action, counts.settled, accept_changes=accept_changes)
                 total = counts.seen if action is TaskAction.AGAIN else counts.settled
                 with progress_bar(action, lambda: total, hidden=as_json) as progress, ctrl_c() as stopping:
                     report = query.change(action, **options, as_of=counts.until, progress=progress, stopping=stopping)
@@ -139,21 +145,31 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             say(f"{counted(report.taken, 'task')} already had a new call for this reason; another --why makes another")
         if task_ids:
             report = replace(report, taken=len(named) - report.settled - report.failed)
-            _explain_unchanged(action, named if report.taken else ())
+            _explain_unchanged(states, named if report.taken else ())
         _print_report(action, report, dry_run=dry_run, as_json=as_json)
         ctx.exit(Exit.REFUSED if report.failed or not report.ended or (task_ids and report.taken) else Exit.OK)
 
     return command
 
 
-def _report_unselected(outbox: Outbox, action: TaskAction, filters: TaskFilter) -> None:
+def _confirm(action: TaskAction, count: int, *, accept_changes: bool) -> None:
+    if accept_changes:
+        say("warning: if the new code does not come to a task's wait, the task continues without it")
+    confirm("repeat" if action is TaskAction.AGAIN else action, counted(count, "task"), _DONE[action])
+
+
+def _report_unselected(outbox: Outbox, action: TaskAction, filters: TaskFilter, counts: SettleReport) -> None:
+    for warning in counts.warnings:
+        say(warning)
     if action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:
         filters.report_left_out(outbox)
     if action in {TaskAction.CANCEL, TaskAction.TERMINATE}:
         report_unrelayed(outbox)
 
 
-def _require_selection(action: TaskAction, task_ids: Sequence[str], filters: TaskFilter, *, every: bool) -> None:
+def _require_selection(
+    action: TaskAction, task_ids: Sequence[str], filters: TaskFilter, states: Sequence[TaskState], *, every: bool
+) -> None:
     if action is TaskAction.ERASE:
         if every or not (task_ids or filters.given):
             raise InvalidInputError("erase needs task ids, or a filter such as --tenant or --search")
@@ -162,14 +178,12 @@ def _require_selection(action: TaskAction, task_ids: Sequence[str], filters: Tas
         raise InvalidInputError("--all cannot be combined with ids or a filter")
     if not (every or task_ids or filters.given):
         raise InvalidInputError("no tasks selected: give task ids, a filter such as --name, or --all")
-    states = states_for(action, discard=True)
-    if filters.state not in (None, *states):
-        raise InvalidInputError(f"--state: `{action}` applies only to tasks that are {', '.join(states)}")
+    filters.require_state(action, states)
 
 
-def _explain_unchanged(action: TaskAction, tasks: Sequence[StoredTask]) -> None:
+def _explain_unchanged(states: Sequence[TaskState], tasks: Sequence[StoredTask]) -> None:
     for task in tasks:
-        if task.state not in states_for(action, discard=True):
+        if task.state not in states:
             say(f"{task.task_id} is unchanged, because its state is {task.state}{_INSTEAD.get(task.state, '')}")
 
 

@@ -9,6 +9,7 @@ import click
 
 from outbox_core.cli.options import parse_time, stacked
 from outbox_core.common.terminal import say
+from outbox_core.errors import InvalidInputError
 from outbox_core.operations.relay import backlog_text
 from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
@@ -16,6 +17,8 @@ from outbox_core.tasks.scan import KINDS
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.outbox import Outbox
 
@@ -26,6 +29,7 @@ common_filter_options = stacked(
     click.option("--since", metavar="TIME", help="Called, run or changed since: ISO 8601, or an age such as 2h."),
     click.option("--error", metavar="CLASS", help="The exception of a failed or retrying task, such as KeyError."),
     click.option("--error-at", metavar="FILE:LINE", help="Where it was raised, as `outbox tasks errors` shows it."),
+    click.option("--step", metavar="NAME", help="The step in which a task waits or has failed."),
     click.option("--kind", type=click.Choice(list(KINDS)), help="The kind of work.  [default: task]"),
     click.option("--subscription", metavar="ID", help="Only the work that this subscription started."),
     click.option("--event", metavar="ID", help="Only the work that this event started."),
@@ -61,11 +65,17 @@ class TaskFilter:
     kind: str | None = None
     subscription: str | None = None
     event: str | None = None
+    step: str | None = None
 
     @property
     def given(self) -> bool:
         """Whether any option but --kind was given."""
         return any(value is not None for value in astuple(replace(self, kind=None)))
+
+    def require_state(self, command: str, states: Sequence[TaskState]) -> None:
+        """Raise InvalidInputError if --state is not one to which a command applies."""
+        if self.state not in (None, *states):
+            raise InvalidInputError(f"--state: `{command}` applies only to tasks that are {', '.join(states)}")
 
     def query(self, outbox: Outbox, *task_ids: str) -> TaskQuery:
         """Return the matching tasks."""
@@ -74,7 +84,7 @@ class TaskFilter:
 
     def report_left_out(self, outbox: Outbox) -> bool:
         """Say so if other kinds of work would match too, and return whether they would."""
-        if self.kind or self.subscription or self.event:
+        if self.kind or self.subscription or self.event or self.step:
             return False
         with UnlessIndexIsPending():
             others = replace(self, kind="bot-only,projection").query(outbox).page(limit=1).tasks

@@ -155,6 +155,7 @@ class OperatorRequest:
     """Who requested an action and why, for the audit log. `operation` identifies one command across its retries.
 
     A replay `from_start` forgets a task's steps. One `from_step` forgets those at `step_positions`.
+    With `accept_changes`, a task that is made due loses its open wait.
     """
 
     by: str
@@ -163,6 +164,7 @@ class OperatorRequest:
     from_start: bool = False
     from_step: str = ""
     step_positions: tuple[int, ...] = ()
+    accept_changes: bool = False
 
 
 def operator_request(by: object, why: object, operation: str) -> OperatorRequest:

@@ -220,6 +220,7 @@ class TransitionValues:
     why: str = ""
     operation: str = ""
     from_start: bool = False
+    accept_changes: bool = False
     stopped_workers: tuple[str, ...] = ()
     failed_steps: FailedSteps | None = None
     path: PathChange | None = None

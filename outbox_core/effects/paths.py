@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from datetime import datetime  # noqa: TC003 - dataclass fields
 from typing import TYPE_CHECKING, Any
@@ -70,6 +71,12 @@ class PathChange:
 def step_label(name: str, number: int) -> str:
     """Return a step's name, with its number if it is repeated."""
     return f"{name} #{number}" if number > 1 else name
+
+
+def split_label(label: str) -> tuple[str, int]:
+    """Return the name and number in a step's label. The number is 0 if it has none."""
+    numbered = re.fullmatch(r"(.+) #([1-9][0-9]{0,8})", label)
+    return (numbered[1], int(numbered[2])) if numbered else (label, 0)
 
 
 def read_open_wait(document: Mapping[str, Any]) -> OpenWait | None:

@@ -461,7 +461,11 @@ class EffectStore(EffectWriter, Protocol):
     def run_many_now(
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
-        """Make pending effects due, unless they already are. Otherwise like `cancel_many`."""
+        """Make pending effects due, unless they already are. Otherwise like `cancel_many`.
+
+        A request to `accept_changes` instead applies to the tasks with an open wait that are pending, paused or
+        blocked. They lose that wait, become due and keep their state.
+        """
 
     def cancel_matches(
         self, transaction: Transaction, effect_ids: Sequence[str], request: OperatorRequest

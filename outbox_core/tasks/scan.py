@@ -59,6 +59,9 @@ class TaskScan:
     and `error_at` its place. With `workflows`, only tasks that have steps or relatives match. With `open_waits`,
     only those match that a run may resume from a wait.
 
+    `delayed` keeps the pending tasks that are not due, and with `or_open_waits` also those that have an open wait.
+    `step` is the name or label of the step in which a task waits or has failed.
+
     `kinds` can add the runs of bots and projections. `among` are the only effect ids that can match.
     Unless `with_merged`, those and a `subscription` leave out a task that also stands for the calls of others.
     """
@@ -75,10 +78,12 @@ class TaskScan:
     patterns: tuple[str, ...] = ()
     called_before: datetime | None = None
     delayed: bool = False
+    or_open_waits: bool = False
     blocked: bool = False
     started: frozenset[str] | None = None
     error: str | None = None
     error_at: str | None = None
+    step: str | None = None
     workflows: bool = False
     open_waits: bool = False
     with_own: bool = False
@@ -94,7 +99,7 @@ class TaskScan:
         """Return a scan of its tasks and one of its other work, because each has indexes of its own."""
         tasks = tuple(kind for kind in self.kinds if kind == TASK)
         others = tuple(kind for kind in self.kinds if kind != TASK)
-        if others == (MATCH,) and not self._may_find_matches():
+        if self.step is not None or (others == (MATCH,) and not self._may_find_matches()):
             others = ()
         return [replace(self, kinds=kinds) for kinds in (tasks, others) if kinds]
 

@@ -26,7 +26,7 @@ from outbox_core.events.matching import MATCHING_SKIPS
 from outbox_core.events.model import Event
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.event import explain_entries, explain_event, explain_number
-from outbox_core.operations.explain.history import describe_effect, describe_run, moment
+from outbox_core.operations.explain.history import ACCEPTED, describe_effect, describe_run, moment
 from outbox_core.operations.explain.model import (
     CardExplanation,
     EffectExplanation,
@@ -244,6 +244,8 @@ def _operator_action(record: AuditRecord) -> OperatorAction:
         what = f"{_RESTARTED} start"
     elif step := record.detail.get("from_step"):
         what = f"{_RESTARTED} step {step!r}"
+    elif record.detail.get("accept_changes"):
+        what = ACCEPTED
     return OperatorAction(
         what=what, at=record.at, by=record.by, why=record.why, operation=str(record.detail.get("operation", ""))
     )

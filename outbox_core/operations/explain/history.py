@@ -84,6 +84,7 @@ _ENDS = {
     "drop": "dropped",
 }
 
+ACCEPTED = "made due with its changes accepted"
 STAGED_WAIT = "its transaction has committed, and it waits for any worker to relay it"
 
 
@@ -324,9 +325,8 @@ def _is_operator_action(entry: HistoryEntry) -> bool:
 
 
 def _operator_action(entry: HistoryEntry) -> OperatorAction:
-    edge = entry.edge
     return OperatorAction(
-        what=_OPERATORS.get(edge, "made again"),
+        what=ACCEPTED if entry.document.get("accept_changes") else _OPERATORS.get(entry.edge, "made again"),
         at=entry.at,
         by=entry.by,
         why=entry.why,

@@ -255,6 +255,7 @@ class StepSummary:
 
     `value` is redacted JSON, which may be cut. It is "" if the step has none, if it is not stored as JSON, or if the
     call has `argsrepr` or `kwargsrepr`. Steps that an earlier release stored have no `duration`.
+    A step `is_unreached` if the task's last complete run did not come to it.
     """
 
     label: str
@@ -265,6 +266,7 @@ class StepSummary:
     error_class: str = ""
     caught: bool = False
     duration: timedelta | None = None
+    is_unreached: bool = False
 
     @property
     def failure(self) -> str:

@@ -32,7 +32,8 @@ def describe_steps(task: StoredEffect, now: datetime | None) -> tuple[StepSummar
     signals = task.signals
     until = task.done_at or now
     finished = []
-    for step in task.steps.values():
+    unreached = task.unreached_steps
+    for position, step in task.steps.items():
         at = step.at
         if step.kind == StepKind.SLEEP:
             at = step.until
@@ -51,6 +52,7 @@ def describe_steps(task: StoredEffect, now: datetime | None) -> tuple[StepSummar
             error_class=error_class,
             caught=step.caught,
             duration=max(at - began, timedelta(0)) if at and began else None,
+            is_unreached=position in unreached,
         )
         finished.append(summary)
     return tuple(finished)

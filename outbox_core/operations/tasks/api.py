@@ -41,6 +41,7 @@ class TaskOperatorMethods(OperatorMethods):
         kind: str | None = None,
         subscription: Id | None = None,
         event: Id | None = None,
+        step: str | None = None,
     ) -> TaskQuery:
         """Select tasks by id, or by the terms of a filter. Iterate over it, or call `page`, `errors` or `change`.
 
@@ -53,15 +54,20 @@ class TaskOperatorMethods(OperatorMethods):
         arguments contain, or its id. `error` and `error_at` select failed and retrying tasks by their exception's class
         and place. Raises InvalidInputError for an invalid term, and EffectNotFoundError for an unknown id.
 
+        `step` selects the unfinished and failed tasks that wait, or have failed, in the step of that name. It also
+        matches the repetitions of the step, while a label such as "poll #2" matches only one.
+
         `kind` is "task", "bot", "projection" or "all". With ids, a `subscription` or an `event`, the default is "all".
         An event that waits for a subscribed task is a "task". "bot" also selects it, and "bot-only" does not.
         """
+        from outbox_core.effects.paths import split_label
+        from outbox_core.effects.steps import require_name
         from outbox_core.operations.dead_letters import dead_filter, require_line
         from outbox_core.operations.tasks.query import TaskQuery
         from outbox_core.operations.tasks.searching import ArgumentSearch
         from outbox_core.tasks.scan import TaskScan
 
-        lines = {"name": name, "error": error, "error_at": error_at}
+        lines = {"name": name, "error": error, "error_at": error_at, "step": step}
         lines |= {"subscription": as_id(subscription), "event": as_id(event)}
         if task_ids and any(term is not None for term in (queue, since, until, search, *lines.values())):
             raise InvalidInputError("give either task ids or a filter, not both")
@@ -69,6 +75,8 @@ class TaskOperatorMethods(OperatorMethods):
         kinds = _stored_kinds(kind or default_kind)
         for term, text in {**lines, "queue": queue or None}.items():
             require_line(term, text)
+        if step is not None:
+            require_name(split_label(step)[0], "step")
         times = dead_filter(since=since, until=until)
         tenant_id = self._tenant_id(tenant)
         words = None if search is None else ArgumentSearch(search)
@@ -76,7 +84,7 @@ class TaskOperatorMethods(OperatorMethods):
         queues = self._stored_queues(queue)
         scan = TaskScan(
             now=self.store.maintenance.estimated_now(),  # Each read replaces it.
-            states=_states(state, with_error=error is not None or error_at is not None),
+            states=_states(state, with_error=error is not None or error_at is not None, with_step=step is not None),
             blocked=state == "blocked",
             since=times.since,
             until=times.until,
@@ -86,6 +94,7 @@ class TaskOperatorMethods(OperatorMethods):
             patterns=words.patterns if words else (),
             error=error,
             error_at=error_at,
+            step=step,
             kinds=kinds,
             subscription=as_id(subscription),
             among=None if event is None else tuple(dict.fromkeys(self._work_of(as_id(event), tenant_id))),
@@ -214,11 +223,14 @@ class TaskOperatorMethods(OperatorMethods):
         return current_workers(self.store.workers.all())
 
 
-def _states(state: str | None, *, with_error: bool) -> tuple[TaskState, ...]:
+def _states(state: str | None, *, with_error: bool, with_step: bool = False) -> tuple[TaskState, ...]:
     """Return the states that a filter names, separated by commas. Raises InvalidInputError."""
+    from outbox_core.operations.tasks.changes import UNFINISHED_STATES
     from outbox_core.tasks.scan import WITH_ERRORS
     from outbox_core.tasks.states import TaskState
 
+    if state is None and with_step and not with_error:
+        return (*UNFINISHED_STATES, TaskState.FAILED)
     if state is None:
         return WITH_ERRORS if with_error else tuple(TaskState)
     allowed = (*WITH_ERRORS, TaskState.RAISED) if with_error else tuple(TaskState)

@@ -56,11 +56,12 @@ class TaskAction(StrEnum):
 
 _LISTED_STEPS = 10
 _NOT_RUNNING = (TaskState.WAITING, TaskState.SCHEDULED, TaskState.RETRYING, TaskState.SUSPENDED, TaskState.PAUSED)
+UNFINISHED_STATES = (TaskState.RUNNING, *_NOT_RUNNING)
 _STATES = {
     TaskAction.RETRY: (TaskState.FAILED,),
-    TaskAction.RUN: (TaskState.SCHEDULED, TaskState.RETRYING),
+    TaskAction.RUN: (TaskState.SCHEDULED, TaskState.RETRYING, TaskState.SUSPENDED),
     TaskAction.CANCEL: _NOT_RUNNING,
-    TaskAction.TERMINATE: (TaskState.RUNNING, *_NOT_RUNNING),
+    TaskAction.TERMINATE: UNFINISHED_STATES,
     TaskAction.MOVE: (*_NOT_RUNNING, TaskState.FAILED),
     TaskAction.ERASE: (TaskState.FAILED, TaskState.SUCCEEDED, TaskState.RAISED, TaskState.CANCELLED),
     TaskAction.AGAIN: (TaskState.SUCCEEDED,),
@@ -74,8 +75,10 @@ def require_action(action: object) -> TaskAction:
     return TaskAction(str(action))
 
 
-def states_for(action: TaskAction, *, discard: bool) -> tuple[TaskState, ...]:
+def states_for(action: TaskAction, *, discard: bool, accept_changes: bool = False) -> tuple[TaskState, ...]:
     """Return the states that an action changes. With `discard`, cancelling includes failed tasks."""
+    if accept_changes:
+        return UNFINISHED_STATES
     return (*_STATES[action], TaskState.FAILED) if discard and action is TaskAction.CANCEL else _STATES[action]
 
 
@@ -90,6 +93,21 @@ def count_with_step(rows: Sequence[StoredEffect], label: str) -> SettleReport:
         others = f"it has finished {finished}, and a plain retry continues after them" if finished else "it has none"
         report += SettleReport(failed=1, failures={row.effect_id: f"it has no finished step {label!r}; {others}"})
     return report
+
+
+def run_now(
+    tenant: TenantStore, runtime: Runtime, rows: Sequence[StoredEffect], request: OperatorRequest
+) -> frozenset[str]:
+    """Make effects of one tenant due, and return the ids of those that were changed."""
+    ids = [row.effect_id for row in rows]
+
+    def write(opened: OutboxTransaction) -> frozenset[str]:
+        return tenant.effects.run_many_now(opened.transaction, ids, request)
+
+    changed = retry_transaction(tenant, runtime, write) if ids else frozenset()
+    for queue in {row.queue for row in rows if row.effect_id in changed}:
+        hint_queue(runtime.hints, tenant.tenant_id, queue)
+    return changed
 
 
 class _Stopped(NamedTuple):
@@ -144,23 +162,15 @@ class TaskChanger:
         """Run, cancel or terminate effects of one tenant."""
         if not rows:
             return SettleReport()
-        count = self._run_now(tenant, rows) if self._action is TaskAction.RUN else self._cancel(tenant, rows)
+        if self._action is TaskAction.RUN:
+            count = len(run_now(tenant, self._runtime, rows, self._request))
+        else:
+            count = self._cancel(tenant, rows)
         return SettleReport(settled=count, taken=len(rows) - count)
 
     def cancel_unless_joined(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
         """Cancel the effects into which no call has been merged since they were read. Returns their number."""
         return self._cancel(tenant, rows, only_as_read=True) if rows else 0
-
-    def _run_now(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
-        ids = [row.effect_id for row in rows]
-
-        def write(opened: OutboxTransaction) -> frozenset[str]:
-            return tenant.effects.run_many_now(opened.transaction, ids, self._request)
-
-        changed = retry_transaction(tenant, self._runtime, write)
-        for queue in {row.queue for row in rows if row.effect_id in changed}:
-            hint_queue(self._runtime.hints, tenant.tenant_id, queue)
-        return len(changed)
 
     def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect], *, only_as_read: bool = False) -> int:
         """Cancel the effects and, when terminating, stop those that are running."""

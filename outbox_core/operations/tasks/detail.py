@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import as_id
@@ -15,7 +15,14 @@ from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import call_text, error_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
-from outbox_core.tasks.display import MAX_PAYLOAD_CHARS, hidden_in_task, hides_arguments, json_text, read_message
+from outbox_core.tasks.display import (
+    MAX_PAYLOAD_CHARS,
+    hidden_in_task,
+    hides_arguments,
+    json_text,
+    one_line,
+    read_message,
+)
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -38,6 +45,8 @@ class TaskDetail:
     `result`. `explanation` has the runs, steps, signals and operators' actions. `log` has the last lines of
     the run that `traceback` belongs to. `indented_arguments` has the same arguments on several lines, and is
     empty if that would be too long for Flower to show in full.
+
+    `skipped_wait` is a wait to which a run without `strict` did not return. `patches` has the answers of `patched`.
     """
 
     task: StoredTask
@@ -50,6 +59,8 @@ class TaskDetail:
     explanation: EffectExplanation
     log: str = ""
     indented_arguments: str = ""
+    skipped_wait: str = ""
+    patches: Mapping[str, bool] = field(default_factory=dict)
 
 
 def task_detail(
@@ -76,6 +87,8 @@ def task_detail(
         traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.traceback)),
         log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.log)),
         explanation=explanation,
+        skipped_wait=one_line(effect.skipped_wait),
+        patches={one_line(name): is_new for name, is_new in sorted(effect.patches.items())},
     )
 
 

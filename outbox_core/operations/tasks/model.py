@@ -51,6 +51,9 @@ class StoredTask:
     `root_id` is shared by the tasks of one workflow. `batch_id` and `batch_size` describe the batch of its latest run.
     The times of a task with steps cover all of them. `subscription` and `event_id` say what has caused it.
     `suspended_at` is when a suspended task began its wait.
+
+    `error_step` is the step that raised `error`. `held_at` is set while a task is suspended because its run has left
+    its path: it is the place that the run came to, such as "step 'pay'". `due_at` is then the time of the next try.
     """
 
     task_id: str
@@ -79,6 +82,8 @@ class StoredTask:
     subscription: str = ""
     event_id: str = ""
     suspended_at: datetime | None = None
+    error_step: str = ""
+    held_at: str = ""
 
     @property
     def batch(self) -> str:
@@ -138,7 +143,15 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         subscription=effect.origin_sub_id,
         event_id=effect.origin_event_id,
         suspended_at=_wait_start(effect) if state is TaskState.SUSPENDED else None,
+        error_step=one_line(effect.error_step) if has_error else "",
+        held_at=held_at(effect),
     )
+
+
+def held_at(effect: StoredEffect) -> str:
+    """Return the place at which a suspended task's latest run left its path, or ""."""
+    wait = effect.open_wait
+    return one_line(wait.held_at) if wait and effect.is_suspended else ""
 
 
 class _Times(NamedTuple):

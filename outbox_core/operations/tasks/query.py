@@ -21,8 +21,16 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
 from outbox_core.operations.replay import RateLimiter, with_retries
+from outbox_core.operations.tasks.accepting import Accepter, in_states, with_tried_states
 from outbox_core.operations.tasks.again import Repeater
-from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, count_with_step, require_action, states_for
+from outbox_core.operations.tasks.changes import (
+    UNFINISHED_STATES,
+    TaskAction,
+    TaskChanger,
+    count_with_step,
+    require_action,
+    states_for,
+)
 from outbox_core.operations.tasks.data import DataChanger, require_queue
 from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.lookup import rows_by_id
@@ -33,7 +41,7 @@ from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from datetime import datetime
 
     from outbox_core.effects.stored import StoredEffect
@@ -56,6 +64,7 @@ _CHANGED_ROWS = 100
 _REPLAYED_ROWS = 50
 _MILLISECOND = timedelta(milliseconds=1)
 _CURSOR = re.compile(r"(-?[0-9]{1,15})@(.*)", re.DOTALL)
+_SUSPENDED_LEFT_OUT = "suspended tasks were left out; select them with --state suspended, with --step or by id"
 
 
 class _Read(NamedTuple):
@@ -165,6 +174,7 @@ class TaskQuery:
         from_step: str | None = None,
         to: str | None = None,
         new_id: str | None = None,
+        accept_changes: bool = False,
         dry_run: bool = False,
         as_of: datetime | None = None,
         progress: Callable[[SettleReport], object] | None = None,
@@ -175,6 +185,9 @@ class TaskQuery:
         "retry" retries failed tasks, and "run" makes scheduled and retrying ones due. "cancel" ends tasks that are not
         running, including failed ones if they were selected by id or state. "terminate" also stops running tasks.
         "move" moves them `to` another queue. "erase" removes the data of ended tasks, and refuses unfinished ones.
+
+        "run" also replays suspended tasks, if they were selected by id, state or step. Their waits do not end.
+        With `accept_changes`, it drops the open wait of every unfinished task, which may then take another path.
 
         "again" runs succeeded tasks again as new calls. It makes one call for each task and `why`, so repeating it
         continues an interrupted change. For a single task, you can choose the call's `new_id` instead.
@@ -189,15 +202,27 @@ class TaskQuery:
         request = operator_request(by, why, self._runtime.entropy.token())
         request = _with_restart(request, wanted, from_start=from_start, from_step=from_step)
         self._check_new_id(wanted, new_id)
+        if accept_changes and wanted is not TaskAction.RUN:
+            raise InvalidInputError('accept_changes: applies only to the action "run"')
         require_callbacks(progress=progress)
         runtime = stopped_by(stopping, self._runtime)
         limiter = RateLimiter(runtime, require_rate(rate))
         scan = self._scan_now()
         until = as_of or scan.now + _MILLISECOND
         report = SettleReport(until=until)
-        scan = self._scan_for(wanted, scan, until)
         if not dry_run:
             forbid_in_observer(f"{wanted} tasks")
+        if accept_changes:
+            size = min(_CHANGED_ROWS, rate)
+            selected = self._pages_to_accept(scan, until, size)
+            if dry_run:
+                return replace(report, settled=sum(map(len, selected)))
+            accepter = Accepter(self._store, runtime, replace(request, accept_changes=True))
+            return _apply(accepter, accepter.pages(selected, size), limiter, report, progress) + accepter.remaining()
+        scan = self._scan_for(wanted, scan, until)
+        if wanted is TaskAction.RUN and not self._chooses_states():
+            scan, warnings = self._without_suspended(scan)
+            report = replace(report, warnings=warnings)
         if wanted is TaskAction.AGAIN:
             repeater = Repeater(self._store, runtime, request, new_id)
             report += repeater.select(self._pages(scan, _CHANGED_ROWS))
@@ -205,14 +230,32 @@ class TaskQuery:
                 return report
             return _apply(repeater, repeater.pages(rate), limiter, replace(report, settled=0), progress)
         changer = self._changer(wanted, runtime, request, to)
-        if dry_run and from_step is not None:
-            return sum((count_with_step(rows, from_step) for rows in self._pages(scan, _SEARCHED_ROWS)), report)
         if dry_run:
-            return replace(report, settled=self._count(scan))
+            return report + self._count_changes(scan, from_step)
         # Failed tasks are erased first, because their chords need the other members until then.
         scans = [replace(scan, states=(state,)) for state in scan.states] if wanted is TaskAction.ERASE else [scan]
         pages = (page for one in scans for page in self._pages(one, min(_CHANGED_ROWS, rate)))
         return _apply(changer, pages, limiter, report, progress)
+
+    def _count_changes(self, scan: TaskScan, from_step: str | None) -> SettleReport:
+        if from_step is None:
+            return SettleReport(settled=self._count(scan))
+        return sum((count_with_step(rows, from_step) for rows in self._pages(scan, _SEARCHED_ROWS)), SettleReport())
+
+    def _chooses_states(self) -> bool:
+        """Return whether the selection has ids, a step or a state. Only then does "run" replay suspended tasks."""
+        return bool(self._ids) or self._scan.step is not None or self._scan.states != tuple(TaskState)
+
+    def _without_suspended(self, scan: TaskScan) -> tuple[TaskScan, tuple[str, ...]]:
+        """Return the scan without suspended tasks, and a warning if it would have found one."""
+        has_suspended = any(self._pages(replace(scan, states=(TaskState.SUSPENDED,), kinds=(TASK,)), 1))
+        states = tuple(state for state in scan.states if state is not TaskState.SUSPENDED)
+        return replace(scan, states=states), (_SUSPENDED_LEFT_OUT,) if has_suspended and TASK in scan.kinds else ()
+
+    def _pages_to_accept(self, scan: TaskScan, as_of: datetime, size: int) -> Iterator[Sequence[StoredEffect]]:
+        """A held task changes at each try, so `as_of` bounds the time of the call and not that of the last change."""
+        scan = replace(_of_unfinished(scan, as_of), delayed=True, or_open_waits=True)
+        return _each_once(in_states(scan, rows) for rows in self._pages(with_tried_states(scan), size))
 
     def count_open_waits(self) -> int:
         """Count the matching tasks that have an open wait."""
@@ -355,8 +398,23 @@ def _with_restart(
     return replace(request, from_step=require_name(from_step, "from_step"))
 
 
+def _of_unfinished(scan: TaskScan, as_of: datetime) -> TaskScan:
+    """Return a scan of the unfinished tasks that were called before a time. One that changes moves to its end."""
+    states = tuple(state for state in scan.states if state in UNFINISHED_STATES)
+    return replace(scan, states=states, oldest_first=True, called_before=as_of)
+
+
+def _each_once(pages: Iterable[Sequence[StoredEffect]]) -> Iterator[Sequence[StoredEffect]]:
+    """Leave out the tasks that a scan finds again because they have changed."""
+    seen: set[str] = set()
+    for rows in pages:
+        new = [row for row in rows if row.effect_id not in seen]
+        seen.update(row.effect_id for row in new)
+        yield new
+
+
 def _apply(
-    changer: TaskChanger | DataChanger | Repeater,
+    changer: TaskChanger | DataChanger | Repeater | Accepter,
     pages: Iterator[Sequence[StoredEffect]],
     limiter: RateLimiter,
     report: SettleReport,
@@ -387,10 +445,9 @@ def _is_selected(scan: TaskScan, task: StoredEffect) -> bool:
     failed_at = task.updated_at if task.state == State.FAILED else None
     if latest_failure and failed_at and failed_at > latest_failure:
         return False
-    if scan.delayed:
-        due_at = stored_task(task, scan.now).due_at
-        return due_at is not None and due_at > scan.now
-    return True
+    if scan.or_open_waits and task.is_unfinished and task.open_wait is not None:
+        return True
+    return not scan.delayed or (task.state == State.PENDING and task.is_later_than(scan.now))
 
 
 def _ending_at(scan: TaskScan, last: datetime | None) -> TaskScan:

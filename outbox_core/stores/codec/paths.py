@@ -14,6 +14,10 @@ PATH_FIELDS = (OPEN_WAIT, "patches", "skipped_wait", "unreached")
 
 _IS_CURRENT = {"$eq": [f"${OPEN_WAIT}.claims", {"$ifNull": ["$claims", 0]}]}
 
+HAS_CURRENT_WAIT = {"$expr": _IS_CURRENT}
+WITH_OPEN_WAIT: list[dict[str, Any]] = [{"waits_for": {"$gt": ""}}, HAS_CURRENT_WAIT]
+"""The alternatives that match a task for which `read_open_wait` finds a wait."""
+
 
 def claimed_open_wait(claims: object) -> dict[str, Any]:
     """Return an expression for the open wait after a claim, which removes `waits_for` and sets these `claims`."""

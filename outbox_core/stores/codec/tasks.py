@@ -9,10 +9,12 @@ from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
 from outbox_core.effects.flow import queue_prefixes, stored_forms
 from outbox_core.effects.model import ACCUMULATE, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
-from outbox_core.effects.paths import OPEN_WAIT
+from outbox_core.effects.paths import OPEN_WAIT, split_label
 from outbox_core.effects.states import State
+from outbox_core.effects.steps import StepKind, wait_target
 from outbox_core.effects.stored import EVENT_FIELDS
 from outbox_core.stores.codec.base import prefix_range
+from outbox_core.stores.codec.paths import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.tasks.display import ENCODED
 from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE
@@ -81,8 +83,8 @@ def scan_index(scan: TaskScan, *, by_error: bool = False) -> str:
 def error_filter(scan: TaskScan) -> dict[str, Any]:
     """Return the keys of the error index that a scan of failed and retrying tasks reads."""
     query = {**_range(scan), "error_class": {"$gt": ""}, **_terms(scan)}
-    if other_launches := _other_launches(scan):
-        query["$nor"] = other_launches
+    if excluded := [*_other_launches(scan), *_in_other_steps(scan)]:
+        query["$nor"] = excluded
     return query
 
 
@@ -147,11 +149,34 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
     if scan.called_before is not None:
         not_matched_before = {"matched_at": {"$not": {"$lt": scan.called_before}}}
         excluded.append({"created_at": {"$gte": scan.called_before}, **not_matched_before})
-    if scan.delayed:
+    excluded += _in_other_steps(scan)
+    if scan.delayed and scan.or_open_waits:
+        excluded.append({"$nor": [{"state": State.PENDING.value, "not_before": {"$gt": scan.now}}, *WITH_OPEN_WAIT]})
+    elif scan.delayed:
         query["not_before"] = {"$gt": scan.now}
     if excluded:
         query["$nor"] = excluded
     return _in_workflows(query) if scan.workflows else query
+
+
+def _in_other_steps(scan: TaskScan) -> list[dict[str, Any]]:
+    """Return the tasks to leave out if a scan has a step. The fields of a wait or an error can outlast it."""
+    if scan.step is None:
+        return []
+    name, number = split_label(scan.step)
+    waits = [
+        {"waits_for": _waits_named(scan.step)},
+        {f"{OPEN_WAIT}.target": _waits_named(scan.step), **HAS_CURRENT_WAIT},
+    ]
+    if number:
+        waits.append({f"{OPEN_WAIT}.target": _waits_named(name), f"{OPEN_WAIT}.number": number, **HAS_CURRENT_WAIT})
+    with_error = [{"state": State.FAILED.value}, _in_state(TaskState.RETRYING, scan), _in_state(TaskState.RAISED, scan)]
+    has_failed = {"error_step": {"$regex": f"^{re.escape(scan.step)}(?: #[0-9]+)?$"}, "$or": with_error}
+    return [{"$nor": [{"state": {"$ne": State.DONE.value}, "$or": waits}, has_failed]}]
+
+
+def _waits_named(name: str) -> dict[str, Any]:
+    return {"$in": [wait_target(kind, name) for kind in StepKind]}
 
 
 def _left_out(scan: TaskScan) -> Iterator[dict[str, Any]]:

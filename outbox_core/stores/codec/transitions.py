@@ -174,6 +174,9 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
         fields["in_transaction"] = "$$REMOVE"
     if edge is REPLAY and values.failed_steps:
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
+    if values.accept_changes:  # A claim would copy `waits_for`.
+        fields |= dict.fromkeys(("waits_for", OPEN_WAIT), "$$REMOVE")
+        fields |= {"state": "$state", "not_before": {"$min": ["$not_before", NOW]}}
     if edge in (REPLAY, RERUN) and values.operation:
         fields["replay"] = {"$cond": ["$set_aside", {"$literal": values.operation}, "$$REMOVE"]}
     if edge is RERUN:  # It is a new call, from which `expires` counts.
@@ -300,6 +303,8 @@ def _history(edge: Edge, values: TransitionValues, ran: object) -> dict[str, Any
     }
     if ran:
         entry["ran"] = ran
+    if values.accept_changes:
+        entry["accept_changes"] = True
     previous = {"$cond": [{"$isArray": "$history"}, "$history", []]}
     return {"$slice": [{"$concatArrays": [previous, [entry]]}, -MAX_HISTORY]}
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, require_own
@@ -28,6 +28,7 @@ from outbox_core.errors import ContentionError
 from outbox_core.stores.codec.audit import audit_document
 from outbox_core.stores.codec.base import document_id
 from outbox_core.stores.codec.effects import EFFECTS, restored_document
+from outbox_core.stores.codec.paths import WITH_OPEN_WAIT
 from outbox_core.stores.codec.steps import CONTINUED
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
 from outbox_core.stores.mongo.audit import audited, write_audits
@@ -51,6 +52,7 @@ NO_DEAD_EVENTS = {"kind": {"$ne": DEAD_EVENT}}
 DEAD_EVENTS = {"kind": DEAD_EVENT}
 
 _AUDIT_FIELDS = {**dict.fromkeys(("seq", "event_id", "kind", "error_class", "attempts"), 1), "now": NOW}
+_RUN_UNLESS_CLAIMED = replace(states.RUN_NOW, sources=(State.PENDING, State.PAUSED, State.BLOCKED))
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,7 @@ class AuditedChange:
             why=request.why,
             operation=request.operation,
             from_start=request.from_start,
+            accept_changes=request.accept_changes,
             failed_steps=FailedSteps(request.step_positions, ()) if request.step_positions else None,
         )
 
@@ -81,6 +84,8 @@ class AuditedChange:
         restart: dict[str, str | int] = {"from_start": 1} if self.request.from_start else {}
         if self.request.from_step:
             restart["from_step"] = self.request.from_step
+        if self.request.accept_changes:
+            restart["accept_changes"] = 1
         return {**_settled_detail(effect), **self.extra_detail, **restart, "operation": self.request.operation}
 
 
@@ -150,6 +155,8 @@ class Changes(EffectCollections):
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
         change = AuditedChange(states.RUN_NOW, AUDIT_MADE_DUE, request, only={"$expr": {"$gt": ["$not_before", NOW]}})
+        if request.accept_changes:
+            change = replace(change, edge=_RUN_UNLESS_CLAIMED, only={"$or": WITH_OPEN_WAIT})
         return self._audited(transaction, effect_ids, change)
 
     def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:

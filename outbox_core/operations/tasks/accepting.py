@@ -1,0 +1,104 @@
+"""Run tasks now, and drop their open waits, so that they follow a changed workflow.
+
+A held task is claimed for a moment at each try, and the outcome of that run would store its wait again. So a claimed
+task is changed at the end of the command, when its run has ended.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.dead_letters import MAX_REPORTED_FAILURES, SettleReport
+from outbox_core.operations.replay import with_retries
+from outbox_core.operations.tasks.changes import run_now
+from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
+from outbox_core.tasks.states import TaskState, task_state
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.tasks.scan import TaskScan
+
+_BEING_TRIED = (TaskState.WAITING, TaskState.RUNNING)
+_PATIENCE_S = 10
+_POLL_S = 0.1
+_STILL_CLAIMED = "a worker has taken it, so it keeps its open wait; repeat the command when that run has ended"
+
+
+def with_tried_states(scan: TaskScan) -> TaskScan:
+    """Return a scan that also finds a suspended task while it is tried again. Pass its rows to `in_states`."""
+    if TaskState.SUSPENDED not in scan.states:
+        return scan
+    return replace(scan, states=tuple(dict.fromkeys((*scan.states, *_BEING_TRIED))))
+
+
+def in_states(scan: TaskScan, rows: Iterable[StoredEffect]) -> list[StoredEffect]:
+    """Return the tasks that are in a scan's states. A held task counts as suspended."""
+    return [row for row in rows if _is_held(row) or task_state(row.with_started(scan.started), scan.now) in scan.states]
+
+
+def _is_held(row: StoredEffect) -> bool:
+    return row.open_wait is not None and bool(row.open_wait.held_at)
+
+
+def _wait_of(row: StoredEffect) -> str:
+    return row.open_wait.target if row.open_wait else ""
+
+
+class Accepter:
+    """One command. A task without an open wait is only made due."""
+
+    def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._request = request
+        self._missed: dict[str, str] = {}
+        """The open wait of each task that could not be changed yet, by effect id."""
+
+    def pages(self, selected: Iterable[Sequence[StoredEffect]], size: int) -> Iterator[Sequence[StoredEffect]]:
+        """Yield the selected pages. Then yield the tasks that were claimed, until they are changed or time is up."""
+        yield from selected
+        clock = self._runtime.clock
+        deadline = clock.monotonic() + _PATIENCE_S
+        while self._missed and clock.monotonic() < deadline:
+            clock.sleep(_POLL_S)
+            effect_ids = list(self._missed)
+            for start in range(0, len(effect_ids), size):
+                yield self._read_again(effect_ids[start : start + size])
+
+    def _read_again(self, effect_ids: Sequence[str]) -> list[StoredEffect]:
+        rows = list(with_retries(self._runtime, partial(rows_by_id, self._store, effect_ids)))
+        for effect_id in set(effect_ids) - {row.effect_id for row in rows}:
+            del self._missed[effect_id]
+        return rows
+
+    def change(self, rows: Sequence[StoredEffect]) -> SettleReport:
+        """Change a page. A task that has passed its wait since it was selected is `taken`."""
+        wanted = [row for row in rows if self._is_in_selected_wait(row)]
+        changed: set[str] = set()
+        for tenant_id, of_tenant in by_tenant(wanted).items():
+            changed |= self._change_in(tenant_id, of_tenant)
+        missed = {row.effect_id: _wait_of(row) for row in wanted if row.open_wait and row.effect_id not in changed}
+        for row in rows:
+            self._missed.pop(row.effect_id, None)
+        self._missed |= missed
+        return SettleReport(settled=len(changed), taken=len(rows) - len(changed) - len(missed))
+
+    def _is_in_selected_wait(self, row: StoredEffect) -> bool:
+        return row.is_unfinished and self._missed.get(row.effect_id, _wait_of(row)) == _wait_of(row)
+
+    def _change_in(self, tenant_id: str, rows: Sequence[StoredEffect]) -> frozenset[str]:
+        run = partial(run_now, self._store.tenant(tenant_id), self._runtime)
+        accepted = run([row for row in rows if row.open_wait], self._request)
+        return accepted | run([row for row in rows if not row.open_wait], replace(self._request, accept_changes=False))
+
+    def remaining(self) -> SettleReport:
+        """Report the tasks that are still claimed."""
+        listed = list(self._missed)[:MAX_REPORTED_FAILURES]
+        return SettleReport(failed=len(self._missed), failures=dict.fromkeys(listed, _STILL_CLAIMED))
