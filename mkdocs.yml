@@ -62,6 +62,7 @@ nav:
       - security.md
       - how-to/backup.md
       - how-to/change.md
+      - how-to/release-workflow.md
       - how-to/retention.md
       - upgrading.md
       - changelog.md

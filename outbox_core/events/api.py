@@ -28,7 +28,7 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.events.unjoined import check_no_transaction
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.sql.rows import is_sql_session
-from outbox_core.tasks.steps.outside import should_send
+from outbox_core.tasks.steps.outside import check_outside_step, should_send
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -108,7 +108,12 @@ class EventMethods(TaskMethods):
         Repeating an `event_id` returns the original sequence number. Without one, each call appends a new event.
         Raises InvalidInputError or EventTooLargeError, with nothing written. For `session`, see `append_many`.
         """
-        return self.append_many(tenant, [new_event(self.runtime.entropy, **event)], session=session)[0]
+        return self.append_many(tenant, [self._new_event(event)], session=session)[0]
+
+    def _new_event(self, fields: AppendKeywords) -> NewEvent:
+        event = new_event(self.runtime.entropy, **fields)
+        check_outside_step(f"the event {event.attributes.type!r}", has_id=fields.get("event_id") is not None)
+        return event
 
     def append_many(
         self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
@@ -137,7 +142,7 @@ class EventMethods(TaskMethods):
 
     async def aappend(self, tenant: Id, *, session: object = None, **event: Unpack[AppendKeywords]) -> Appended:
         """Like `append`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
-        appended = await self.aappend_many(tenant, [new_event(self.runtime.entropy, **event)], session=session)
+        appended = await self.aappend_many(tenant, [self._new_event(event)], session=session)
         return appended[0]
 
     async def aappend_many(

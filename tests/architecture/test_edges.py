@@ -61,6 +61,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/running/named.py",
     "outbox_core/tasks/running/lifespan.py",
     "outbox_core/tasks/running/logs.py",
+    "outbox_core/tasks/running/replay.py",
     "outbox_core/tasks/running/revoking.py",
     "outbox_core/tasks/sending/notices.py",
     "outbox_core/tasks/sending/received.py",

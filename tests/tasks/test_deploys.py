@@ -1,4 +1,4 @@
-"""The examples of "Change a task" beside an old worker, and the way back to plain Celery."""
+"""The guides to changing a task or a workflow beside an old worker, and the way back to plain Celery."""
 
 import re
 import subprocess
@@ -122,3 +122,62 @@ def test_an_app_goes_back_to_plain_celery_under_load(deploy):
     release(shop, "install(app)\n" + SHOP)
     wait_until(lambda: "`install` can be removed" in celery(shop, "outbox", "doctor"), 60)
     assert not [one for one in workers if "ERROR" in one.log.read_text()]
+
+
+SERVICES = """
+rate = lambda document: 0.7
+ask_reviewer = lambda document: None
+bill = lambda document: note(app.current_task, document)
+"""
+
+
+def examples_of(page):
+    return re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/how-to" / page).read_text())
+
+
+def test_the_guide_releases_a_changed_workflow(deploy):
+    shop = deploy()
+    shop.use_default_limits()
+    outbox = shop.app.outbox
+    first, patched = examples_of("release-workflow.md")
+    head = "install(app, durable=['tasks.*'], strict=True)\n" + SERVICES
+
+    def send(document, tenant):
+        return shop.app.send_task("tasks.process", [document], task_id=document, tenant=tenant, durable=True)
+
+    def held():
+        return {task.task_id for task in outbox.find_tasks(state="suspended") if task.held_at}
+
+    release(shop, head + first)
+    old = shop.worker("-nold")
+    rejected, accepted = send("document-17", "default"), send("document-18", "acme")
+    wait_until(lambda: len(list(outbox.find_tasks(state="suspended"))) == 2)
+    release(shop, head + first.replace("0.9", "0.6"))
+    listed = celery(shop, "outbox", "tasks", "check", "--yes", "--tenant=default")
+    guide = (ROOT / "docs/how-to/release-workflow.md").read_text()
+    assert "1 task checked" in listed
+    assert " ".join(listed.replace("tasks.", "shop.").split()) in " ".join(guide.split())
+
+    old.stop()
+    changed = shop.worker("-nchanged")
+    outbox.signal(rejected.id, "review", value=False)
+    outbox.signal(accepted.id, "review", value=False)
+    wait_until(lambda: held() == {rejected.id, accepted.id})
+    accept = ["--tenant=acme", "--step=review", "--accept-changes", "--why=test", "--yes"]
+    celery(shop, "outbox", "tasks", "run", *accept)
+    assert accepted.get(30) == "billed"
+
+    release(shop, head + patched)
+    assert "1 task checked; none" in celery(shop, "outbox", "tasks", "check", "--yes")
+    shop.worker("-npatched")
+    changed.stop()
+    assert (rejected.get(90), send("document-19", "default").get(30)) == ("rejected", "billed")
+    assert shop.notes() == ["document-18", "document-19"]
+
+
+def test_the_guide_calls_a_group(deploy):
+    shop = deploy()
+    (example,) = [code for code in examples_of("steps.md") if "step.call" in code]
+    release(shop, "install(app, durable=['tasks.*'], strict=True)\n" + example)
+    shop.worker()
+    assert shop.app.send_task("tasks.quote", [["book", "pen"]], durable=True).get(30) == 15

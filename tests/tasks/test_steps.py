@@ -302,6 +302,7 @@ def test_ending_a_waiting_task_revokes_its_unfinished_descendants(flows, how):
 
 @pytest.mark.promise("T13")
 @pytest.mark.parametrize("before_the_step", [True, False])
+@pytest.mark.filterwarnings("ignore:.*call-while-suspending")
 def test_a_task_that_is_revoked_while_it_runs_does_not_begin_to_wait(flows, before_the_step):
     def flow(self):
         if before_the_step:
@@ -447,6 +448,7 @@ def test_every_run_catches_the_same_exception(timed, kit, error, source):
 
 
 @pytest.mark.parametrize("how", ["finally", "retry"])
+@pytest.mark.filterwarnings("ignore:.*handled-step-retried")
 def test_a_failure_that_ends_the_run_is_repeated_even_if_a_step_followed_it(timed, kit, how):
     def flow(self):
         try:

@@ -1,5 +1,6 @@
 """`outbox tasks check` says what a release would do to waiting tasks, and changes nothing."""
 
+import tracemalloc
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -14,7 +15,7 @@ from tests.tasks.flows import Flows
 from tests.workflows.releases import Service
 from tests.workflows.test_releases import pays, replaces, returns, reviewed, waits_elsewhere
 
-pytestmark = pytest.mark.promise("T17")
+pytestmark = pytest.mark.promise("T30")
 
 
 @pytest.fixture
@@ -144,6 +145,22 @@ def test_a_replay_that_does_not_end_is_stopped(service, cli, monkeypatch):
     monkeypatch.setattr("outbox_core.tasks.running.replay.TIME_LIMIT", timedelta(seconds=0.2))
     service.release(lambda _: service.flows.app.AsyncResult("never").get(5, disable_sync_subtasks=False))
     assert places(cli) == ["code that took longer than 0.2 s"]
+
+
+@pytest.mark.long
+def test_many_tasks_are_checked_a_page_at_a_time(service, cli):
+    effects = service.outbox.store.database["trigger_effects"]
+    row = effects.find_one({"event_id": "one"})
+    row["steps"]["0"]["value"] = row["steps"]["0"]["value"].replace("ask", "a" * 20_000)
+    ids = [f"copy-{number}" for number in range(2_000)]
+    effects.insert_many({**row, "_id": service.flows.effect_id(one), "event_id": one} for one in ids)
+    tracemalloc.start()
+    try:
+        assert cli("tasks", "check", "--yes", "--json")["checked"] == 2_001
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < len(ids) * 20_000 / 3
 
 
 def test_the_command_asks_first_and_needs_the_app(service, cli):

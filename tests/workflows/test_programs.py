@@ -44,7 +44,9 @@ def judged(caplog):
             print(json.dumps(program), *entries, sep="\n")  # noqa: T201 - shown with the failure
         return found
 
-    with closing(install(app, Settings(mongo_url="mongodb://127.0.0.1:1", hints=False))):
+    with closing(
+        install(app, Settings(mongo_url="mongodb://127.0.0.1:1", hints=False), allow=["handled-step-retried"])
+    ):
         yield lambda chosen: {seed: found for seed in chosen if (found := run(seed))}
 
 

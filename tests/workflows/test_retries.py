@@ -67,6 +67,7 @@ def test_a_child_that_fails_again_fails_its_caller_again(flows):
     assert (state(flows, caller), sorted(flows.ran("value"))) == ("failed", ["a", "c", "e"])
 
 
+@pytest.mark.filterwarnings("ignore:.*handled-step-retried")
 def test_a_wrapped_failure_is_tried_again_although_a_step_followed_it(flows):
     def charge(self):
         try:

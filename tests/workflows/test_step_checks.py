@@ -13,7 +13,7 @@ from outbox_core import OutboxWarning
 from outbox_core.tasks.steps.arguments import differ, hash_arguments
 from tests.workflows.releases import Service
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T17")]
+pytestmark = [pytest.mark.quick, pytest.mark.promise("T29")]
 
 
 @pytest.fixture
@@ -22,11 +22,12 @@ def service(timed):
 
 
 SENDS = {
-    "task": lambda flows, **_: flows.value.delay("mail"),
-    "ordinary": lambda flows, **_: flows.plain.apply_async(("mail",), task_id="fixed"),
-    "canvas": lambda flows, **_: group(flows.value.s("mail")).delay(),
-    "event": lambda flows, **_: flows.app.outbox.publish("mailed"),
-    "signal": lambda flows, **_: flows.app.outbox.signal("one", "mailed"),
+    "task": lambda flows: flows.value.delay("mail"),
+    "ordinary": lambda flows: flows.plain.apply_async(("mail",), task_id="fixed"),
+    "canvas": lambda flows: group(flows.value.s("mail")).delay(),
+    "event": lambda flows: flows.app.outbox.publish("mailed"),
+    "append": lambda flows: flows.app.outbox.append("default", type="mailed"),
+    "signal": lambda flows: flows.app.outbox.signal("one", "mailed"),
 }
 WITH_IDS = {
     "task": lambda flows: flows.value.apply_async(("mail",), task_id="fixed"),

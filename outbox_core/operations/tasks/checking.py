@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.job import Job
 from outbox_core.errors import InvalidInputError
-from outbox_core.stores.codec.effects import decode_effect
+from outbox_core.stores.codec.effects import decode_as_claimed
 from outbox_core.stores.mongo.store import driver_database
 from outbox_core.stores.mongo.write_checks import refusing_writes
 from outbox_core.tasks.current import current_attempt
@@ -89,7 +89,7 @@ class TaskChecker:
             self._add(task, "a task that the app does not have")
             return
         try:
-            effect = decode_effect({**task.document, "claims": max(task.claims, 1)})
+            effect = decode_as_claimed(task)
         except ValueError:
             self._add(task, "a stored task that cannot be read")
             return

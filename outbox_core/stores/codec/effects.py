@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewEffect, NewTask
+    from outbox_core.effects.stored import StoredEffect
 
 EFFECTS = "trigger_effects"
 RUNS = "runs"
@@ -127,6 +128,11 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     fields["trace"] = fields["trace"] or {}
     fields["runs_alone"] = fields["runs_alone"] is True
     return Effect(**fields)
+
+
+def decode_as_claimed(effect: StoredEffect) -> Effect:
+    """Decode an effect in any state, for a replay that writes nothing. Raises ValueError if it is malformed."""
+    return decode_effect({**effect.document, "claims": max(effect.claims, 1)})
 
 
 def decode_created(document: Mapping[str, Any]) -> CreatedEffect:

@@ -21,13 +21,18 @@ replaying = threading.Event()
 _in_run_once: ContextVar[bool] = ContextVar("outbox_in_run_once", default=False)
 
 
-def should_send(what: str, *, has_id: bool) -> bool:
-    """Check that a running task does not repeat or misplace this, and return False if a replay discards it.
+def check_outside_step(what: str, *, has_id: bool) -> None:
+    """Check that a running task does not repeat or misplace this. May raise StrictModeError.
 
-    `what` names it, as in "a call of shop.mail". May raise StrictModeError.
+    `what` names it, as in "a call of shop.mail".
     """
     if attempt := _attempt_outside_steps():
         attempt.check_call(what, has_id=has_id)
+
+
+def should_send(what: str, *, has_id: bool) -> bool:
+    """Call `check_outside_step`, and return False if a replay discards this."""
+    check_outside_step(what, has_id=has_id)
     return not replaying.is_set()
 
 
