@@ -271,7 +271,7 @@ def _effect_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
 
 
 def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
-    """Yield the last finished steps, and the signals that will be taken first."""
+    """Yield the last finished steps, what is known of the task's path, and the signals that will be taken first."""
     if found.steps:
         yield f"finished steps ({len(found.steps)}):"
     if len(found.steps) > shown:
@@ -279,7 +279,16 @@ def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
     for step in found.steps[-shown:]:
         result = step.failure or step.value
         took = "" if step.duration is None else f", in {span(step.duration)}"
-        yield f"  {step.label} ({step.kind}) at {moment(step.at)}{took}" + (f": {result}" if result else "")
+        kind = f"{step.kind}, not reached by the last run" if step.is_unreached else step.kind
+        yield f"  {step.label} ({kind}) at {moment(step.at)}{took}" + (f": {result}" if result else "")
+    if found.skipped_wait:
+        yield f"skipped wait: a run took another path, and did not return to {found.skipped_wait!r}"
+    if found.patches:
+        yield f"answers of patched ({len(found.patches)}):"
+    for name, is_new in list(found.patches.items())[:shown]:
+        yield f"  {name}: {'True, the new path' if is_new else 'False, the old path'}"
+    if len(found.patches) > shown:
+        yield f"  and {len(found.patches) - shown} more; --json shows all"
     if found.signals:
         yield f"signals that were received but not used yet, with their values ({len(found.signals)}):"
     for signal in found.signals[:shown]:

@@ -133,12 +133,22 @@ def print_tasks(tasks: Sequence[StoredTask], now: datetime, workers: Sequence[Wo
         "retries": [task.retries or "" for task in tasks],
         "call": [f"{task.name}({task.arguments})" for task in tasks],
         "where": [_where(task, workers) for task in tasks],
-        "progress": [task.progress or task.waits_for for task in tasks],
-        "error": [task.error for task in tasks],
+        "progress": [_progress(task) for task in tasks],
+        "error": [_error(task) for task in tasks],
     }
     used = {title: cells for title, cells in columns.items() if any(cells)}
     if tasks:
         print_table(list(used), zip(*used.values(), strict=True), folds=("call", "where", "progress", "error"))
+
+
+def _progress(task: StoredTask) -> str:
+    if task.held_at:
+        return f"held: it {task.waits_for}, but its run came to {task.held_at}"
+    return task.progress or task.waits_for
+
+
+def _error(task: StoredTask) -> str:
+    return f"in step {task.error_step!r}: {task.error}" if task.error_step else task.error
 
 
 def _where(task: StoredTask, workers: Sequence[Worker]) -> str:
@@ -158,7 +168,8 @@ def _when(task: StoredTask, now: datetime) -> str:
     if task.due_at is None:
         return "no timeout"
     if task.state is TaskState.SUSPENDED and task.due_at > now:
-        return f"up to {span(task.due_at - now)} more"
+        left = span(task.due_at - now)
+        return f"next try in {left}" if task.held_at else f"up to {left} more"
     return f"in {span(task.due_at - now)}" if task.due_at > now else f"for {span(now - task.due_at)}"
 
 
@@ -175,7 +186,7 @@ def print_errors(found: ErrorGroups, filters: TaskFilter) -> None:
         echo(f"  when     first {span(found.now - group.first_at)} ago, last {span(found.now - group.last_at)} ago")
         if example := group.example:
             echo(f"  example  {example.task_id} ({example.arguments})")
-            echo(f"           {example.error}")
+            echo(f"           {_error(example)}")
         echo(f"  select   {options_text(**asdict(own))}\n")
     if found.more:
         say(f"{counted(found.more, 'smaller group')} not shown; raise --limit")

@@ -110,7 +110,8 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
       "state", "arguments", "retries", "error", "worker", "progress",
       "created_at", "due_at", "started_at", "finished_at", "run_time",
       "error_class", "error_at", "waits_for", "root_id", "batch_id",
-      "batch_size", "kind", "subscription", "event_id", "suspended_at"}],
+      "batch_size", "kind", "subscription", "event_id", "suspended_at",
+      "error_step", "held_at"}],
       "next_after": CURSOR or null, "looked": N, "stopped_early": BOOL}
     "run_time" is in seconds, and "queue" is "" for the default queue.
     """  # noqa: D301 - click's no-wrap marker
@@ -127,6 +128,8 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
         print_json({**document, "looked": page.looked, "stopped_early": page.stopped_early})
         return
     print_tasks(page.tasks, page.now, workers)
+    if any(task.held_at for task in page.tasks):
+        say("`outbox tasks show ID` says how to continue a held task")
     if not page.next_after:
         if not page.tasks:
             say("no tasks found")
@@ -177,8 +180,8 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
 
     \b
     JSON: {"detail": {"task", "now", "status", "reasons", "arguments",
-      "indented_arguments", "result", "traceback", "log",
-      "explanation"} or null,
+      "indented_arguments", "result", "traceback", "log", "skipped_wait",
+      "patches", "explanation"} or null,
       "workflow": {"tenant_id", "root_id", "now", "nodes", "more"} or null}
     """  # noqa: D301 - click's no-wrap marker
     detail = None

@@ -37,6 +37,7 @@ from outbox_core.stores.mongo.schema import background_steps
 from outbox_core.stores.mongo.store import driver_database
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 from outbox_core.tasks.periodic.stored import beat_key
+from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -173,6 +174,7 @@ class Doctor:
                 break
         else:
             named_queues = self._in_use.queues if mongo else ()
+            yield from self._changed_workflows()
             yield from self._event_types()
             yield from self._between_services() if mongo else ()
             yield from self._checks()
@@ -349,6 +351,16 @@ class Doctor:
         fix = "start a worker that has these tasks, or run `celery -A APP outbox schema`"
         summary = "the declared one is active" if len(active) == 1 else f"all {len(active)} declared ones are active"
         return _finding(missing, "not active:", fix) or CheckResult("ok", summary)
+
+    def _changed_workflows(self) -> Iterator[tuple[str, CheckResult]]:
+        """Yield a result only if workers have reported such a run. They report a held task at each try."""
+        check = Check.WORKFLOW_CHANGED
+        subjects = (one.subject.partition(":") for one in self._overview.conditions if one.alarm == Alarm.FAILED_CHECK)
+        names = sorted({name for check_id, _, name in subjects if check_id == check.id})
+        text = "in the last 15 minutes, runs were held, or without `strict` skipped a wait, in"
+        fix = f"See `outbox tasks list --state suspended --name NAME`. {check.fix}"
+        if finding := _finding(names, text, fix, "warning"):
+            yield "workflows", finding
 
     def _event_types(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield a result only if there is something to report. It is a warning, because such a type may be intended."""

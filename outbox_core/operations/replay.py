@@ -34,6 +34,9 @@ _T = TypeVar("_T")
 
 _log = logging.getLogger("outbox.dead")
 
+_MIN_SLEEP_S = 1e-6
+"""A shorter sleep would not advance the clock of the test kit."""
+
 _MAX_SLEEP_S = 0.5
 
 
@@ -50,7 +53,7 @@ class RateLimiter:
         clock = self._runtime.clock
         while not self._runtime.stopping():
             remaining = self._free_at - clock.monotonic()
-            if remaining <= 0:
+            if remaining < _MIN_SLEEP_S:
                 self._free_at = clock.monotonic() + letters / self.rate
                 return True
             clock.sleep(min(remaining, _MAX_SLEEP_S))

@@ -60,6 +60,7 @@ class TaskScan:
     only those match that a run may resume from a wait.
 
     `delayed` keeps the pending tasks that are not due, and with `or_open_waits` also those that have an open wait.
+    `with_held` counts a held task as suspended also while it is tried again.
     `step` is the name or label of the step in which a task waits or has failed.
 
     `kinds` can add the runs of bots and projections. `among` are the only effect ids that can match.
@@ -86,6 +87,7 @@ class TaskScan:
     step: str | None = None
     workflows: bool = False
     open_waits: bool = False
+    with_held: bool = False
     with_own: bool = False
     with_erased: bool = True
     with_merged: bool = True

@@ -255,3 +255,20 @@ def test_a_page_and_a_filter_of_dead_letters_read_few_keys(mongo_harness):
         assert not outbox.dead_letters(bot="absent").page().letters
         assert not outbox.dead_letters(error_class="Absent").page().letters
     assert sum(one.get("keysExamined", 0) for one in found) < 20
+
+
+def test_a_filter_by_step_does_not_read_the_tasks_that_have_ended(mongo_harness):
+    outbox = outbox_on(mongo_harness)
+    now = mongo_harness.now()
+    rows = (
+        row(now - timedelta(seconds=number), number, state="done" if number % 100 else "pending", waits_for="sleep:nap")
+        for number in range(2_000)
+    )
+    mongo_harness.database["trigger_effects"].insert_many(rows)
+    found = []
+    with profiled(mongo_harness.database, found):
+        query = outbox.find_tasks(step="nap")
+        assert len(list(query)) == 20
+        assert query.change("run", by="ada", why="test", accept_changes=True, dry_run=True).settled == 20
+    assert sum(one.get("keysExamined", 0) for one in found) < 200
+    assert sum(one.get("docsExamined", 0) for one in found) < 100

@@ -1,11 +1,14 @@
 """Operators find waiting workflows by their step, replay them, and accept a changed path."""
 
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
 import pytest
 
 from outbox_core import InvalidInputError
+from outbox_core.operations.doctor import Doctor
+from outbox_core.telemetry.metrics import ActiveAlarm
 from tests.workflows.releases import OPERATOR, Service
 
 pytestmark = [
@@ -203,3 +206,54 @@ def test_a_step_does_not_select_a_task_that_has_got_past_its_failure(service):
 def test_an_invalid_step_is_refused(service, step):
     with pytest.raises(InvalidInputError, match="step"):
         service.outbox.find_tasks(step=step)
+
+
+def printed(cli, *words, code=0):
+    return " ".join(cli(*words, code=code).split())
+
+
+def test_the_commands_name_the_step_that_has_failed(service, cli):
+    service.start(lambda step: step.run("send", broken))
+    for command in (["show", "one"], ["list", "--step", "send"], ["errors", "--step", "send"]):
+        assert "in step 'send': ConnectionError" in printed(cli, "tasks", *command)
+    assert "in step 'send'" in printed(cli, "explain", "task", "one")
+
+
+def test_the_commands_say_why_a_task_is_held_and_how_to_continue_it(service, cli):
+    service.start(lambda step: step.wait_for("review", "3d"))
+    timeout = service.row.not_before
+    service.release(lambda step: service.do(step, "pay"))
+    assert "suspended tasks were left out" in cli("tasks", "run", "--name", "process", "--why", "a test", "--yes")
+    assert "1 task made due" in cli("tasks", "run", "one", "--why", "a test")
+    service.flows.work()
+    wait = service.outbox.task("one").explanation.wait
+    assert (wait.until, wait.next_try) == (timeout, service.row.not_before)
+    ways_out = ("roll back", "self.step.patched", "outbox tasks run one --accept-changes", "put the test in a step")
+    for command in (["tasks", "show", "one"], ["explain", "task", "one"]):
+        text = printed(cli, *command)
+        assert "came to step 'pay' before its wait 'review'" in text
+        assert [way for way in ("tried again", *ways_out) if way not in text] == []
+    assert "signal 'review', but its run came to step 'pay'" in printed(cli, "tasks", "list")
+    assert "1 task made due" in cli("tasks", "run", "--step", "review", "--accept-changes", "--why", "a test", "--yes")
+    service.flows.work()
+    assert "made due with its changes accepted" in printed(cli, "tasks", "show", "one")
+
+
+def test_show_has_the_skipped_wait_the_unreached_steps_and_the_patches(flows, cli):
+    service = Service(flows, strict=False)
+    service.start(partial(reviewed, service))
+    service.release(lambda step: (step.patched("limit"), service.do(step, "pay")))
+    service.change("run")
+    detail = cli("tasks", "show", "one", "--json")["detail"]
+    assert (detail["skipped_wait"], detail["patches"]) == ("review", {"limit": False})
+    text = printed(cli, "tasks", "show", "one")
+    for part in ("did not return to 'review'", "ask (run, not reached by the last run)", "limit: False, the old path"):
+        assert part in text
+
+
+def test_doctor_names_a_task_whose_runs_are_held(service, monkeypatch):
+    overview = service.outbox.overview()
+    alarm = ActiveAlarm(alarm="failed_check", subject="workflow-changed:process", text="", since=None)
+    monkeypatch.setattr(Doctor, "_overview", replace(overview, conditions=[alarm]))
+    ((name, result),) = Doctor(service.outbox, "worker", list)._changed_workflows()
+    assert (name, result.text.endswith(" process"), "--accept-changes" in result.fix) == ("workflows", True, True)

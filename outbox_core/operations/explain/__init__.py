@@ -40,9 +40,10 @@ from outbox_core.operations.explain.model import (
     skip_text,
 )
 from outbox_core.operations.explain.obstacles import obstacles
-from outbox_core.operations.explain.steps import describe_signals, describe_steps, describe_wait
+from outbox_core.operations.explain.steps import describe_patches, describe_signals, describe_steps, describe_wait
 from outbox_core.operations.explain.task import own_reasons, task_status
 from outbox_core.operations.listing import event_id_of
+from outbox_core.tasks.display import one_line
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -206,6 +207,8 @@ def explain_stored(
         wait=describe_wait(stored) if stored else None,
         status=status,
         reasons=reasons,
+        skipped_wait=one_line(stored.skipped_wait) if stored else "",
+        patches=describe_patches(stored) if stored else {},
     )
 
 

@@ -196,7 +196,7 @@ def _pending_text(effect: StoredEffect, now: datetime, waits: Sequence[str]) -> 
     if due is None:
         return "it has no due time; the next sweep will mark it as failed"
     wait = describe_wait(effect)
-    if wait and due > now:
+    if wait and (due > now or wait.held_at):
         return wait_text(wait) + _because(waits)
     why = f"; suspended in step {wait.name!r}" if wait else _retry_reason(effect.last_error, effect.error_class)
     if due > now:
@@ -208,6 +208,8 @@ def _pending_text(effect: StoredEffect, now: datetime, waits: Sequence[str]) -> 
 
 def wait_text(wait: WaitSummary) -> str:
     """Describe what a suspended task waits for."""
+    if wait.held_at:
+        return f"{held_text(wait)}; next try at {moment(wait.next_try)}"
     match wait.kind:
         case StepKind.SLEEP:
             return f"sleeping in step {wait.name!r} until {moment(wait.until)}"
@@ -221,6 +223,11 @@ def wait_text(wait: WaitSummary) -> str:
             return f"waiting for the call {wait.name!r} of {count} task{'' if count == 1 else 's'}{ids}"
         case _:
             return f"suspended in an unknown kind of step: {wait.kind!r}"
+
+
+def held_text(wait: WaitSummary) -> str:
+    """Name both the wait of a held task and the place that its run came to."""
+    return f"held, because its run came to {wait.held_at} before its wait {wait.name!r}"
 
 
 def _retry_reason(error: str, error_class: str) -> str:

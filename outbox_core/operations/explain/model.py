@@ -5,7 +5,7 @@ Each `text` and each top-level `verdict` is one human-readable line. Only the na
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -290,12 +290,15 @@ class WaitSummary:
     """The step in which a task is suspended. `kind` is sleep, wait_for or call, and `children` are a call's tasks.
 
     `until` is when the task resumes at the latest, or None if the wait has no timeout.
+    If a run has left its path, `held_at` is the place that it came to, and `next_try` is when the task runs again.
     """
 
     kind: str
     name: str
     until: datetime | None
     children: tuple[str, ...] = ()
+    held_at: str = ""
+    next_try: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -304,7 +307,7 @@ class EffectExplanation:
 
     `row` is None if the effect was removed; `run` may outlive it. `asked` lists operator actions from the audit log,
     oldest first. Only a task has `steps`, `signals`, a `wait`, a `status` in Celery's words and the `reasons` why it
-    has not run.
+    has not run. `skipped_wait` and `patches` are as in `TaskDetail`.
     """
 
     tenant_id: str
@@ -321,6 +324,8 @@ class EffectExplanation:
     wait: WaitSummary | None = None
     status: str = ""
     reasons: tuple[str, ...] = ()
+    skipped_wait: str = ""
+    patches: Mapping[str, bool] = field(default_factory=dict)
 
 
 Explanation: TypeAlias = EventExplanation | CardExplanation | SubscriptionExplanation | EffectExplanation

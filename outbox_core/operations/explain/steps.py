@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import dropwhile
 from typing import TYPE_CHECKING
@@ -90,12 +91,26 @@ def describe_wait(task: StoredEffect) -> WaitSummary | None:
     if not task.is_suspended:
         return None
     kind, _, name = task.waits_for.partition(":")
-    return WaitSummary(
+    wait = WaitSummary(
         kind=one_line(kind),
         name=one_line(name),
         until=None if task.waits_forever else task.not_before,
         children=tuple(one_line(child) for call in task.waiting_calls for child in call.children),
     )
+    if task.open_wait and task.open_wait.held_at:
+        return replace(wait, until=_timeout(task), held_at=one_line(task.open_wait.held_at), next_try=task.not_before)
+    return wait
+
+
+def _timeout(task: StoredEffect) -> datetime | None:
+    """Return the time that is stored with the step in which a task waits."""
+    steps = [step for step in task.steps.values() if f"{step.kind}:{step.name}" == task.waits_for]
+    return steps[-1].until if steps else None
+
+
+def describe_patches(task: StoredEffect) -> dict[str, bool]:
+    """Return the answers of `patched`, by name."""
+    return {one_line(name): is_new for name, is_new in sorted(task.patches.items())}
 
 
 def _step_value(step: StepEntry, signals: Mapping[str, SignalEntry], secrets: Sequence[str]) -> str:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind
-from outbox_core.operations.explain.history import moment, span, wait_text
+from outbox_core.operations.explain.history import held_text, moment, span, wait_text
 from outbox_core.operations.explain.steps import describe_signals, describe_wait
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks.display import one_line, read_message
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.operations.explain.context import ExplainContext
+    from outbox_core.operations.explain.model import WaitSummary
     from outbox_core.operations.tasks.model import StoredTask
 
 _ENDINGS: Mapping[str, str] = {
@@ -29,6 +32,7 @@ _ENDINGS: Mapping[str, str] = {
     DropReason.IGNORED: "raised Ignore",
     DropReason.REPLACED: "replaced by another task",
 }
+_GUIDE = "docs/how-to/release-workflow.md"
 _KILLING_POOLS = ("prefork", "gevent", "eventlet")
 
 
@@ -53,19 +57,25 @@ def _state_text(context: ExplainContext, effect: StoredEffect, task: StoredTask)
         return f"scheduled to run in {span(due - now)}"
     if task.state is TaskState.RETRYING:
         when = f" in {span(due - now)}" if due and due > now else ""
-        return f"waiting for retry {task.retries}{when}" + (f", after {task.error}" if task.error else "")
+        return f"waiting for retry {task.retries}{when}" + (
+            f", after {task.error}{_in_step(task)}" if task.error else ""
+        )
     if wait := describe_wait(effect):
-        return f"suspended in step {wait.name!r}"
+        return held_text(wait) if wait.held_at else f"suspended in step {wait.name!r}"
     since = task.created_at if effect.state == State.BLOCKED else due
     waited = task.state is TaskState.WAITING and since and since <= now
     return f"waiting for {span(now - since)}" if waited and since else task.state.value
+
+
+def _in_step(task: StoredTask) -> str:
+    return f" in step {task.error_step!r}" if task.error_step else ""
 
 
 def _ending_text(effect: StoredEffect, task: StoredTask, now: datetime) -> str:
     ago = f" {span(now - task.finished_at)} ago" if task.finished_at else ""
     if task.state in {TaskState.FAILED, TaskState.RAISED}:
         ending = "failed" if task.state is TaskState.FAILED else "raised an expected exception"
-        return f"{ending}{ago}: {task.error or 'no error is stored'}"
+        return f"{ending}{ago}{_in_step(task)}: {task.error or 'no error is stored'}"
     outcome = effect.outcome
     if outcome == DropReason.REVOKED and effect.terminated_claim:
         return f"terminated{ago}"
@@ -90,6 +100,8 @@ def own_reasons(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
         return
     elif effect.is_revoked:
         yield "it was revoked and will not run; the next worker that takes it cancels it"
+    elif (wait := describe_wait(effect)) and wait.held_at:
+        yield from _held_reasons(context, effect, wait)
     elif due and is_later:
         yield _step_reason(effect) or _time_reason(effect, f"{moment(due)}, in {span(due - context.now)}")
 
@@ -114,6 +126,17 @@ def _running_reasons(context: ExplainContext, effect: StoredEffect, *, has_lease
         )
     else:
         yield "it is being terminated; if its worker cannot do that, this run finishes and is not retried"
+
+
+def _held_reasons(context: ExplainContext, effect: StoredEffect, wait: WaitSummary) -> Iterator[str]:
+    due = wait.next_try
+    when = f"at {moment(due)}, in {span(due - context.now)}" if due and due > context.now else "by the next free worker"
+    yield f"its code has taken another path since it began to wait, so the run was stopped; it is tried again {when}"
+    yield f"to keep the wait, roll back the release, or keep the old path with `self.step.patched`; see {_GUIDE}"
+    tenant = "" if effect.tenant_id == DEFAULT_TENANT else f" --tenant {shlex.quote(effect.tenant_id)}"
+    command = f"outbox tasks run {shlex.quote(one_line(effect.task_id))}{tenant} --accept-changes --why REASON"
+    yield f"to continue without the wait, use `{command}`"
+    yield "if a test decides whether it waits, as in `while not ready(): self.step.sleep(...)`, put the test in a step"
 
 
 def _step_reason(effect: StoredEffect) -> str:

@@ -14,7 +14,6 @@ from outbox_core.effects.dead_letters import MAX_REPORTED_FAILURES, SettleReport
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import run_now
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
-from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -23,28 +22,10 @@ if TYPE_CHECKING:
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.tasks.scan import TaskScan
 
-_BEING_TRIED = (TaskState.WAITING, TaskState.RUNNING)
 _PATIENCE_S = 10
 _POLL_S = 0.1
 _STILL_CLAIMED = "a worker has taken it, so it keeps its open wait; repeat the command when that run has ended"
-
-
-def with_tried_states(scan: TaskScan) -> TaskScan:
-    """Return a scan that also finds a suspended task while it is tried again. Pass its rows to `in_states`."""
-    if TaskState.SUSPENDED not in scan.states:
-        return scan
-    return replace(scan, states=tuple(dict.fromkeys((*scan.states, *_BEING_TRIED))))
-
-
-def in_states(scan: TaskScan, rows: Iterable[StoredEffect]) -> list[StoredEffect]:
-    """Return the tasks that are in a scan's states. A held task counts as suspended."""
-    return [row for row in rows if _is_held(row) or task_state(row.with_started(scan.started), scan.now) in scan.states]
-
-
-def _is_held(row: StoredEffect) -> bool:
-    return row.open_wait is not None and bool(row.open_wait.held_at)
 
 
 def _wait_of(row: StoredEffect) -> str:

@@ -20,7 +20,6 @@ from outbox_core.tasks.display import (
     hidden_in_task,
     hides_arguments,
     json_text,
-    one_line,
     read_message,
 )
 from outbox_core.tasks.states import TaskState
@@ -87,8 +86,8 @@ def task_detail(
         traceback="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.traceback)),
         log="" if task.state is TaskState.SUCCEEDED else _printable(error_text(effect, effect.log)),
         explanation=explanation,
-        skipped_wait=one_line(effect.skipped_wait),
-        patches={one_line(name): is_new for name, is_new in sorted(effect.patches.items())},
+        skipped_wait=explanation.skipped_wait,
+        patches=explanation.patches,
     )
 
 

@@ -144,14 +144,8 @@ def stored_task(effect: StoredEffect, now: datetime, progress: str = "", default
         event_id=effect.origin_event_id,
         suspended_at=_wait_start(effect) if state is TaskState.SUSPENDED else None,
         error_step=one_line(effect.error_step) if has_error else "",
-        held_at=held_at(effect),
+        held_at=one_line(effect.open_wait.held_at) if effect.open_wait and state is TaskState.SUSPENDED else "",
     )
-
-
-def held_at(effect: StoredEffect) -> str:
-    """Return the place at which a suspended task's latest run left its path, or ""."""
-    wait = effect.open_wait
-    return one_line(wait.held_at) if wait and effect.is_suspended else ""
 
 
 class _Times(NamedTuple):

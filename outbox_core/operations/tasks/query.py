@@ -14,14 +14,14 @@ from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
 from outbox_core.effects.model import TASK
 from outbox_core.effects.order import EPOCH, in_ms
-from outbox_core.effects.states import State
+from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.steps import require_name
 from outbox_core.effects.workers import only_default_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
 from outbox_core.operations.replay import RateLimiter, with_retries
-from outbox_core.operations.tasks.accepting import Accepter, in_states, with_tried_states
+from outbox_core.operations.tasks.accepting import Accepter
 from outbox_core.operations.tasks.again import Repeater
 from outbox_core.operations.tasks.changes import (
     UNFINISHED_STATES,
@@ -37,13 +37,15 @@ from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments, with_calls
 from outbox_core.operations.tasks.model import TaskPage, stored_task
 from outbox_core.operations.tasks.progress import progress_of
+from outbox_core.operations.tasks.signals import Signaller, operator_signal
 from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from datetime import datetime
 
+    from outbox_core.common.ids import Id
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.searching import ArgumentSearch
@@ -62,6 +64,7 @@ MAX_STRETCH = 10_000
 _SEARCHED_ROWS = 500
 _CHANGED_ROWS = 100
 _REPLAYED_ROWS = 50
+_SIGNALLED_ROWS = 25
 _MILLISECOND = timedelta(milliseconds=1)
 _CURSOR = re.compile(r"(-?[0-9]{1,15})@(.*)", re.DOTALL)
 _SUSPENDED_LEFT_OUT = "suspended tasks were left out; select them with --state suspended, with --step or by id"
@@ -214,7 +217,7 @@ class TaskQuery:
             forbid_in_observer(f"{wanted} tasks")
         if accept_changes:
             size = min(_CHANGED_ROWS, rate)
-            selected = self._pages_to_accept(scan, until, size)
+            selected = self._unfinished_pages(replace(scan, delayed=True, or_open_waits=True), until, size)
             if dry_run:
                 return replace(report, settled=sum(map(len, selected)))
             accepter = Accepter(self._store, runtime, replace(request, accept_changes=True))
@@ -252,10 +255,54 @@ class TaskQuery:
         states = tuple(state for state in scan.states if state is not TaskState.SUSPENDED)
         return replace(scan, states=states), (_SUSPENDED_LEFT_OUT,) if has_suspended and TASK in scan.kinds else ()
 
-    def _pages_to_accept(self, scan: TaskScan, as_of: datetime, size: int) -> Iterator[Sequence[StoredEffect]]:
-        """A held task changes at each try, so `as_of` bounds the time of the call and not that of the last change."""
-        scan = replace(_of_unfinished(scan, as_of), delayed=True, or_open_waits=True)
-        return _each_once(in_states(scan, rows) for rows in self._pages(with_tried_states(scan), size))
+    def _unfinished_pages(self, scan: TaskScan, as_of: datetime, size: int) -> Iterator[Sequence[StoredEffect]]:
+        """Yield each unfinished task that was called before a time once, although it moves ahead when it changes."""
+        states = tuple(state for state in scan.states if state in UNFINISHED_STATES)
+        with_held = TaskState.SUSPENDED in states
+        scan = replace(scan, states=states, with_held=with_held, oldest_first=True, called_before=as_of)
+        seen: set[str] = set()
+        for rows in self._pages(scan, size):
+            new = [row for row in rows if row.effect_id not in seen]
+            seen.update(row.effect_id for row in new)
+            yield new
+
+    def signal(  # noqa: PLR0913 - as `change`
+        self,
+        name: str,
+        value: object = None,
+        *,
+        by: str,
+        why: str,
+        signal_id: Id | None = None,
+        rate: int = DEFAULT_RATE,
+        dry_run: bool = False,
+        as_of: datetime | None = None,
+        progress: Callable[[SettleReport], object] | None = None,
+        stopping: Callable[[], bool] | None = None,
+    ) -> SettleReport:
+        """Send a signal to each matching task that is unfinished, and audit that. It needs ids or a filter.
+
+        The default `signal_id` is computed from `name` and `why`, so repeating the call signals no task twice. Tasks
+        that already have the signal are `taken`, and `failures` names those that refuse it. The other arguments are as
+        in `change`.
+        """
+        request = operator_request(by, why, self._runtime.entropy.token())
+        signal = operator_signal(self._runtime, name, value, signal_id, why)
+        require_callbacks(progress=progress)
+        runtime = stopped_by(stopping, self._runtime)
+        limiter = RateLimiter(runtime, require_rate(rate))
+        scan = self._scan_now()
+        if not self._has_selection(scan):
+            raise InvalidInputError("a signal to many tasks needs task ids or a filter, such as step= or name=")
+        if TASK not in scan.kinds:
+            raise InvalidInputError("a signal applies only to tasks")
+        until = as_of or scan.now + _MILLISECOND
+        pages = self._unfinished_pages(replace(scan, kinds=(TASK,)), until, min(_SIGNALLED_ROWS, rate))
+        signaller = Signaller(self._store, runtime, request, signal)
+        if dry_run:
+            return sum(map(signaller.count, pages), SettleReport(until=until))
+        forbid_in_observer("signal tasks")
+        return _apply(signaller, pages, limiter, SettleReport(until=until), progress)
 
     def count_open_waits(self) -> int:
         """Count the matching tasks that have an open wait."""
@@ -295,11 +342,14 @@ class TaskQuery:
             return DataChanger(self._store, runtime, request, None, receipts=self._receipts)
         return TaskChanger(self._store, runtime, action, request, by_filter=not self._ids)
 
-    def _require_erasable(self, scan: TaskScan) -> None:
+    def _has_selection(self, scan: TaskScan) -> bool:
         unfiltered = TaskScan(
             now=scan.now, states=tuple(TaskState), started=scan.started, kinds=scan.kinds, subscribed=scan.subscribed
         )
-        if not (self._ids or self._search) and scan == unfiltered:
+        return bool(self._ids or self._search) or scan != unfiltered
+
+    def _require_erasable(self, scan: TaskScan) -> None:
+        if not self._has_selection(scan):
             raise InvalidInputError("erase needs task ids or a filter")
         ended = states_for(TaskAction.ERASE, discard=True)
         if count := self._count(replace(scan, states=tuple(state for state in scan.states if state not in ended))):
@@ -398,23 +448,8 @@ def _with_restart(
     return replace(request, from_step=require_name(from_step, "from_step"))
 
 
-def _of_unfinished(scan: TaskScan, as_of: datetime) -> TaskScan:
-    """Return a scan of the unfinished tasks that were called before a time. One that changes moves to its end."""
-    states = tuple(state for state in scan.states if state in UNFINISHED_STATES)
-    return replace(scan, states=states, oldest_first=True, called_before=as_of)
-
-
-def _each_once(pages: Iterable[Sequence[StoredEffect]]) -> Iterator[Sequence[StoredEffect]]:
-    """Leave out the tasks that a scan finds again because they have changed."""
-    seen: set[str] = set()
-    for rows in pages:
-        new = [row for row in rows if row.effect_id not in seen]
-        seen.update(row.effect_id for row in new)
-        yield new
-
-
 def _apply(
-    changer: TaskChanger | DataChanger | Repeater | Accepter,
+    changer: TaskChanger | DataChanger | Repeater | Accepter | Signaller,
     pages: Iterator[Sequence[StoredEffect]],
     limiter: RateLimiter,
     report: SettleReport,
@@ -434,7 +469,8 @@ def _is_selected(scan: TaskScan, task: StoredEffect) -> bool:
     """Apply the terms of a scan that also hold for a task which was asked for by its id."""
     # A task that a canvas continues can be cancelled by its id, like one that waits for a call.
     counts_as_suspended = task.is_continued and TaskState.SUSPENDED in scan.states
-    if task_state(task, scan.now) not in scan.states and not counts_as_suspended:
+    is_tried_again = scan.with_held and task.state in LIVE and task.open_wait is not None and task.open_wait.held_at
+    if task_state(task, scan.now) not in scan.states and not (counts_as_suspended or is_tried_again):
         return False
     may_resume = task.open_wait is not None and not task.is_revoked
     if (task.is_erased and not scan.with_erased) or (scan.open_waits and not may_resume):

@@ -1,20 +1,32 @@
-"""Send a signal for an operator."""
+"""Send a signal for an operator, to one task or to many."""
 
 from __future__ import annotations
 
 import json
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
+from uuid import NAMESPACE_OID, uuid5
 
-from outbox_core.effects.dead_letters import AUDIT_SIGNALLED
-from outbox_core.errors import InvalidInputError
+from outbox_core.common.ids import Id, as_id, require_event_id
+from outbox_core.common.payload import require_json, to_json
+from outbox_core.effects.dead_letters import AUDIT_SIGNALLED, SettleReport
+from outbox_core.effects.steps import Signal, require_name
+from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.operations.replay import with_retries
+from outbox_core.operations.tasks.lookup import by_tenant
+from outbox_core.tasks.steps.signalling import send_signal
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.tasks.model import StoredTask
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
     from outbox_core.wiring import Wiring
 
 
@@ -35,3 +47,79 @@ def parse_value(text: str, advice: str) -> object:
         return json.loads(text)
     except (ValueError, RecursionError) as error:
         raise InvalidInputError(f"the value is not JSON ({error!s:.100}); {advice}") from None
+
+
+def operator_signal(runtime: Runtime, name: str, value: object, signal_id: Id | None, why: str) -> Signal:
+    """Return the signal of a command. Without an id, the reason identifies it. Raises InvalidInputError."""
+    require_name(name, "a signal's name")
+    own_id = _computed_id(name, why) if signal_id is None else as_id(signal_id)
+    require_event_id(own_id, "signal_id")
+    require_json(value, "the signal's value", runtime.limits.max_event_bytes)
+    return Signal(own_id, name, json.dumps(to_json(value, "the signal's value"), ensure_ascii=False))
+
+
+def _computed_id(*parts: str) -> str:
+    return str(uuid5(NAMESPACE_OID, json.dumps(parts)))
+
+
+class Signaller:
+    """One command, which sends the same signal to many tasks."""
+
+    def __init__(self, store: Store, runtime: Runtime, request: OperatorRequest, signal: Signal) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._request = request
+        self._signal = signal
+
+    def count(self, rows: Sequence[StoredEffect]) -> SettleReport:
+        """Count the tasks that would be signalled as `settled`."""
+        new, report = self._select(rows)
+        return report + SettleReport(settled=len(new))
+
+    def change(self, rows: Sequence[StoredEffect]) -> SettleReport:
+        """Store the signals of a page with their audit records, in one transaction for each tenant."""
+        new, report = self._select(rows)
+        for tenant_id, of_tenant in by_tenant(new).items():
+            tenant = self._store.tenant(tenant_id)
+            refusals = retry_transaction(tenant, self._runtime, partial(self._send, tenant, of_tenant))
+            report += SettleReport(settled=len(of_tenant) - len(refusals), failed=len(refusals), failures=refusals)
+        return report
+
+    def _select(self, rows: Sequence[StoredEffect]) -> tuple[list[StoredEffect], SettleReport]:
+        """Return the tasks that have no signal with this id, and the counts of the others."""
+        names: dict[str, str] = {}
+        for tenant_id, of_tenant in by_tenant(rows).items():
+            names |= with_retries(self._runtime, partial(self._names_sent, self._store.tenant(tenant_id), of_tenant))
+        refusals = {
+            effect_id: f"it has had the signal {name!r} with this id"
+            for effect_id, name in names.items()
+            if name != self._signal.name
+        }
+        report = SettleReport(taken=len(names) - len(refusals), failed=len(refusals), failures=refusals)
+        return [row for row in rows if row.effect_id not in names], report
+
+    def _names_sent(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> dict[str, str]:
+        """Return the name of each task's signal with this id. Only the audit log has one that is not delivered yet."""
+        signal_id = self._signal.signal_id
+        names = {row.effect_id: one.name for row in rows for one in row.signals.values() if one.signal_id == signal_id}
+        others = [row.effect_id for row in rows if row.effect_id not in names]
+        for effect_id in tenant.audit.subjects([AUDIT_SIGNALLED], others):
+            for record in tenant.audit.rows(code=AUDIT_SIGNALLED, subject=effect_id):
+                if record.detail.get("signal_id") == signal_id:
+                    names[effect_id] = str(record.detail.get("signal"))
+        return names
+
+    def _send(self, tenant: TenantStore, rows: Sequence[StoredEffect], opened: OutboxTransaction) -> dict[str, str]:
+        """Return why each task that has refused the signal did so. Safe to repeat."""
+        signal = self._signal
+        refusals = {}
+        for row in rows:
+            try:
+                send_signal(self._store, self._runtime, tenant.tenant_id, row.task_id, signal, opened)
+            except (InvalidInputError, EffectNotFoundError) as error:
+                refusals[row.effect_id] = str(error)
+                continue
+            request = replace(self._request, operation=_computed_id(row.effect_id, signal.signal_id))
+            detail = {"signal": signal.name, "signal_id": signal.signal_id}
+            tenant.audit.note(AUDIT_SIGNALLED, row.effect_id, request, opened.transaction, **detail)
+        return refusals

@@ -31,6 +31,7 @@ _ENCODED_LIST = rf'"{ENCODED}":\["[^"]*","[^"]*","W'
 _WORKFLOW_FIELDS = ("related", "members", "steps")
 
 _NOT_SUSPENDED = {"waits_for": {"$not": {"$gt": ""}}}
+_NOT_HELD = {f"{OPEN_WAIT}.held_at": {"$exists": False}}
 _RETRIED = [{"attempts": {"$gt": 0}}, {"retries": {"$gt": 0}}]
 
 
@@ -61,6 +62,8 @@ def _range(scan: TaskScan) -> dict[str, Any]:
     elif scan.after is not None:
         times = {"$gte": first, "$lte" if scan.after.effect_id else "$lt": scan.after.at}
     states = {one for state in scan.states for one in STORED_STATES[state]}
+    if scan.with_held:
+        states.add(State.CLAIMED)
     stored = sorted(one.value for one in states if one is State.BLOCKED or not scan.blocked)
     stored_kinds = {LAUNCH if kind == MATCH else kind for kind in scan.kinds}
     kind = TASK if TASK in scan.kinds else {"$in": sorted(stored_kinds)}
@@ -142,7 +145,7 @@ def scan_filter(scan: TaskScan) -> dict[str, Any]:
     for state in TaskState:
         shares_stored_state = not {one.value for one in STORED_STATES[state]}.isdisjoint(query["state"]["$in"])
         if shares_stored_state and state not in scan.states:
-            excluded.append(_in_state(state, scan))
+            excluded.append({**_in_state(state, scan), **(_NOT_HELD if scan.with_held else {})})
     if scan.queues:
         excluded.append({"$nor": [clause for queue in scan.queues for clause in in_queue(queue)]})
     excluded += [{"$nor": found} for pattern in scan.patterns if (found := _containing(pattern, scan))]
@@ -164,7 +167,7 @@ def _in_other_steps(scan: TaskScan) -> list[dict[str, Any]]:
     if scan.step is None:
         return []
     name, number = split_label(scan.step)
-    waits = [
+    waits: list[dict[str, Any]] = [
         {"waits_for": _waits_named(scan.step)},
         {f"{OPEN_WAIT}.target": _waits_named(scan.step), **HAS_CURRENT_WAIT},
     ]
