@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.outbox import Outbox
     from outbox_core.stores.postgres.receipts import PostgresReceipts
     from outbox_core.stores.postgres.store import PostgresStore
-    from outbox_core.tasks.sql.receipts import Receipt
+    from outbox_core.tasks.sql.receipts import Receipt, Written
 
 _MAX_ROUNDS = 1_000
 
@@ -38,11 +38,11 @@ class KitReceipts:
             self._table = self._postgres().receipts(f"test {token_hex(8)}")
         return self._table
 
-    def run(self, session: object, receipt: Receipt, write: Callable[[], str]) -> str:
+    def run(self, session: object, receipt: Receipt, write: Callable[[], str]) -> Written:
         """Return the stored result, or else store that of `write`."""
         return self._opened().run(session, receipt, write)
 
-    async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> str:
+    async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> Written:
         """Like `run`, for an asynchronous session."""
         return await self._opened().arun(session, receipt, write)
 

@@ -183,6 +183,15 @@ class Check(Enum):
             "only sends a notice, allow this check."
         ),
     )
+    RECEIPT_ARGUMENTS_CHANGED = (
+        "receipt-arguments-changed",
+        Stage.CALL,
+        "A retry with other arguments keeps the task's receipts, so `run_once` skips the write for the new arguments.",
+        (
+            'Put what has changed in the name, as in `f"import:{page}"`. If the retry is meant to skip the write, '
+            "allow this check."
+        ),
+    )
     OVERRIDE_SKIPPED = (
         "override-skipped",
         Stage.CALL,

@@ -117,6 +117,10 @@ class CurrentAttempt(Protocol):
 
     def check_write(self, what: str) -> None: ...
 
+    def stop_steps(self) -> None: ...
+
+    def stored_arguments(self) -> tuple[Any, Any] | None: ...
+
 
 current_attempt: ContextVar[CurrentAttempt | None] = ContextVar("outbox_attempt", default=None)
 

@@ -16,7 +16,7 @@ from tests.manual.checks_page import PAGE, generated_page
 
 pytestmark = pytest.mark.promise("T29")
 
-ENFORCED_BY_STRICT = 27
+ENFORCED_BY_STRICT = 28
 """A later check that raises needs a new opt-in, because it would break apps that have `strict=True`."""
 
 

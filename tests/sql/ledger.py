@@ -23,7 +23,9 @@ class Ledger:
         return self.admin.execute("SELECT FROM bookings").rowcount
 
     def results(self):
-        return [result for (result,) in self.admin.execute("SELECT result FROM outbox.receipts ORDER BY created_at")]
+        """Leave out the blanks that encode the hash of the task's arguments."""
+        rows = self.admin.execute("SELECT result FROM outbox.receipts ORDER BY created_at")
+        return [result and result.rstrip() for (result,) in rows]
 
     def review_after(self, days):
         earlier = "UPDATE outbox.receipts SET review_at = now(), missing_since = missing_since - %s * interval '1 day'"

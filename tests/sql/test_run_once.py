@@ -92,7 +92,7 @@ def test_asynchronous_sessions(flows, ledger, server, kind):
                 first = await outbox.arun_once("book", book, session, 2)
                 flows.value.delay("after")
             await session.commit()
-            return [first, await outbox.arun_once("book", book, session, 3, session=session)]
+            return [first, await outbox.arun_once("book", book, session, 2, session=session)]
 
     result = pay.delay()
     flows.work()
@@ -107,15 +107,22 @@ def test_asynchronous_sessions(flows, ledger, server, kind):
 def test_an_overlapping_run_waits_for_the_first(flows, ledger, server, level, end):
     ledger.connection.isolation_level = psycopg.IsolationLevel[level]
 
+    def book_once(session):
+        return ledger.outbox.run_once("book", lambda: session.execute(BOOK).fetchone()[0], session=session)
+
+    def book_and_commit():
+        with ledger.connection.transaction():
+            return book_once(ledger.connection)
+
     def pay(_task):
         with ThreadPoolExecutor() as threads, closing(psycopg.connect(server.url)) as first:
-            ledger.outbox.run_once("book", lambda: first.execute(BOOK).fetchone()[0], session=first)
-            second = threads.submit(copy_context().run, ledger.book_once)
+            book_once(first)
+            second = threads.submit(copy_context().run, book_and_commit)
             wait_until(lambda: ledger.admin.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount, 10, "a wait")
             getattr(first, end)()
         if end == "commit" and level != "READ_COMMITTED":
             assert isinstance(second.exception(), ContentionError)
-            return ledger.book_once()
+            return book_and_commit()
         return second.result()
 
     assert outcome(flows, pay) == (1 if end == "commit" else 2)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-from collections import deque
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +9,7 @@ from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.stores.postgres.savepoints import async_savepoint, savepoint
 from outbox_core.stores.postgres.schema import table_access
 from outbox_core.stores.postgres.sessions import CallersConnections, CallersTable
+from outbox_core.tasks.sql.receipts import HASH_BITS, Written
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -23,22 +22,28 @@ if TYPE_CHECKING:
 GRACE = timedelta(days=30)
 """A receipt outlasts its task by this long, because a frozen worker or a restored backup may still run the task."""
 
-_REMEMBERED_WRITES = 1_000
-_log = logging.getLogger("outbox.run")
-
 _TABLE = CallersTable("receipts", "result", "SELECT, INSERT, UPDATE, DELETE")
 
+# A caller's transaction finds a receipt only with ON CONFLICT. Under SERIALIZABLE, any scan would lock a page of the
+# index, or all of a small table, and so conflict with other tasks. RETURNING omits a row that is not updated, so the
+# statement leaves a stored result in a setting of the transaction.
 _INSERT = """INSERT INTO OUTBOX.receipts AS stored (mongo_db, effect_id, key, live_at, id_window)
 VALUES (%s, %s, %s, %s::text::timestamptz, %s::text::interval)
 ON CONFLICT (mongo_db, effect_id, key) DO UPDATE
 SET result = NULL, live_at = excluded.live_at, id_window = excluded.id_window,
     created_at = DEFAULT, review_at = DEFAULT, missing_since = NULL
-WHERE excluded.live_at >= stored.live_at + stored.id_window RETURNING 1"""
-_READ = "SELECT result FROM OUTBOX.receipts WHERE mongo_db = %s AND effect_id = %s AND key = %s"
+WHERE CASE WHEN excluded.live_at >= stored.live_at + stored.id_window THEN true
+    ELSE set_config('outbox.receipt', coalesce(stored.result, ''), true) IS NULL END
+RETURNING txid_current()::text"""
+_READ = "SELECT current_setting('outbox.receipt')"
 
-# Only this transaction has inserted a row at its own `now()`.
-_COMPLETE = """UPDATE OUTBOX.receipts SET result = %s
-WHERE mongo_db = %s AND effect_id = %s AND key = %s AND created_at = now() RETURNING 1"""
+# This does nothing if the function has ended the transaction. If the row is gone, the new one has no result.
+_COMPLETE = """INSERT INTO OUTBOX.receipts (mongo_db, effect_id, key, live_at, id_window)
+SELECT %s::text, %s::text, %s::text, %s::text::timestamptz, %s::text::interval WHERE txid_current()::text = %s
+ON CONFLICT (mongo_db, effect_id, key) DO UPDATE SET result = %s RETURNING result IS NOT NULL"""
+
+_BLANKS = " \t"
+"""The digits of the hash that follows a result. JSON ignores them, so release 0.5.0 can read the result."""
 
 _ERASE = """UPDATE OUTBOX.receipts SET result = NULL
 WHERE mongo_db = %(mongo_db)s AND effect_id = ANY(%(ids)s) AND result IS NOT NULL"""
@@ -67,47 +72,34 @@ class PostgresReceipts:
         self._query = query
         self._mongo_db = mongo_db
         self._connections = CallersConnections(query, _TABLE)
-        self._written: deque[Receipt] = deque(maxlen=_REMEMBERED_WRITES)
 
-    def run(self, session: object, receipt: Receipt, write: Callable[[], str]) -> str:
+    def run(self, session: object, receipt: Receipt, write: Callable[[], str]) -> Written:
         fetch = self._connections.fetch
-        key = (self._mongo_db, receipt.effect_id, receipt.key)
+        row = self._row(receipt)
         with savepoint(session):
-            if not fetch(session, _INSERT, [*key, *_times(receipt)]):
-                return self._stored_result(receipt, fetch(session, _READ, key))
+            transaction = fetch(session, _INSERT, row)
+            if transaction is None:
+                return _found(receipt, fetch(session, _READ, ()))
             result = write()
-            self._note_completed(receipt, fetch(session, _COMPLETE, [result, *key]))
-        return result
+            completed = fetch(session, _COMPLETE, [*row, transaction[0], _with_hash(result, receipt)])
+            _require_completed(receipt, completed)
+        return Written(result, receipt.task_arguments, is_new=True)
 
-    async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> str:
+    async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> Written:
         fetch = self._connections.afetch
-        key = (self._mongo_db, receipt.effect_id, receipt.key)
+        row = self._row(receipt)
         async with async_savepoint(session):
-            if not await fetch(session, _INSERT, [*key, *_times(receipt)]):
-                return self._stored_result(receipt, await fetch(session, _READ, key))
+            transaction = await fetch(session, _INSERT, row)
+            if transaction is None:
+                return _found(receipt, await fetch(session, _READ, ()))
             result = await write()
-            self._note_completed(receipt, await fetch(session, _COMPLETE, [result, *key]))
-        return result
+            completed = await fetch(session, _COMPLETE, [*row, transaction[0], _with_hash(result, receipt)])
+            _require_completed(receipt, completed)
+        return Written(result, receipt.task_arguments, is_new=True)
 
-    def _stored_result(self, receipt: Receipt, row: Sequence[Any]) -> str:
-        if row[0] is None:
-            raise DefinitiveError(
-                f"run_once {receipt.name!r} has already run, but has no result: it was erased or has expired, "
-                "or the function committed the transaction or used its own name again"
-            )
-        if receipt in self._written.copy():
-            _log.warning(
-                "run_once %r was used twice in one run, so its function was skipped; give each write its own name",
-                receipt.name,
-            )
-        return str(row[0])
-
-    def _note_completed(self, receipt: Receipt, row: object) -> None:
-        if row is None:
-            raise InvalidInputError(
-                f"run_once {receipt.name!r}: the function must not commit or roll back the transaction"
-            )
-        self._written.append(receipt)
+    def _row(self, receipt: Receipt) -> list[str]:
+        id_window = f"{receipt.id_window.total_seconds()} seconds"
+        return [self._mongo_db, receipt.effect_id, receipt.key, receipt.called_at.isoformat(), id_window]
 
     def erase(self, effect_ids: Sequence[str]) -> None:
         if effect_ids and has_receipts(self._query):
@@ -149,5 +141,25 @@ def has_receipts(query: Queries) -> bool:
     return table is not None and table.used
 
 
-def _times(receipt: Receipt) -> tuple[str, str]:
-    return receipt.called_at.isoformat(), f"{receipt.id_window.total_seconds()} seconds"
+def _with_hash(result: str, receipt: Receipt) -> str:
+    if receipt.task_arguments is None:
+        return result
+    bits = f"{receipt.task_arguments:0{HASH_BITS}b}"
+    return result + bits.translate(str.maketrans("01", _BLANKS))
+
+
+def _found(receipt: Receipt, row: Sequence[Any]) -> Written:
+    stored: str = row[0]
+    if not stored:
+        raise DefinitiveError(
+            f"run_once {receipt.name!r} has already run, but has no result: it was erased or has expired, "
+            "or the function committed the transaction or used its own name again"
+        )
+    result = stored.rstrip(_BLANKS)
+    bits = stored[len(result) :].translate(str.maketrans(_BLANKS, "01"))
+    return Written(result, int(bits, 2) if len(bits) == HASH_BITS else None, is_new=False)
+
+
+def _require_completed(receipt: Receipt, row: Sequence[Any] | None) -> None:
+    if row is None or not row[0]:
+        raise InvalidInputError(f"run_once {receipt.name!r}: the function must not commit or roll back the transaction")

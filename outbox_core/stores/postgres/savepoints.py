@@ -4,11 +4,12 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.effects.running import assigned
 from outbox_core.errors import InvalidInputError
 from outbox_core.stores.postgres.callers import async_caller_of, caller_of
@@ -33,7 +34,7 @@ def savepoint(session: Any) -> Iterator[None]:
     """Undo the block's writes if it raises. Raises InvalidInputError outside a PostgreSQL transaction."""
     caller = caller_of(session)
     if caller.owner is not None:
-        with session.begin_nested() if hasattr(session, "begin_nested") else _atomic(caller.owner):
+        with _nested(session) if hasattr(session, "begin_nested") else _atomic(caller.owner):
             yield
         return
     caller.run(_BEGIN, ())
@@ -81,8 +82,10 @@ def _exclusive(connection: object) -> Iterator[None]:
 @asynccontextmanager
 async def _async_savepoint(session: Any, caller: Caller) -> AsyncIterator[None]:
     if caller.owner is not None:
-        async with session.begin_nested():
-            yield
+        with ExitStack() as release:
+            async with session.begin_nested():
+                yield
+                release.enter_context(_without_commit_hooks(getattr(session, "sync_session", None)))
         return
     await caller.arun(_BEGIN, ())
     try:
@@ -93,6 +96,42 @@ async def _async_savepoint(session: Any, caller: Caller) -> AsyncIterator[None]:
             await caller.arun(_RELEASE, ())
         raise
     await caller.arun(_RELEASE, ())
+
+
+@contextmanager
+def _nested(session: Any) -> Iterator[None]:
+    with ExitStack() as release, session.begin_nested():
+        yield
+        release.enter_context(_without_commit_hooks(session))
+
+
+@contextmanager
+def _without_commit_hooks(session: Any) -> Iterator[None]:
+    """A SQLAlchemy session also calls them when it releases a savepoint, although nothing has committed then."""
+    if not is_loaded_instance(session, "sqlalchemy.orm", "Session"):
+        yield
+        return
+    events = session.dispatch
+    session.dispatch = _OtherEvents(events)
+    try:
+        yield
+    finally:
+        session.dispatch = events
+
+
+class _OtherEvents:
+    """The events of one SQLAlchemy session, except for those of a commit."""
+
+    def __init__(self, events: Any) -> None:
+        self._events = events
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._events, name)
+
+    def before_commit(self, _session: object) -> None:
+        pass
+
+    after_commit = before_commit
 
 
 def _atomic(connection: Any) -> Any:

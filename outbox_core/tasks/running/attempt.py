@@ -76,6 +76,8 @@ from outbox_core.tasks.running.logs import RunLog
 from outbox_core.tasks.sending.calls import RANK, ChordResults
 from outbox_core.tasks.sending.joining import django_transaction
 from outbox_core.tasks.sending.selection import warn_once
+from outbox_core.tasks.serialization import decode_message
+from outbox_core.tasks.sql.uses import forget_uses, refusal_of
 from outbox_core.tasks.steps.checked import CheckedStepLog
 from outbox_core.tasks.steps.log import Suspension
 from outbox_core.tasks.task import around_body, outbox_of
@@ -133,6 +135,7 @@ class Attempt:
         self._check = StopCheck(run.runtime.clock)
         self.is_batched = False
         self._headers: Mapping[str, Any] = {}
+        forget_uses(run.effect)
 
     @property
     def is_ending(self) -> bool:
@@ -158,6 +161,7 @@ class Attempt:
             if self._steps is None:
                 self._steps = self._steps_class(self.task, self.run, self._worker.is_leaving, self._transaction)
                 self.run.note_steps()
+                self.stop_steps()
         return self._steps
 
     def check_call(self, what: str, *, has_id: bool) -> None:
@@ -169,6 +173,25 @@ class Attempt:
         """Check a write that the body makes outside its steps, and that no earlier run has made."""
         if self._steps is not None and not self._body_ended:
             self._steps.check_write(what)
+
+    def stop_steps(self) -> None:
+        """Let no further step begin if a `run_once` of this run was refused."""
+        steps: Any = self._steps
+        if steps is not None and steps.refusal is None:
+            steps.refusal = refusal_of(self.run.effect)
+
+    def _raise_refusal(self) -> None:
+        """Fail the task if a `run_once` was refused. After a retry, the skipped write could get the receipt."""
+        if refusal := refusal_of(self.run.effect):
+            raise refusal
+
+    def stored_arguments(self) -> tuple[Any, Any] | None:
+        """Return the call's arguments as they were before the body could change them. Large ones are not read again."""
+        call = self.run.call
+        if call.vars or is_large(call.message):
+            return (self._request["args"], self._request["kwargs"]) if self._request else None
+        stored = decode_message(call.message, self.task.app, self.task.serializer)
+        return stored["args"], stored["kwargs"]
 
     def held_without_steps(self) -> Outcome | None:
         """Return the outcome of a call that is held, because it has an open wait and its task can have no steps."""
@@ -187,6 +210,7 @@ class Attempt:
 
     def retry(self, request: Any, call_retry: Callable[[], Any]) -> Any:
         """Call Celery's `retry`, which sees only the retries since the last finished step."""
+        self._raise_refusal()
         progress = self._steps or self.run.call.workflow
         if self._steps is not None:
             self._steps.refuse_retry()
@@ -258,6 +282,7 @@ class Attempt:
 
     def replace(self, replacement: Any, call_replace: Callable[[], Any]) -> Any:
         """Call Celery's `replace`, which sends the replacement and raises Ignore."""
+        self._raise_refusal()
         if self._steps is not None:
             self._steps.before_replacing()
         inherit_scheduled_for(self.task.app, replacement, self._request.get("scheduled_for"))
@@ -571,7 +596,7 @@ class Attempt:
         if self._has_open_wait and not (self.task.transactional or self.is_batched):
             self.steps()
         try:
-            self._result = self._check.call(body)
+            self._result = self._call_body(body)
         except BaseException as error:  # The body may raise anything after a step has ended its run.
             reraise_shutdown(error)
             if self._steps is None:
@@ -587,6 +612,15 @@ class Attempt:
             self._steps.finish(None, is_retry=self._retry is not None)
         self._lost = self._steps.lost
         return self._steps.stopped
+
+    def _call_body(self, body: Callable[[], Any]) -> object:
+        try:
+            result = self._check.call(body)
+        except Exception:
+            self._raise_refusal()
+            raise
+        self._raise_refusal()
+        return result
 
     def _success(self) -> Outcome:
         run = self.run

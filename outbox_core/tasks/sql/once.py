@@ -17,12 +17,14 @@ from outbox_core.effects.running import current_batch_effects, current_launch, c
 from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt, current_inline_call, current_step
-from outbox_core.tasks.sql.receipts import Receipt
+from outbox_core.tasks.sql.fingerprints import Fingerprint
+from outbox_core.tasks.sql.receipts import HASH_BITS, Receipt
 from outbox_core.tasks.sql.rows import is_sql_session
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
+from outbox_core.tasks.sql.uses import Use, uses_of
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.effects.model import Effect
     from outbox_core.runtime import Runtime
@@ -43,25 +45,68 @@ def require_session(within: object, *, is_async: bool) -> object:
     return session
 
 
-def receipt_for(runtime: Runtime, name: str, session: object, arguments: Sequence[object]) -> Receipt:
+def use_for(
+    runtime: Runtime, name: str, session: object, function: object, args: Sequence[object], kwargs: Mapping[str, object]
+) -> Use:
     """Identify a write of the running task, step or bot. Raises InvalidInputError."""
     require_name(name, "run_once: the name")
-    effect = _running_effect(arguments)
+    calls = [argument for argument in (*args, *kwargs.values()) if isinstance(argument, BatchCall)]
+    effect = _running_effect(calls)
     eager_task = _eager_task()
+    call = (function, args, kwargs)
     if effect and eager_task:
         raise InvalidInputError("run_once: `apply()` has a new id in each run of its caller; use `delay()` instead")
     if effect:
-        workflow = effect.call.workflow if effect.call else None
-        key = _key(name, session, workflow.replacement if workflow else "")
-        called_at = effect.first_created_at or effect.created_at
-        return Receipt(name, effect.effect_id, key, called_at, _id_window(runtime, effect), effect.claims)
+        receipt = _stored_receipt(runtime, name, session, effect, calls)
+        return Use(receipt, uses_of(effect), runtime.checks, _name_of(runtime, effect), effect.task_id, call)
     if eager_task:
-        effect_id = task_key(current_tenant.get(), eager_task.request.id)
-        return Receipt(name, effect_id, _key(name, session, eager_task.name), datetime.now(UTC), DONE_TTL)
+        request = eager_task.request
+        receipt = _eager_receipt(name, session, eager_task)
+        return Use(receipt, uses_of(request), runtime.checks, eager_task.name, request.id, call)
     raise InvalidInputError(
         "run_once works only in a running durable task or bot; call the task with `delay()`, "
         "and start a thread's function with `contextvars.copy_context().run`"
     )
+
+
+def _stored_receipt(
+    runtime: Runtime, name: str, session: object, effect: Effect, calls: Sequence[BatchCall]
+) -> Receipt:
+    task_arguments = _task_hash(effect, lambda: _task_arguments(effect, calls)) if effect.call else None
+    workflow = effect.call.workflow if effect.call else None
+    key = _key(name, session, workflow.replacement if workflow else "")
+    called_at = effect.first_created_at or effect.created_at
+    return Receipt(name, effect.effect_id, key, called_at, _id_window(runtime, effect), task_arguments)
+
+
+def _eager_receipt(name: str, session: object, task: Any) -> Receipt:
+    request = task.request
+    task_arguments = _task_hash(request, lambda: (request.args or (), request.kwargs or {}))
+    effect_id = task_key(current_tenant.get(), request.id)
+    return Receipt(name, effect_id, _key(name, session, task.name), datetime.now(UTC), DONE_TTL, task_arguments)
+
+
+def _name_of(runtime: Runtime, effect: Effect) -> str:
+    """An effect may have a shortened name, which `allow` does not use."""
+    handler = runtime.tasks.get(effect.name) if effect.call else None
+    return handler.name_and_queue(effect.queue)[0] if handler else effect.name
+
+
+def _task_arguments(effect: Effect, calls: Sequence[BatchCall]) -> tuple[Any, Any] | None:
+    if attempt := current_attempt.get():
+        return attempt.stored_arguments()
+    call = next(call for call in calls if call.id == effect.task_id)
+    return call.args, call.kwargs
+
+
+def _task_hash(run: object, read_arguments: Callable[[], tuple[Any, Any] | None]) -> int | None:
+    """Stored receipts depend on this hash. A retry does not change the items of a map, or error callbacks."""
+    if current_inline_call.get():
+        return None
+    uses = uses_of(run)
+    if uses.task_arguments is None and (arguments := read_arguments()):
+        uses.task_arguments = int(Fingerprint(arguments).digest[: HASH_BITS // 4], 16)
+    return uses.task_arguments
 
 
 def _id_window(runtime: Runtime, effect: Effect) -> timedelta:
@@ -81,13 +126,13 @@ def _key(name: str, session: object, replacement: str) -> str:
     return sha256(json.dumps(parts).encode()).hexdigest()[:32]
 
 
-def _running_effect(arguments: Sequence[object]) -> Effect | None:
+def _running_effect(calls: Sequence[BatchCall]) -> Effect | None:
     if attempt := current_attempt.get():
         return attempt.run.effect
     batch = current_batch_effects.get()
     if not batch:
         return current_launch.get()
-    call_ids = {argument.id for argument in arguments if isinstance(argument, BatchCall)}
+    call_ids = {call.id for call in calls}
     effects = [effect for effect in batch if (effect.task_id if effect.call else effect.effect_id) in call_ids]
     if len(effects) != 1:
         raise InvalidInputError(

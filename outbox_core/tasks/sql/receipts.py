@@ -8,6 +8,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
     from datetime import datetime, timedelta
 
+HASH_BITS = 32
+
 
 class Receipt(NamedTuple):
     """One write of the task or bot `effect_id`, which was first stored at `called_at`."""
@@ -18,17 +20,26 @@ class Receipt(NamedTuple):
     called_at: datetime
     id_window: timedelta
     """The id is free again this long after the task was done. A task that is stored sooner is the same task."""
-    claims: int = 0
-    """Tells one run of the task from another. It is not stored."""
+    task_arguments: int | None
+    """A hash of the task's arguments, in HASH_BITS bits. A bot or an inline call has none."""
+
+
+class Written(NamedTuple):
+    """What a receipt holds. It `is_new` if the function has just run."""
+
+    result: str
+    task_arguments: int | None
+    """None if its writer had none, as in release 0.5.0."""
+    is_new: bool
 
 
 class Receipts(Protocol):
     """The table of receipts. Every method may raise TransientError."""
 
-    def run(self, session: object, receipt: Receipt, write: Callable[[], str]) -> str:
-        """Return the receipt's result. If there is no receipt, call `write` in a savepoint and store its result."""
+    def run(self, session: object, receipt: Receipt, write: Callable[[], str]) -> Written:
+        """Return what the receipt holds. If there is none, call `write` in a savepoint and store its result."""
 
-    async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> str:
+    async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> Written:
         """Like `run`, for an asynchronous session."""
 
     def erase(self, effect_ids: Sequence[str]) -> None:

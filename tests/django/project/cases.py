@@ -283,3 +283,50 @@ class WithoutKit(TestCase):
         with override_settings(OUTBOX_MONGO_DB="other"):
             assert app.outbox.settings.mongo_db == "other"
         assert app.outbox.settings.mongo_db != "other"
+
+
+class RunOnce(TransactionTestCase):
+    def outcome(self, function):
+        task = app.task(function, base=DurableTask, name=self.id(), shared=False)
+        with OutboxTest(app=app) as kit:
+            result = task.delay()
+            kit.run_to_the_end()
+            return result.get(1)
+
+    def test_on_commit_runs_only_for_the_commit(self):
+        hooks = []
+
+        def confirm(divisor):
+            transaction.on_commit(lambda: hooks.append(divisor))
+            return 6 // divisor
+
+        def pay():
+            with transaction.atomic():
+                with pytest.raises(ZeroDivisionError):
+                    app.outbox.run_once("refund", confirm, 0)
+                app.outbox.run_once("book", confirm, 2)
+                hooks.append("written")
+
+        self.outcome(pay)
+        assert hooks == ["written", 2]
+
+    def test_a_model_can_be_loaded_again_but_not_changed(self):
+        def save(order):
+            with transaction.atomic():
+                app.outbox.run_once("save", order.save)
+
+        def pay():
+            order = Order(email="ada@example.com", quantity=1)
+            save(order)
+            save(order)
+            save(Order.objects.get())
+            order.quantity = 2
+            for other in (order, Order.objects.create(quantity=1), Order(quantity=1)):
+                with pytest.raises(InvalidInputError):
+                    save(other)
+                seen.append("refused")
+
+        seen.clear()
+        with pytest.raises(InvalidInputError, match="its own name"):
+            self.outcome(pay)
+        assert seen == ["refused"] * 3

@@ -1,0 +1,114 @@
+"""The receipts that one run has used, so that it does not take the receipt of one write for that of another."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.check_catalogue import Check
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.sql.fingerprints import Fingerprint
+
+if TYPE_CHECKING:
+    from outbox_core.common.checks import Checks
+    from outbox_core.tasks.sql.receipts import Receipt, Written
+
+_ATTRIBUTE = "_outbox_uses"
+_log = logging.getLogger("outbox.run")
+
+
+@dataclass
+class Uses:
+    """The state of one run. It is kept on the run's claimed effect, or on the request of an eager call."""
+
+    calls: dict[str, tuple[Fingerprint, ...]] = field(default_factory=dict)
+    """The call that each receipt stands for by its key, as it was before and after `run_once`."""
+    written: set[str] = field(default_factory=set)
+    """The keys of the receipts that this run has written."""
+    task_arguments: int | None = None
+    """The hash of the task's arguments, once it has been computed."""
+    refusal: InvalidInputError | None = None
+    """The first refusal. It fails a task even if the task catches it."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave the state behind if the effect is sent to another process."""
+        return Uses, ()
+
+
+def uses_of(run: object) -> Uses:
+    """Return the state of a run."""
+    uses: Uses = vars(run).setdefault(_ATTRIBUTE, Uses())
+    return uses
+
+
+def refusal_of(run: object) -> InvalidInputError | None:
+    """Return the error with which a `run_once` of this run was refused."""
+    uses = vars(run).get(_ATTRIBUTE)
+    return None if uses is None else uses.refusal
+
+
+def forget_uses(run: object) -> None:
+    """Begin a new run of the same effect."""
+    vars(run).pop(_ATTRIBUTE, None)
+
+
+@dataclass
+class Use:
+    """One call of `run_once`. `call` holds its function and its arguments."""
+
+    receipt: Receipt
+    uses: Uses
+    checks: Checks
+    task_name: str
+    task_id: str
+    call: object
+
+    def __post_init__(self) -> None:
+        self._before = Fingerprint(self.call)
+
+    def accept(self, written: Written) -> None:
+        """Note which call the receipt stands for. Raises InvalidInputError if it is that of another one."""
+        key = self.receipt.key
+        if written.is_new:
+            self.uses.calls[key] = self._fingerprints()
+            self.uses.written.add(key)
+            return
+        try:
+            self._check_task_arguments(written)
+            self._check_call(self.uses.calls.get(key) or self.uses.calls.setdefault(key, self._fingerprints()))
+        except InvalidInputError as error:
+            self._keep(error)
+            raise
+        if key in self.uses.written:
+            _log.warning(
+                "run_once %r was used twice in one run, so its function was skipped; give each write its own name",
+                self.receipt.name,
+            )
+
+    def _fingerprints(self) -> tuple[Fingerprint, ...]:
+        """A repeated transaction may pass an object that the function, or the session's flush, has changed."""
+        return self._before, Fingerprint(self.call)
+
+    def _check_call(self, earlier: tuple[Fingerprint, ...]) -> None:
+        if not any(map(self._before.matches, earlier)):
+            name = self.receipt.name
+            example = f"{name}:{{item.id}}"
+            raise InvalidInputError(
+                f"run_once {name!r}: this run has used the name for another function or other arguments, "
+                f"so this write would be skipped; give each write its own name, as in f{example!r}"
+            )
+
+    def _check_task_arguments(self, written: Written) -> None:
+        hashes = {written.task_arguments, self.receipt.task_arguments}
+        if None not in hashes and len(hashes) > 1:
+            detail = f"task {self.task_name}: run_once {self.receipt.name!r} has run for other arguments of the task"
+            self.checks.fail(Check.RECEIPT_ARGUMENTS_CHANGED, self.task_name, detail, example=self.task_id)
+
+    def _keep(self, error: InvalidInputError) -> None:
+        self.uses.refusal = self.uses.refusal or error
+        if attempt := current_attempt.get():
+            attempt.stop_steps()
+        else:
+            _log.error("%s", error)  # A bot or an eager call can catch the error and succeed.
