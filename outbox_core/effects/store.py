@@ -101,6 +101,7 @@ class EffectWriter(Protocol):
         holders: Mapping[str, Holder] | None = None,
         *,
         in_application: bool = False,
+        marks: bool = True,
     ) -> Enqueued:
         """Apply the tasks' writes to chords, then insert the tasks.
 
@@ -109,6 +110,7 @@ class EffectWriter(Protocol):
         whose id is in `holders` is stored as claimed.
 
         `in_application` means that the application decides how long the transaction lasts, so it locks no ordering key.
+        It then `marks` the tasks, so that their claims look for revocations that preceded the commit.
         """
 
     def merge_staged(

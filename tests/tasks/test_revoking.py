@@ -76,6 +76,13 @@ def test_the_sweep_ends_a_delayed_call_that_another_process_has_revoked_before_i
     assert (shop.ran("value"), delayed.state, spared.state) == (["next"], "REVOKED", "PENDING")
 
 
+def test_the_claim_of_a_called_task_reads_no_revocations(flows):
+    flows.flow(lambda self: self.step.call("child", flows.value.s(1).set(task_id="child"))).delay()
+    flows.work()
+    (child,) = flows.app.outbox.tenant("default").effects.relatives(["child"])
+    assert (child.outcome, child.in_transaction) == ("delivered", False)
+
+
 def test_a_transactional_task_can_revoke_its_own_call(flows):
     flows.flow(lambda _: flows.value.delay("revoked").revoke(), transactional=True).delay()
     flows.work()

@@ -15,10 +15,12 @@ from outbox_core.effects.batch_writes import note_batch_write
 from outbox_core.effects.chords import ChordStarted
 from outbox_core.effects.hints import hint_tasks, hint_when
 from outbox_core.effects.running import current_transaction
+from outbox_core.effects.steps import StepKind
 from outbox_core.errors import (
     TransientError,
 )
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
+from outbox_core.tasks.current import current_step
 from outbox_core.tasks.running.stopping import end_own_revoked
 from outbox_core.tasks.sending.staged import confirm_results
 from outbox_core.tasks.sending.uncommitted import note_uncommitted
@@ -49,7 +51,7 @@ def enqueue_tasks(
             return _enqueue_unique(store, effects, runtime, tasks)
         return _enqueue_with_retries(tenant, effects, runtime, tasks)
     if isinstance(within, OutboxTransaction):
-        stored = effects.enqueue(tasks, within.transaction, in_application=True)
+        stored = effects.enqueue(tasks, within.transaction, in_application=True, marks=not _is_step_call())
         within.on_commit(partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, partial(_is_current, ref(within)), stored.expected)
         note_batch_write()
@@ -65,6 +67,12 @@ def enqueue_tasks(
     if delayed := [task for task in tasks if task.due]:
         on_commit(partial(end_own_revoked, store, runtime, delayed))
     return stored.duplicates
+
+
+def _is_step_call() -> bool:
+    """No code of the application runs between the calls of `step.call` and their commit, so none can revoke them."""
+    running = current_step.get()
+    return running is not None and running[1].kind is StepKind.CALL
 
 
 def _resolve(store: Store, runtime: Runtime, tasks: Sequence[NewTask], stored: Enqueued) -> Callable[[], None] | None:

@@ -69,6 +69,7 @@ class MongoEffectStore(
         holders: Mapping[str, Holder] | None = None,
         *,
         in_application: bool = False,
+        marks: bool = True,
     ) -> Enqueued:
         for tenant_id in {task.tenant_id for task in tasks}.difference(self._others):
             require_own(self._tenant, tenant_id, "a task")
@@ -89,7 +90,7 @@ class MongoEffectStore(
             some = tasks[start : start + size]
             positions = self._positions(some, transaction, in_application=in_application)
             inserted = self._insert_tasks(
-                some, positions, now, transaction, holders or {}, in_application=in_application
+                some, positions, now, transaction, holders or {}, marks=in_application and marks
             )
             duplicates |= inserted.duplicates
             claimed += inserted.claimed
@@ -105,13 +106,13 @@ class MongoEffectStore(
         transaction: Transaction | None,
         holders: Mapping[str, Holder],
         *,
-        in_application: bool,
+        marks: bool,
     ) -> Enqueued:
         session = session_of(transaction)
         effects = collection_in(transaction, self._effects)
         revocations = self._revocations(tasks)
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
-        if in_application:
+        if marks:
             for document in documents:
                 document["in_transaction"] = True
         held = [index for index, task in enumerate(tasks) if task.task_id in holders]
