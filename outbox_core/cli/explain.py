@@ -91,9 +91,10 @@ def explain(
       "count", "text", "seq", "event_id"}], "rows": {STATE: N}}
     For a run or task: {"verdict", "tenant_id", "effect_id", "row", "run",
       "rule", "event", "card", "asked", "steps": [{"label", "kind", "at",
-      "value", "error", "error_class", "caught"}], "signals": [{"signal_id",
-      "name", "value"}], "wait": {"kind", "name", "until", "children"} or null,
-      "status", "reasons"}
+      "value", "error", "error_class", "caught", "is_unreached"}], "signals":
+      [{"signal_id", "name", "value"}], "wait": {"kind", "name", "until",
+      "children", "held_at", "next_try"} or null, "status", "reasons",
+      "skipped_wait", "patches"}
     "run" is {"bot_id", "worker", "started_at", "finished_at", "result",
     "result_dropped", "error", "arguments": names} or null.
     """  # noqa: D301 - click's no-wrap marker
