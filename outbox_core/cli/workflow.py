@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.terminal import printable
 
 if TYPE_CHECKING:
+    from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.workflow import Node, WorkflowView
 
 _WIDTH = 80
@@ -27,7 +28,7 @@ def workflow_lines(view: WorkflowView, asked_id: str) -> list[str]:
 def _node_lines(node: Node, asked_id: str) -> list[str]:
     indent = "  " * min(node.depth, _MAX_DEPTH)
     margin = " " * _STATE_WIDTH + indent + "  "
-    name = _one_line(node.name) or "(unknown)"
+    name = _one_line(f"{node.step} (step.call)" if node.step else node.name) or "(unknown)"
     shown_id = _one_line(node.id) if node.has_id else "(no id yet)"
     start = f"{node.label:<{_STATE_WIDTH}}{indent}"
     column = _WIDTH - max(len(shown_id), 36)
@@ -41,9 +42,18 @@ def _node_lines(node: Node, asked_id: str) -> list[str]:
         marks.append("the rest waits for this" if node.on_time else "STUCK: the rest waits for this")
     if marks:
         lines += _wrapped(f"^ {'; '.join(marks)}", margin)
-    for remark in (node.note, (node.task.error or node.task.waits_for) if node.task else ""):
+    for remark in (node.note, _remark(node.task) if node.task else ""):
         lines += _wrapped(remark, margin)
     return lines
+
+
+def _remark(task: StoredTask) -> str:
+    """Return why a task has failed or what it waits for."""
+    if task.error_step:
+        return f"in the step {task.error_step!r}: {task.error}"
+    if task.held_at:
+        return f"{task.waits_for}, but is held at {task.held_at}"
+    return task.error or task.waits_for
 
 
 def _wrapped(text: str, margin: str) -> list[str]:

@@ -72,7 +72,7 @@ class StoredStep:
     call_id: str = ""
     """Identifies a call to its chord's end, until the call has a value."""
     chord_id: str = ""
-    """The chord of a call's tasks, until the call has a value."""
+    """The chord of a call's tasks. It stays after the call, so that operators see those tasks under its name."""
     ended_claim: str = ""
     """The claim of the run that the call's failure ended, if no step followed it."""
     replay: str = ""

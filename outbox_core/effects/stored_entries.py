@@ -168,7 +168,7 @@ class StepEntry:
 
     @property
     def chord_id(self) -> str:
-        """The chord that waits for those tasks. Earlier releases did not store it."""
+        """The chord of those tasks. Release 0.5.0 removes it when the call succeeds, and earlier ones store none."""
         return stored_text(self.document, "chord_id")
 
 

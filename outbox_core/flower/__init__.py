@@ -9,13 +9,23 @@ from flower.app import rewrite_handler
 from tornado.template import Loader, Template
 from tornado.web import url
 
-from outbox_core.flower import actions, backfill_page, event_pages, limit_pages, pages, schedule_pages, task_pages
+from outbox_core.flower import (
+    actions,
+    backfill_page,
+    event_pages,
+    limit_pages,
+    pages,
+    schedule_pages,
+    task_pages,
+    workflow_pages,
+)
 from outbox_core.flower.base import Background, StaticPage
 
 _ROUTES = {
     "": task_pages.SummaryPage,
     "/tasks": task_pages.TasksPage,
     "/task": task_pages.TaskDetailPage,
+    "/members": workflow_pages.MembersPage,
     "/errors": task_pages.ErrorsPage,
     "/workflows": task_pages.WorkflowsPage,
     "/workers": task_pages.WorkersPage,

@@ -45,6 +45,7 @@ _PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
 _TASKS_DONE = {
     "retry": "retried",
     "run": "made due",
+    "accept": "made due with the changes accepted",
     "cancel": "cancelled",
     "terminate": "terminated",
     "again": "called again",
@@ -90,6 +91,8 @@ class ActionPage(Page):
             detail = self.outbox.task(action.target["id"], action.target.get("tenant"))
             arguments = short(detail.arguments, _MAX_ARGUMENT_CHARS)
             about = {"call": f"{detail.task.name}({arguments})", "state": detail.task.state}
+            if detail.task.held_at and detail.explanation.wait:
+                about |= {"open_wait": detail.explanation.wait.name, "held_at": detail.task.held_at}
         elif scope == "schedule":
             schedule = self.outbox.task_schedule(action.target["schedule"])
             about = {"call": f"{schedule.task}({schedule.arguments})", "when": schedule.when, "state": schedule.state}
@@ -132,6 +135,8 @@ class ActionPage(Page):
                 return self._settle_all(verb.removesuffix("-all"))
             case "retry-tasks" | "run-tasks" | "cancel-tasks" | "terminate-tasks" | "again-tasks" | "cancel" | "run":
                 return self._change_tasks(verb.removesuffix("-tasks"))
+            case "accept-tasks":
+                return self._change_tasks("accept")
             case "replay" | "discard":
                 return self._settle_one(verb)
             case "again":
@@ -249,7 +254,10 @@ class ActionPage(Page):
             raise InvalidInputError("nothing is selected")
         if self.given("do") == "cancel":  # Unlike "cancel-tasks", it never discards failed work.
             filters["state"] = ",".join(states_for(TaskAction.CANCEL, discard=False))
-        change: Callable[..., SettleReport] = partial(self.find_tasks(filters).change, verb)
+        query = self.find_tasks(filters)
+        change: Callable[..., SettleReport] = partial(query.change, verb)
+        if verb == "accept":
+            change = partial(query.change, "run", accept_changes=True)
         options = {"rate": require_rate(self.number("rate", DEFAULT_RATE)), **self.filters("as_of")}
         if verb == "retry":
             options |= {"from_start": bool(self.given("from_start")), "from_step": self.given("from_step") or None}
@@ -262,7 +270,8 @@ class ActionPage(Page):
             return _summary(_TASKS_DONE[verb], job.report, taken=_TASKS_UNCHANGED.get(verb, "no longer in that state"))
 
         noun = "a task" if "id" in filters else "tasks"
-        title = {"run": f"Run {noun} now", "again": f"Run {noun} again"}.get(verb, f"{verb.title()} {noun}")
+        titles = {"run": f"Run {noun} now", "again": f"Run {noun} again", "accept": f"Accept changes for {noun}"}
+        title = titles.get(verb, f"{verb.title()} {noun}")
         back = self.link(
             "task" if "id" in filters else "tasks", **(dict(parse_qsl(self.given("list"))) if rows else filters)
         )

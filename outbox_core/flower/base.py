@@ -43,8 +43,11 @@ if TYPE_CHECKING:
 ROWS = 50
 
 _DETAILS = frozenset(
-    {"task", "effect", "event", "delivery", "schedule", "limit", "action", "backfill", "progress", "subscription"}
-)
+    {
+        "task", "members", "effect", "event", "delivery", "schedule", "limit", "action", "backfill", "progress",
+        "subscription",
+    }
+)  # fmt: skip
 """The pages whose `tenant` is that of one item. They keep the tenant filter in the parameter `scope`."""
 
 _MENU_WAIT_S = 3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
@@ -16,6 +17,7 @@ from outbox_core.operations.deliveries import endpoint_of as endpoint_of  # noqa
 from outbox_core.operations.explain.history import run_end as run_end  # noqa: PLC0414 - for the templates
 from outbox_core.operations.explain.history import span
 from outbox_core.operations.explain.history import task_action as task_action  # noqa: PLC0414 - for the templates
+from outbox_core.operations.tasks.workflow.model import state_label as state_label  # noqa: PLC0414 - for the templates
 from outbox_core.tasks.display import MAX_PAYLOAD_CHARS
 from outbox_core.tasks.states import TaskState
 
@@ -31,7 +33,7 @@ _PRECISE_BELOW = 10
 _COLORS = {
     **dict.fromkeys(("active", "succeeded"), "success"),
     **dict.fromkeys(("overdue", "failing", "broken", "failed"), "danger"),
-    **dict.fromkeys(("paused", "retrying", "held"), "warning"),
+    **dict.fromkeys(("paused", "retrying", "held", "caught", "skipped", "not reached"), "warning"),
     "running": "info",
 }
 
@@ -94,9 +96,19 @@ def latest_time(task: StoredTask) -> tuple[str, datetime | None]:
     return ("due", task.due_at) if task.due_at else ("sent", task.created_at)
 
 
+def failure(task: StoredTask) -> str:
+    """Return a task's error, after the step that has raised it if that is known."""
+    return f"in the step {task.error_step!r}: {task.error}" if task.error_step else task.error
+
+
 def breakable(name: str) -> str:
     """Return the markup of a task's name, which a narrow column may break only after a dot."""
     return as_text(short(name, 120).encode()).replace(".", ".<wbr>")
+
+
+def with_code(text: str) -> str:
+    """Return the markup of a sentence in which commands and code are between backticks."""
+    return re.sub(r"`([^`]+)`", r"<code>\1</code>", as_text(text.encode(errors="backslashreplace")))
 
 
 def number(value: object) -> str:

@@ -13,11 +13,9 @@ from outbox_core.effects.workers import current_workers, node_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page
 from outbox_core.flower.display import COUNTED
-from outbox_core.flower.timeline import Timeline
+from outbox_core.flower.workflow_pages import folded_workflow, tree_variables
 from outbox_core.operations.explain.obstacles import Fault
-from outbox_core.operations.explain.steps import describe_steps
 from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
-from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import STORED_STATES, TaskState
@@ -34,11 +32,11 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
 
 _ERROR_FILTERS = ("tenant", "name", "queue", "since", "error", "error_at", "kind", "subscription", "event")
-TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search", "row")
+TASK_FILTERS = (*_ERROR_FILTERS, "state", "until", "search", "step", "row")
 _COLUMNS = (*COUNTED, "runs", "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
 _UNFINISHED = set(COUNTED) - {TaskState.FAILED}
 _TOP = 6
-_STEPS = 200
+_SIGNALS = 200
 
 
 class _TaskViewPage(Page):
@@ -257,7 +255,7 @@ class TaskDetailPage(_TaskViewPage):
             case [owner, kind, own_id] if kind == TASKS:
                 tenant = owner
                 task_id = own_id
-        workflow = self.outbox.workflow(task_id, tenant)
+        workflow = folded_workflow(self.outbox, task_id, tenant)
         try:
             detail = self.outbox.task(task_id, tenant)
         except EffectNotFoundError as error:
@@ -271,26 +269,20 @@ class TaskDetailPage(_TaskViewPage):
             detail = None
         self.read_workers()
         nodes = workflow.nodes if workflow else ()
-        tasks = [node.task for node in nodes if node.task]
+        states = {state for node in nodes for state in (node.state, *node.counts)}
         if detail:
-            tasks.append(detail.task)
-        states = {node.state for node in nodes} | {task.state for task in tasks}
+            states.add(detail.task.state)
         reasons = detail.reasons if detail else ()
         return {
             "task_id": task_id,
             "detail": detail,
             "workflow": workflow,
-            "timeline": self._timeline(tasks),
+            **tree_variables(self.outbox, workflow, detail, task_id, all_steps=self.given("steps") == "all"),
             "run": self._run_record(detail.task) if detail else None,
             "is_fault": any(isinstance(reason, Fault) for reason in reasons),
-            "shown": _STEPS,
+            "shown": _SIGNALS,
             "refresh": 2 if states & _UNFINISHED else 0,
         }
-
-    def _timeline(self, tasks: Sequence[StoredTask]) -> Timeline:
-        now = self.outbox.store.maintenance.now()
-        stored = rows_by_id(self.outbox.store, {task.effect_id for task in tasks})
-        return Timeline(tasks, now, {effect.effect_id: describe_steps(effect, now) for effect in stored})
 
     def _run_record(self, work: StoredTask) -> Mapping[str, Any] | None:
         """Return the record of a bot's or projector's run. A task has none."""

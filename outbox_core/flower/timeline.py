@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from datetime import datetime
+    from collections.abc import Sequence
+    from datetime import datetime, timedelta
 
-    from outbox_core.operations.explain.model import StepSummary
+    from outbox_core.flower.step_rows import Step
     from outbox_core.operations.tasks.model import StoredTask
 
 _MIN_WIDTH = 0.8
 
 Bar = tuple[str, float, float]
-"""A state or "wait", with its left edge and width in percent of the axis."""
+"""A state, "wait" or "action", with its left edge and width in percent of the axis."""
 
 
 class Timeline:
-    """An axis from the creation of the first task to the end of the last, or to `now`. `steps` are by effect id."""
+    """An axis from the creation of the first task to the end of the last, or to `now`."""
 
-    def __init__(self, tasks: Sequence[StoredTask], now: datetime, steps: Mapping[str, Sequence[StepSummary]]) -> None:
+    def __init__(self, tasks: Sequence[StoredTask], now: datetime) -> None:
         self._now = now
-        self.steps = steps
         self.start = min((task.created_at or now for task in tasks), default=now)
         self.length: timedelta = max((task.finished_at or now for task in tasks), default=now) - self.start
 
@@ -34,17 +32,21 @@ class Timeline:
             return [whole]
         return [whole, self._bar(task.state, task.started_at, task.finished_at or self._now)]
 
-    def step(self, step: StepSummary) -> Bar:
-        """Return the period of a finished step."""
-        kind = "failed" if step.error_class else "wait" if step.kind in {"sleep", "wait_for", "call"} else "succeeded"
-        end = step.at or self.start
-        return self._bar(kind, end - (step.duration or timedelta(0)), end)
+    def step(self, step: Step) -> list[Bar]:
+        """Return the period of a step. One whose start is not stored has only its end."""
+        end = step.ended or self.start + self.length
+        if step.state == "failed" or step.error:
+            kind = "failed"
+        else:
+            kind = "wait" if step.kind in {"sleep", "wait_for", "call"} else "succeeded"
+        return [self._bar(kind, step.began or end, end)]
 
-    def rest(self, task: StoredTask) -> Bar:
-        """Return the period since the last finished step, in which the task waits, runs or has failed."""
-        ends = [step.at for step in self.steps.get(task.effect_id, ()) if step.at]
-        start = max(ends, default=task.started_at or self.start)
-        return self._bar("wait" if task.waits_for else task.state, start, task.finished_at or self._now)
+    def moment(self, at: datetime | None) -> list[Bar]:
+        """Return the mark of an operator's action. One after the end of the axis is shown at that end."""
+        if at is None:
+            return []
+        shown = min(at, self.start + self.length)
+        return [self._bar("action", shown, shown)]
 
     def _bar(self, kind: str, start: datetime, end: datetime) -> Bar:
         scale = (100 - _MIN_WIDTH) / max(self.length.total_seconds(), 0.001)

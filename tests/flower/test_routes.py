@@ -36,6 +36,7 @@ ROUTES = [
     *PAGES,
     "/backfill?id=a",
     "/task?id=a",
+    "/members?id=a",
     "/event?id=a",
     "/effect?id=a|b|c",
     "/delivery?id=a|b|c",
@@ -192,7 +193,7 @@ def test_every_link_keeps_the_prefix_and_every_value_is_redacted_text(flower, ap
         by_shape = {shape(link): link for link in sorted(links)}
         waiting |= {by_shape[new] for new in by_shape.keys() - map(shape, [*seen, *waiting])}
     assert {url.split("?")[0] for url in seen} == {
-        f"/ops/flower/outbox{r.split('?')[0]}" for r in ROUTES if r not in {"/progress", "/effects"}
+        f"/ops/flower/outbox{r.split('?')[0]}" for r in ROUTES if r not in {"/progress", "/effects", "/members?id=a"}
     }
     assert [url for url, text in seen.items() if MARKUP in text or "hunter2" in text] == []
     assert any(html.escape(MARKUP) in text and "in bot" in text for text in seen.values())

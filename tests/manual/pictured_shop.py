@@ -2,7 +2,7 @@
 
 import time
 
-from celery import Celery
+from celery import Celery, group
 
 from outbox_core import Match, install
 from tests.waiting import wait_until
@@ -37,11 +37,18 @@ def send_reminder(order):
     return order
 
 
+@app.task(name="shop.print_label")
+def print_label(parcel):
+    time.sleep(0.1)
+    return f"label-{parcel}"
+
+
 @app.task(name="shop.fulfil", bind=True)
 def fulfil(self, order):
     self.step.run("pick", time.sleep, 0.8)
     self.step.sleep("cool-off", 2)
     self.step.call("charge", charge_card.s(order, 40))
+    self.step.call("label", group(print_label.s(parcel) for parcel in range(40)))
     self.step.wait_for("packed")
     self.step.run("ship", time.sleep, 0.6)
     return "shipped"
@@ -55,7 +62,7 @@ if __name__ == "__main__":
         charge_card.apply_async((order, 25), tenant=tenant)
         send_reminder.apply_async((order,), countdown=86_400, tenant=tenant)
         outbox.publish("order.placed", {"order": order}, subject=order, event_id=f"order-{order}", tenant=tenant)
-        if order == 125:
+        if order == 150:
             outbox.signal("fulfil-17", "packed", "warehouse", tenant="acme")
         time.sleep(0.2)
-    wait_until(lambda: outbox.task_summary().total.succeeded == 355, 120, "the workers' figures")
+    wait_until(lambda: outbox.task_summary().total.succeeded == 475, 120, "the workers' figures")

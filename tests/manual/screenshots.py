@@ -25,6 +25,7 @@ PAGES = {
 """Each image's path, and a text that its page has once it is complete."""
 
 MAX_HEIGHT = 880
+OWN_HEIGHTS = {"workflow": 960}
 
 
 def save_pages(chromium, url):
@@ -33,7 +34,7 @@ def save_pages(chromium, url):
         for name, (path, text) in PAGES.items():
             page.goto(path)
             expect(page.locator(".outbox")).to_contain_text(text, timeout=60_000)
-            clip = {"x": 0, "y": 0, "width": 1_200, "height": MAX_HEIGHT}
+            clip = {"x": 0, "y": 0, "width": 1_200, "height": OWN_HEIGHTS.get(name, MAX_HEIGHT)}
             page.screenshot(path=IMAGES / f"{name}.png", full_page=True, clip=clip, animations="disabled")
 
 

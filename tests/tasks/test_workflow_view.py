@@ -1,7 +1,9 @@
 """`Outbox.workflow` on both stores, and its text."""
 
+import re
 import subprocess
 import sys
+from datetime import timedelta
 
 import pytest
 from celery import chain, chord, group
@@ -181,8 +183,60 @@ def test_a_task_with_the_tasks_that_it_called(shop):
 
     result = shop._task("caller", call).delay()
     shop.work()
-    expected = ["caller suspended", "  total succeeded", "  step.call scheduled"]
+    expected = ["caller suspended", "  total succeeded", "  both scheduled"]
     assert same_from_every_id(shop, result.id) == [*expected, "    value succeeded", "    value scheduled !"]
+
+
+def two_calls(shop):
+    def call(task):
+        task.step.call("first", shop.value.s(1))
+        task.step.call("none", group([]))
+        task.step.call("first", group(shop.value.s(2), shop.value.s(3)))
+
+    result = shop._task("caller", call).delay()
+    shop.work()
+    return result
+
+
+def call_names(shop, any_id):
+    return [(node.name, node.counts) for node in shop.app.outbox.workflow(any_id).nodes if node.kind == "chord"]
+
+
+def test_finished_calls_keep_the_names_of_their_steps(shop):
+    result = two_calls(shop)
+    assert same_from_every_id(shop, result.id)[1:4] == [
+        "  first succeeded",
+        "    value succeeded",
+        "  first #2 succeeded",
+    ]
+    assert call_names(shop, result.id) == [("first", {"succeeded": 1}), ("first #2", {"succeeded": 2})]
+
+
+@pytest.mark.parametrize(("second_begins", "names"), [(20, ["first", "first #2"]), (1, ["step.call"] * 2)])
+def test_calls_that_the_last_release_has_ended_are_named_by_their_times(stored, second_begins, names):
+    result = two_calls(stored)
+    caller = stored.effects.find_one({"bot_id": "caller"})
+    for position, seconds in (("0", 0), ("2", second_begins)):
+        step = caller["steps"][position]
+        step["began"] = caller["created_at"] + timedelta(seconds=seconds)
+        step["at"] = step["began"] + timedelta(seconds=10)
+        members = re.findall(r'"([^"]+)"', stored.chords.find_one({"chord_id": step.pop("chord_id")})["shape"])
+        stored.effects.update_many({"event_id": {"$in": members}}, {"$set": {"created_at": step["began"]}})
+    stored.effects.replace_one({"_id": caller["_id"]}, caller)
+    found = sorted(call_names(stored, result.id), key=lambda call: call[1]["succeeded"])
+    assert [name for name, _counts in found] == names
+
+
+def test_a_failed_call_is_named_in_the_view_and_its_text(shop):
+    shop.broken.add("bad")
+    result = shop._task("caller", lambda task: task.step.call("check", shop.value.s("bad"))).delay()
+    shop.work()
+    view = shop.app.outbox.workflow(result.id)
+    assert tree(shop, result.id) == ["caller failed", "  check failed", "    value failed !"]
+    assert (view.nodes[0].task.error_step, view.nodes[1].step) == ("check", "check")
+    text = "\n".join(workflow_lines(view, result.id))
+    assert "in the step 'check': OSError: bad is down" in text
+    assert "check (step.call)" in text
 
 
 def test_tenants_are_kept_apart(shop):

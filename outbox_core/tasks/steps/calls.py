@@ -203,7 +203,7 @@ def _ended(app: Any, run: ClaimedTask, serializer: str, step: StoredStep, outcom
         return replace(step, error=encode_error(app, serializer, outcome))
     try:
         value, chunks = encode_call_result(app, serializer, step, outcome, run.effect.tenant_id)
-        ended = replace(step, value=value, call_id="", chord_id="", children=(), digests=())
+        ended = replace(step, value=value, call_id="", children=(), digests=())
         require_room(ended, used)
     except InvalidInputError as error:
         return replace(step, error=encode_error(app, serializer, error))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from outbox_core.common.payload import stored_text
@@ -15,7 +15,7 @@ from outbox_core.tasks.canvas.plans import endings, id_in, inside, listed, optio
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
     from typing import Any
 
@@ -63,6 +63,16 @@ class Item:
     before: Item | None = None
     stuck: bool = False
     unread: int = 0
+    members: dict[Item, Sequence[Item]] = field(default_factory=dict)
+    """The steps of each member of a group, or of each call that a task has made, by the step at which it stands."""
+
+    counts: Mapping[str, int] = field(default_factory=dict)
+    is_folded: bool = False
+    step: str = ""
+    """The label of the `step.call` that has started a chord."""
+
+    call_number: int = 0
+    """The place of that step among its task's calls, from 1."""
 
 
 class Graph:

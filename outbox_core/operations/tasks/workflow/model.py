@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from outbox_core.tasks.states import TaskState
+
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.operations.tasks.model import StoredTask
@@ -21,6 +23,15 @@ ORDINARY = "ordinary"
 
 NEVER = "never"
 """It will not run, unless the task that its note names is retried."""
+
+NOT_READ = "not read"
+"""In the counts of a chord, the members that were not found and have not succeeded."""
+
+BY_URGENCY = (
+    TaskState.FAILED.value, TaskState.RAISED.value, TaskState.CANCELLED.value, "running", "retrying", "suspended",
+    "paused", "waiting", "scheduled", ORDINARY, NEVER, NOT_STORED, TaskState.SUCCEEDED.value,
+)  # fmt: skip
+"""A group has the first of these states that one of its members has."""
 
 MAX_NODES = 200
 
@@ -41,6 +52,10 @@ class Node:
     the group or chord that it is in, or the task that called it. Both name only nodes of the view. A link has no id
     until it is called; its `id` is then only a key within the view, and `has_id` is False. The rest of the workflow
     waits for a node that is `stuck`. That is normal, unless it `needs_operator`.
+
+    The chord of a `step.call` has that step's label as its `name` and its `step`. It is named "step.call" if the step
+    is no longer stored. `counts` has the number of a group's members in each state or, for a task, that of the tasks
+    which it has called without waiting for them. If it `is_folded`, the view has only a few of them.
     """
 
     id: str
@@ -55,6 +70,9 @@ class Node:
     parent: str = ""
     has_id: bool = True
     needs_operator: bool = False
+    step: str = ""
+    counts: Mapping[str, int] = field(default_factory=dict, hash=False)
+    is_folded: bool = False
 
     @property
     def on_time(self) -> bool:
@@ -80,3 +98,16 @@ class WorkflowView:
     nodes: Sequence[Node]
     more: int
     exact: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberPage:
+    """Some of the `total` stored members of a group that are in one state or in any.
+
+    A member that is a chain appears as its first task that has not succeeded.
+    """
+
+    tenant_id: str
+    group: Node
+    members: Sequence[Node]
+    total: int

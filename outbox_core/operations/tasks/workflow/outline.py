@@ -6,24 +6,29 @@ from collections import Counter, defaultdict
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import is_built_in
 from outbox_core.operations.tasks.workflow.graph import ERROR_LINK
-from outbox_core.operations.tasks.workflow.model import GONE, NEVER, NOT_STORED, ORDINARY, state_label
+from outbox_core.operations.tasks.workflow.model import (
+    BY_URGENCY,
+    GONE,
+    NEVER,
+    NOT_READ,
+    NOT_STORED,
+    ORDINARY,
+    state_label,
+)
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
     from outbox_core.operations.tasks.workflow.graph import Item
     from outbox_core.operations.tasks.workflow.reading import Records
 
 _SUCCEEDED = TaskState.SUCCEEDED.value
 _FAILED = TaskState.FAILED.value
-_NOT_READ = "not read"
 _ENDINGS = {_FAILED: "failed", TaskState.RAISED.value: "raised", TaskState.CANCELLED.value: "was cancelled"}
 _ENDED_BADLY = tuple(_ENDINGS)
-_BY_URGENCY = (
-    *_ENDED_BADLY, "running", "retrying", "suspended", "paused", "waiting", "scheduled", ORDINARY, NEVER, NOT_STORED,
-    _SUCCEEDED,
-)  # fmt: skip
-"""A group has the first of these states that one of its members has."""
 
 
 def outline(items: dict[str, Item], records: Records) -> list[Item]:
@@ -53,6 +58,8 @@ class _Outline:
                 self._attach(item)
         for members in self._members.values():
             members.sort(key=attrgetter("position"))
+        for called in self._called.values():
+            called.sort(key=attrgetter("call_number"))
         self._mark_passed()
 
     def _is_head(self, item: Item) -> bool:
@@ -164,6 +171,8 @@ class _Outline:
         if item.kind != "task":
             self._sum_up(item)
             return
+        if item in self._called:
+            self._count_called(item)
         if item.state == _SUCCEEDED and not item.ignored:
             return
         if item.stored:
@@ -214,43 +223,51 @@ class _Outline:
         """Give a group the state of its members, and a note that counts them."""
         counts = self._count_members(group)
         self._count_unread(group, counts)
+        group.counts = _in_order(counts)
         if group.state == NEVER:
             return
         if not group.started and group not in self._passed:
             noun = "member" if counts.total() == 1 else "members"
             group.note = f"{counts.total():,} {noun}"
             return
-        group.note = _counts_text(counts)
+        group.note = ", ".join(f"{count:,} {state_label(state)}" for state, count in group.counts.items())
         chord = self._records.chords.get(group.id, {})
         if chord.get("succeeded") or group in self._passed:
             self._blame.pop(group, None)
             group.state = _SUCCEEDED
             return
-        group.state = next((state for state in _BY_URGENCY if counts[state]), NOT_STORED)
+        group.state = next((state for state in BY_URGENCY if counts[state]), NOT_STORED)
         if group.state == _SUCCEEDED and group.id in self._records.chords:
             self._mark_not_ended(group, counts)
 
     def _mark_not_ended(self, chord: Item, counts: Counter[str]) -> None:
         """Show a chord as waiting, because it has not ended although the members that were read have succeeded."""
         chord.state = TaskState.WAITING.value
-        has_other_cause = chord in self._blame or self._is_held(chord) or counts[_NOT_READ]
+        has_other_cause = chord in self._blame or self._is_held(chord) or counts[NOT_READ]
         if not has_other_cause:
             chord.stuck = True
             chord.note += "; a worker has yet to run outbox.chord_check"
 
     def _count_members(self, group: Item) -> Counter[str]:
-        """Count the members by state, and note the first that keeps what follows the group from running.
+        """Count the members by state, and note the first that keeps what follows the group from running."""
+        self._set_members(group, self._members.get(group, ()))
+        for member in group.members:
+            if member in self._blame:
+                self._blame.setdefault(group, self._blame[member])
+        return Counter(str(member.state) for member in group.members)
 
-        A chain counts as its first step that has not succeeded.
-        """
-        counts: Counter[str] = Counter()
-        for head in self._members.get(group, ()):
+    def _count_called(self, task: Item) -> None:
+        """Count the tasks that a task has called, apart from the outbox's own and those in groups and chords."""
+        called = [one for one in self._called[task] if one.kind == "task" and not is_built_in(one.name)]
+        self._set_members(task, called)
+        task.counts = _in_order(Counter(str(member.state) for member in task.members))
+
+    def _set_members(self, item: Item, heads: Iterable[Item]) -> None:
+        """A chain counts as its first step that has not succeeded."""
+        for head in heads:
             steps = self._sequence(head) if head in self._followers else (head,)
             current = next((one for one in steps if one.state != _SUCCEEDED or one.ignored), head)
-            counts[str(current.state)] += 1
-            if current in self._blame:
-                self._blame.setdefault(group, self._blame[current])
-        return counts
+            item.members[current] = steps
 
     def _count_unread(self, chord: Item, counts: Counter[str]) -> None:
         """Add the members that have expired or were not read."""
@@ -262,9 +279,8 @@ class _Outline:
         chord.unread = min(missing, len(reports))
         succeeded = min(chord.unread, reports.count(True))
         counts[_SUCCEEDED] += succeeded
-        counts[_NOT_READ] += chord.unread - succeeded
+        counts[NOT_READ] += chord.unread - succeeded
 
 
-def _counts_text(counts: Counter[str]) -> str:
-    states = [state for state in (*_BY_URGENCY, _NOT_READ) if counts[state]]
-    return ", ".join(f"{counts[state]:,} {state_label(state)}" for state in states)
+def _in_order(counts: Counter[str]) -> Mapping[str, int]:
+    return {state: counts[state] for state in (*BY_URGENCY, NOT_READ) if counts[state]}

@@ -21,7 +21,8 @@ from outbox_core.tasks.canvas.plans import follow_ons, id_in, listed, membership
 from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from datetime import datetime
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workflow_reads import WorkflowReads
@@ -32,11 +33,13 @@ _MAX_ROUNDS = 30
 _MAX_MESSAGE_CHARS = 3_000_000
 _FIRST_MATCHES = 20
 _SMALL_MESSAGE_CHARS = 10_000
+_CALLERS_AT_ONCE = 10
 
 _OUTLINE = ("_id", "event_id", "bot_id", "state", "outcome", "waits_for", "attempts", "retries", "not_before", "place")
 _DETAIL = (
     *_OUTLINE, "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
-    "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at",
+    "done_at", "ran", "error_class", "error_at", "origin", "steps.0.began", "steps.0.at", "error_step", "open_wait",
+    "claims",
 )  # fmt: skip
 _CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
 
@@ -96,6 +99,7 @@ class Records:
         self._done_ids: set[str] = set()
         self._done_keys: set[str] = set()
         self._detailed: set[str] = set()
+        self._with_steps: set[str] = set()
         self._listed: set[str] = set()
         self._reported: set[str] = set()
         self._chars_left = _MAX_MESSAGE_CHARS
@@ -124,6 +128,25 @@ class Records:
         rest = self._read_messages(missing)
         for task in self._reads.tasks(self.tenant_id, rest, _DETAIL) if rest else ():
             self._keep_details(task)
+
+    def read_steps(self, task_ids: Sequence[str]) -> Iterator[StoredEffect]:
+        """Yield tasks with their steps, each only once. Few are read at a time, because results can be large."""
+        unread = [task_id for task_id in task_ids if task_id not in self._with_steps]
+        self._with_steps.update(unread)
+        for start in range(0, len(unread), _CALLERS_AT_ONCE):
+            some = unread[start : start + _CALLERS_AT_ONCE]
+            yield from self._reads.tasks(self.tenant_id, some, ("_id", "event_id", "steps", "set_aside"))
+
+    def read_starts(self, chord_ids: Sequence[str]) -> dict[str, datetime]:
+        """Return when the first stored member of each chord was called."""
+        firsts = {chord_id: self._first_member(chord_id) for chord_id in chord_ids}
+        fields = ("_id", "event_id", "created_at", "first_created_at")
+        tasks = self._reads.tasks(self.tenant_id, list(filter(None, firsts.values())), fields)
+        times = {task.task_id: task.first_created_at or task.created_at for task in tasks}
+        return {chord_id: time for chord_id, task_id in firsts.items() if (time := times.get(task_id))}
+
+    def _first_member(self, chord_id: str) -> str:
+        return next((task_id for task_id in self.members.get(chord_id, ()) if task_id in self.tasks), "")
 
     def _add_tasks(self, tasks: Iterable[StoredEffect]) -> None:
         for task in tasks:

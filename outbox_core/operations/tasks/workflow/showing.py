@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.operations.tasks.model import StoredTask, stored_task
+from outbox_core.operations.tasks.workflow.calls import name_calls
 from outbox_core.operations.tasks.workflow.model import MAX_NODES, NEVER, NOT_STORED, ORDINARY, Node, WorkflowView
 from outbox_core.tasks.display import one_line
 from outbox_core.tasks.states import TaskState
@@ -23,6 +25,7 @@ _WILL_NOT_CONTINUE = (TaskState.FAILED, TaskState.RAISED, TaskState.CANCELLED, T
 
 _NEAR = 10
 _MAX_SUCCEEDED = 10
+_MAX_CALLS = 20
 _MAX_UNSTORED = 30
 _MAX_ANCESTORS = 5
 
@@ -47,12 +50,10 @@ def show(items: list[Item], records: Records, now: datetime, default_queue: str)
     visible = [item for item in items if not _is_hidden(item) or item.id == records.asked_id]
     chosen = set(visible) if len(visible) <= MAX_NODES else _choose(visible, records.asked_id)
     shown = [item for item in visible if item in chosen]
-    stuck_first = sorted(shown, key=lambda item: not item.stuck)
-    records.read_details(item.id for item in stuck_first if item.stored)
+    tasks = _read(shown, records, now, default_queue)
     nodes: dict[Item, Node] = {}
     for item, links in _link(items, chosen).items():
-        task = stored_task(records.tasks[item.id], now, default_queue=default_queue) if item.stored else None
-        nodes[item] = _node(item, links, nodes, task)
+        nodes[item] = _node(item, links, nodes, tasks.get(item))
     return WorkflowView(
         tenant_id=records.tenant_id,
         root_id=nodes[shown[0]].id,
@@ -61,6 +62,20 @@ def show(items: list[Item], records: Records, now: datetime, default_queue: str)
         more=len(visible) - len(shown) + sum(item.unread for item in items),
         exact=records.exact,
     )
+
+
+def show_apart(items: list[Item], records: Records, now: datetime, default_queue: str) -> list[Node]:
+    """Return the nodes of items, without their relations."""
+    tasks = _read(items, records, now, default_queue)
+    return [_node(item, _Links(), {}, tasks.get(item)) for item in items]
+
+
+def _read(items: list[Item], records: Records, now: datetime, default_queue: str) -> dict[Item, StoredTask]:
+    """Read the names of the calls among the items, and return the stored tasks."""
+    name_calls(items, records)
+    stored = sorted((item for item in items if item.stored), key=lambda item: not item.stuck)
+    records.read_details(item.id for item in stored)
+    return {item: stored_task(records.tasks[item.id], now, default_queue=default_queue) for item in stored}
 
 
 def _link(items: list[Item], chosen: set[Item]) -> dict[Item, _Links]:
@@ -89,7 +104,7 @@ def _link(items: list[Item], chosen: set[Item]) -> dict[Item, _Links]:
 
 def _node(item: Item, links: _Links, earlier: dict[Item, Node], task: StoredTask | None) -> Node:
     parent = earlier[links.above] if links.above else None
-    name = one_line(_MAPS.get(item.name, item.name))
+    name = item.step or one_line(_MAPS.get(item.name, item.name))
     if not name and item.kind != "task":
         name = item.kind
     return Node(
@@ -105,6 +120,9 @@ def _node(item: Item, links: _Links, earlier: dict[Item, Node], task: StoredTask
         needs_operator=item.stuck and item.state in _WILL_NOT_CONTINUE,
         parent=parent.id if parent else "",
         has_id=item.has_id,
+        step=item.step,
+        counts=item.counts,
+        is_folded=item.is_folded,
     )
 
 
@@ -124,7 +142,7 @@ def _choose(items: list[Item], asked_id: str) -> set[Item]:
     """Keep the asked id, both ends, and what has not succeeded, each with the groups that it is in."""
     asked = [item for item in items if asked_id in (item.id, item.alias)]
     chosen: set[Item] = set()
-    for item in (*asked, *_top_level_sample(items), *_unfinished(items), *_sample_of_rest(items)):
+    for item in (*asked, *_top_level_sample(items), *_unfinished(items), *_last_calls(items), *_sample_of_rest(items)):
         path = _with_ancestors(item, chosen)
         if len(chosen) + len(path) > MAX_NODES:
             break
@@ -143,6 +161,12 @@ def _unfinished(items: list[Item]) -> list[Item]:
     """Return the items that are stuck, or are stored and have not succeeded, the most urgent first."""
     unfinished = [item for item in items if item.stuck or (item.stored and item.state != TaskState.SUCCEEDED)]
     return sorted(unfinished, key=lambda item: _RANKS.get(item.state, _LAST_RANK))
+
+
+def _last_calls(items: list[Item]) -> list[Item]:
+    """Return the last chords that tasks have started, each with its first member."""
+    chords = [item for item in items if item.kind == "chord" and item.parent]
+    return [one for chord in chords[-_MAX_CALLS:] for one in (chord, *islice(chord.members, 1))]
 
 
 def _sample_of_rest(items: list[Item]) -> list[Item]:

@@ -1,0 +1,126 @@
+"""Describe every step of a stored task once: those that have finished, are open or have failed."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.paths import step_label
+from outbox_core.effects.steps import StepKind
+from outbox_core.operations.explain.steps import describe_steps
+from outbox_core.operations.tasks.workflow.calls import label_of
+from outbox_core.tasks.display import one_line
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.effects.stored_entries import StepEntry
+    from outbox_core.operations.explain.model import StepSummary
+    from outbox_core.operations.tasks.model import StoredTask
+
+_UNKNOWN_STEP = "after the last finished step"
+"""Where a task has failed outside its steps, or under release 0.5.0, which does not store the step."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """A step in any state. `ended` is None while it is open, and `until` is then its timeout."""
+
+    label: str
+    state: str
+    kind: str = ""
+    began: datetime | None = None
+    ended: datetime | None = None
+    until: datetime | None = None
+    value: str = ""
+    error: str = ""
+    chord_id: str = ""
+
+
+def steps_of(task: StoredTask, effect: StoredEffect, now: datetime) -> list[Step]:
+    """Return a task's steps in the order in which they were stored. The step that has raised its error comes last."""
+    finished = deque(describe_steps(effect, now))
+    off_path = _off_path(effect)
+    steps = []
+    for position, entry in effect.steps.items():
+        if finished and finished[0].label == label_of(entry):
+            step = _finished(entry, finished.popleft())
+        else:
+            step = _open(entry, task)
+        steps.append(replace(step, state=off_path.get(position, step.state)))
+    labels = {step.label for step in steps}
+    steps += [_set_aside(entry) for entry in effect.set_aside_steps if label_of(entry) not in labels]
+    return _with_failure(steps, task, effect)
+
+
+def _finished(entry: StepEntry, summary: StepSummary) -> Step:
+    state = "succeeded"
+    if summary.error_class:
+        state = "caught" if summary.caught else "failed"
+    return Step(
+        label=summary.label,
+        state=state,
+        kind=summary.kind,
+        began=entry.began,
+        ended=summary.at,
+        value=summary.value,
+        error=f"{summary.error_class}: {summary.error}" if summary.error_class else "",
+        chord_id=entry.chord_id,
+    )
+
+
+def _open(entry: StepEntry, task: StoredTask) -> Step:
+    return Step(
+        label=label_of(entry),
+        state="not finished" if task.finished_at else "waiting",
+        kind=one_line(entry.kind),
+        began=entry.began or entry.at,
+        until=None if entry.kind == StepKind.CALL else entry.until,
+        chord_id=entry.chord_id,
+    )
+
+
+def _off_path(effect: StoredEffect) -> dict[str, str]:
+    """Return the states of the steps to which the latest run did not return, by position."""
+    states = dict.fromkeys(effect.unreached_steps, "not reached")
+    for position, entry in effect.steps.items():
+        if effect.skipped_wait and step_label(entry.name, entry.number) == effect.skipped_wait:
+            states[position] = "skipped"
+    if position := _held_position(effect):
+        states[position] = "held"
+    return states
+
+
+def _held_position(effect: StoredEffect) -> str:
+    """Return the position of the wait in which a task is held, or ""."""
+    wait = effect.open_wait
+    if wait is None or not (wait.held_at and effect.is_suspended):
+        return ""
+    named = {entry.number or 1: at for at, entry in effect.steps.items() if f"{entry.kind}:{entry.name}" == wait.target}
+    return named.get(wait.number or max(named, default=0), "")
+
+
+def _set_aside(entry: StepEntry) -> Step:
+    return Step(
+        label=label_of(entry),
+        state="failed",
+        kind=one_line(entry.kind),
+        began=entry.began,
+        ended=entry.at,
+        chord_id=entry.chord_id,
+    )
+
+
+def _with_failure(steps: list[Step], task: StoredTask, effect: StoredEffect) -> list[Step]:
+    """Give the task's error to the step that has raised it. Most failed steps are not stored, so it may be added."""
+    stored = next((step for step in steps if step.label == task.error_step), None)
+    if stored and stored.state != "succeeded":
+        return [replace(step, error=step.error or task.error) if step is stored else step for step in steps]
+    label = "" if stored else task.error_step
+    if not label and not (steps and task.state is TaskState.FAILED):
+        return steps
+    ended = task.finished_at or effect.updated_at
+    return [*steps, Step(label=label or _UNKNOWN_STEP, state="failed", ended=ended, error=task.error)]

@@ -1,0 +1,123 @@
+"""The tree of a workflow, a held task and the width of a phone, in Chromium."""
+
+import os
+import re
+from datetime import UTC, datetime
+
+import pytest
+from playwright.sync_api import expect, sync_playwright
+
+from outbox_core.testing import OutboxTest
+from tests.flower.documents import Documents
+from tests.flower.test_browser import CHROMIUM
+from tests.flower.test_questions import confirm, row
+from tests.flower.test_routes import BASIC, _generous_page_timeout, app, flower  # noqa: F401 - fixtures
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
+    pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning"),
+]
+MAX_TREE_HEIGHT = 800
+OFF_SCREEN = """selector => [...document.querySelectorAll(selector)].filter((element) => {
+  const box = element.getBoundingClientRect();
+  const card = (element.closest(".outbox-card") ?? document.documentElement).getBoundingClientRect();
+  return !box.width || box.left < 0 || box.right > Math.min(card.right, innerWidth);
+}).map((element) => element.textContent)"""
+
+
+@pytest.fixture
+def documents(app):  # noqa: F811
+    with OutboxTest(app=app, bots={}, start=datetime.now(UTC)) as kit:
+        yield Documents(app, kit)
+
+
+@pytest.fixture
+def page(documents, flower):  # noqa: F811, ARG001 - Flower serves the kit's store
+    url = str(flower(**BASIC).base_url)
+    problems = []
+    expect.set_options(timeout=15_000)
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM) as browser:
+        login = {"username": "ann", "password": "pass:word"}
+        opened = browser.new_page(base_url=url, http_credentials=login, viewport={"width": 1_200, "height": 700})
+        opened.on("pageerror", lambda error: problems.append(str(error)))
+        yield opened
+    assert problems == []
+
+
+def look(page, name):
+    page.wait_for_load_state()
+    assert page.evaluate("document.documentElement.scrollWidth") == page.viewport_size["width"]
+    if folder := os.environ.get("OUTBOX_TEST_SCREENSHOTS"):
+        page.screenshot(path=f"{folder}/{name}.png", full_page=True, animations="disabled")
+
+
+def tree_height(page):
+    return page.evaluate("document.querySelector('[aria-label=Workflow]').offsetHeight")
+
+
+def test_300_waiting_children_are_counted(page, documents):
+    documents.start(documents.translating(300, countdown=3_600))
+    page.goto("/outbox/task?id=one")
+    look(page, "tree-waiting")
+    assert tree_height(page) < MAX_TREE_HEIGHT
+    expect(row(page, "Workflow", "300 scheduled")).to_contain_text("translate")
+    expect(row(page, "Workflow", "cover").last).to_contain_text("docs.translate")
+
+
+def test_the_failed_children_among_300_are_shown_and_the_others_can_be_reached(page, documents):
+    documents.broken = {17, 120, 250}
+    documents.start(documents.translating(300))
+    documents.broken.remove(17)
+    documents.change("one", "retry")
+    page.goto("/outbox/task?id=one")
+    look(page, "tree-failed")
+    assert tree_height(page) < MAX_TREE_HEIGHT
+    expect(page.get_by_role("progressbar")).to_have_attribute("aria-valuenow", "298")
+    expect(row(page, "Workflow", "page=250")).to_contain_text("page 250 is unreadable")
+    expect(row(page, "Workflow", "retried by ann")).to_contain_text("the service is back")
+    page.get_by_role("link", name="2 failed").click()
+    expect(row(page, "Members", "unreadable")).to_have_count(2)
+    page.get_by_role("link", name="All 300").click()
+    look(page, "members")
+    page.get_by_role("link", name="Next page").click()
+    row(page, "Members", "page-77").get_by_role("link").click()
+    expect(row(page, "Workflow", "(this one)")).to_contain_text("page=77")
+
+
+def test_an_operator_accepts_the_changes_of_a_held_task(page, documents):
+    documents.skip_review()
+    page.goto("/outbox/task?id=one")
+    look(page, "held")
+    reasons = re.compile("step 'pay'.*wait 'review'.*tried again.*roll back.*patched.*accept.*in a step", re.DOTALL)
+    expect(page.get_by_label("Reasons")).to_contain_text(reasons)
+    page.get_by_role("link", name="Accept changes").click()
+    look(page, "accept")
+    confirm(page, "1 made due with the changes accepted.")
+    documents.kit.drain_and_run_all()
+    page.get_by_role("link", name="Continue").click()
+    look(page, "accepted")
+    expect(page.locator("header .badge")).to_have_text("succeeded")
+    expect(row(page, "Workflow", "accepted by ann")).to_contain_text("asked by support")
+    expect(row(page, "Workflow", "ask run")).to_contain_text("not reached")
+
+
+@pytest.mark.parametrize("width", [360, 390])
+def test_a_phone_shows_the_counts_and_buttons(page, documents, width):
+    documents.broken = {3, "a page with a long description, " * 3}
+    documents.start(documents.translating(30))
+    for broken in documents.broken:
+        documents.translate.apply_async((broken,), queue="a-queue-with-a-rather-long-name-for-a-phone")
+    documents.kit.drain_and_run_all()
+    page.set_viewport_size({"width": width, "height": 700})
+    for name, path, text, selector in (
+        ("errors", "/errors", "Retry", ".outbox-card :is(a, .btn, [data-label])"),
+        ("overview", "", "docs.translate", ".outbox-card :is(td a, [data-label]), .outbox-totals a, #outbox .btn"),
+        ("tree", "/task?id=one", "29 succeeded", ".outbox-workflow :is(a, .badge, .outbox-progress), #outbox .btn"),
+    ):
+        page.goto(f"/outbox{path}")
+        expect(page.locator("#outbox")).to_contain_text(text)
+        look(page, f"phone-{name}-{width}")
+        assert page.locator(selector).count() > 5
+        assert page.evaluate(OFF_SCREEN, selector) == [], name
