@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.effects.job import Job
 from outbox_core.errors import InvalidInputError
 from outbox_core.stores.codec.effects import decode_as_claimed
-from outbox_core.stores.mongo.store import driver_database
-from outbox_core.stores.mongo.write_checks import refusing_writes
+from outbox_core.stores.mongo.store import read_only
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.running.claimed import ClaimedTask
 from outbox_core.tasks.running.replay import Replay, replay
@@ -122,7 +121,7 @@ class TaskChecker:
     def _discarding(self) -> Iterator[None]:
         replaying.set()
         try:
-            with refusing_writes(driver_database(self._store).client, _refuse_write):
+            with read_only(self._store, _refuse_write):
                 yield
         finally:
             replaying.clear()
