@@ -321,6 +321,35 @@ def test_a_step_in_a_branch_is_held_if_no_branch_was_in_progress(timed):
     assert (service.held_at, sorted(service.done)) == ("step 'pay'", ["ask", "scan"])
 
 
+@pytest.mark.parametrize("pause", [0, 0.05])
+def test_a_failure_beside_the_open_wait_is_retried(timed, kit, pause):
+    service = Service(timed, is_async=True, autoretry_for=(OSError,))
+    timed.broken.add("ship")
+
+    async def code(step):
+        has_failed = asyncio.Event()
+
+        async def shipping():
+            try:
+                await service.do(step, "ship")
+            except OSError:
+                has_failed.set()
+                if pause:
+                    await asyncio.sleep(pause)
+                raise
+
+        async def waiting():
+            await (has_failed.wait() if timed.broken else asyncio.sleep(0.2))
+            await step.sleep("cool-off", 5)
+
+        await asyncio.gather(shipping(), waiting())
+
+    service.start(code)
+    timed.broken.clear()
+    kit.run_for(timedelta(hours=1))
+    assert (service.state, service.done) == ("succeeded", ["ship"])
+
+
 # Patches
 
 
@@ -363,6 +392,43 @@ def test_a_patch_is_old_for_a_retry_with_stored_steps_until_it_runs_from_the_sta
     assert (service.done, service.row.patches, service.row.error_step) == (["scan"], {"read": False}, "pay")
     service.change("retry", from_start=True)
     assert (service.done, service.row.patches) == (["scan", "read"], {"read": True})
+
+
+def test_a_patch_is_new_after_a_retry_has_left_the_steps_of_a_handler_behind(timed, kit):
+    service = Service(timed)
+    timed.broken.add("ship")
+
+    def code(step):
+        try:
+            service.do(step, "ship")
+        except OSError:
+            step.sleep("pause", 5)
+            raise service.task.retry(countdown=1) from None
+        if step.patched("scan"):
+            service.do(step, "scan")
+
+    service.start(code)
+    timed.broken.clear()
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["ship", "scan"])
+
+
+def test_a_patch_is_old_while_a_retry_may_return_to_the_steps_of_a_handler(timed):
+    service = Service(timed)
+    timed.broken |= {"ship", "close"}
+
+    def code(step, *, has_patch):
+        try:
+            service.do(step, "ship")
+        except OSError:
+            service.do(step, "credit" if has_patch and step.patched("credit") else "refund")
+        service.do(step, "close")
+
+    service.start(partial(code, has_patch=False))
+    timed.broken.clear()
+    service.release(partial(code, has_patch=True))
+    service.change("retry")
+    assert (service.state, service.done) == ("succeeded", ["refund", "close"])
 
 
 def test_a_call_that_the_old_release_has_continued_stays_on_the_old_path(service, cli):

@@ -18,7 +18,7 @@ from outbox_core.tasks.steps.stored import StoredStepLog
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.effects.steps import StoredStep
+    from outbox_core.effects.steps import StepKey, StoredStep
     from outbox_core.tasks.running.claimed import ClaimedTask
 
 
@@ -31,6 +31,8 @@ class CheckedStepLog(StoredStepLog):
         self._checks = run.runtime.checks
         self._held: PathChange | None = None
         self._other_arguments: set[str] = set()
+        self._repeatable: set[StepKey] = set()
+        """The steps that could run again before the open wait, because they are in a branch beside it."""
 
     # The path
 
@@ -44,6 +46,8 @@ class CheckedStepLog(StoredStepLog):
         stored = self._steps.get((name, number))
         if self.path.expected and self._is_strict and self._leaves_path(stored, kind):
             self.leave_path(f"step {step_label(name, number)!r}")
+        if self.path.expected and self.path.may_begin_new_step(self._numbers.branch(with_others=False)):
+            self._repeatable.add((name, number))
         if stored is None:
             self._check_handled(name, number)
         elif differ(stored.arguments, arguments):
@@ -140,9 +144,11 @@ class CheckedStepLog(StoredStepLog):
                 self.leave_path(END)
         if isinstance(error, OverlapError):
             raise error
-        # Without its stored failures, the next run could not return to its open wait.
-        if error is not None and self.stopped is None and not (self.path.expected and self._is_strict):
-            self.forget_failures(error)
+        if error is not None and self.stopped is None:
+            # Without its other stored failures, the next run could not return to its open wait.
+            self.forget_failures(error, self._repeatable if self.path.expected and self._is_strict else None)
+        elif isinstance(error, Exception):
+            self.path.note_failed_branch()
         has_succeeded = has_returned and self.stopped is None
         is_complete = has_succeeded or (self._is_waiting and self.refusal is None)
         self.run.change_path(self._held or self.path.change_at_end(is_complete=is_complete))

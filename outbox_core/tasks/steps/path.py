@@ -30,6 +30,7 @@ class RunPath:
         self._claims = claims
         self._unreached = {step.key: step for step in (*workflow.steps.values(), *workflow.set_aside)}
         self._is_out_of_order = False
+        self._last_passed = -1
         self._stored_patches = {patch.name: patch.is_new for patch in workflow.patches.values()}
         self._asked: dict[str, bool] = {}
         self._is_wait_stored = workflow.open_wait is not None
@@ -70,18 +71,33 @@ class RunPath:
         if self._waiting is not None and branch.runner is not self._waiting[1].runner:
             self._has_other_branches = True
 
+    def note_failed_branch(self) -> None:
+        """Note that the run has raised although it was stopped. A branch beside the wait has then not finished."""
+        if self._waiting is not None and not self._waiting[1].is_body:
+            self._has_other_branches = True
+
     def note_passed(self) -> None:
         """Note that the wait in progress has ended."""
         self._waiting = None
+
+    def note_finished(self, position: int, branch: Branch) -> None:
+        """Note that a step has ended without an error. Only the body's steps are stored in the order of the code."""
+        if branch.is_body:
+            self._last_passed = max(self._last_passed, position)
 
     def patched(self, name: str) -> bool:
         """Return whether the call takes the new path of this name. Raises InvalidInputError."""
         if name not in self._asked:
             if name not in self._stored_patches and len({*self._asked, *self._stored_patches}) >= MAX_STEPS:
                 raise InvalidInputError(f"a task has at most {MAX_STEPS} patches; give `patched` a constant name")
-            has_caught_up = self.expected is None and not self._unreached
-            self._asked[name] = self._stored_patches.get(name, has_caught_up)
+            self._asked[name] = self._stored_patches.get(name, self._has_caught_up())
         return self._asked[name]
+
+    def _has_caught_up(self) -> bool:
+        """A step that handled a failure, such as a sleep before a retry, is not reached once the retry has worked."""
+        steps = self._workflow.steps.items()
+        obsolete = {step.key for at, step in steps if step.in_handler and at < self._last_passed}
+        return self.expected is None and self._unreached.keys() <= obsolete
 
     def left_behind(self) -> list[StoredStep]:
         """Return the unreached steps, if a new step has run before them. That is how a renamed step appears."""

@@ -40,7 +40,7 @@ from outbox_core.tasks.steps.path import RunPath
 from outbox_core.tasks.steps.signalling import undelivered_signals
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Container, Iterator
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
@@ -110,9 +110,11 @@ class StoredStepLog(StepLog):
         """Raise if a step must not begin."""
 
     def _note_ended(self, step: StoredStep) -> None:
-        if step.kind in WAITS:
-            with self._lock:
+        with self._lock:
+            if step.kind in WAITS:
                 self.path.note_passed()
+            if self.is_stored(step) and not self._steps[step.key].error:
+                self.path.note_finished(self._positions.get(step.key, -1), self._numbers.branch(with_others=False))
 
     def patched(self, name: str) -> bool:
         """Return the stored answer, or else whether the run has returned to its open wait and all its stored steps."""
@@ -218,13 +220,15 @@ class StoredStepLog(StepLog):
             if step.succeeded and step in self._raised:
                 raise error
 
-    def forget_failures(self, ending: BaseException) -> None:
+    def forget_failures(self, ending: BaseException, among: Container[StepKey] | None = None) -> None:
         """Remove the steps whose failure has ended the run, with its outcome, so that a retry or replay repeats them.
 
         Those are the failures that no step followed, and those that the task raised again, wrapped or retried for.
         """
         causes = list(self._causes(ending, set()))
         failed = [step for step in dict.fromkeys([*self._raised, *causes]) if self.is_stored(step)]
+        if among is not None:
+            failed = [step for step in failed if step.key in among]
         for step in failed:
             handled_by = self._handler_of(step)
             aside = replace(step, caught=False, replay=self._workflow.replay, handled_by=handled_by)

@@ -1,0 +1,275 @@
+"""Judge the ledger of a deploy. The oracle works out each call's open wait from what its runs have done."""
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+
+from outbox_core.common.check_catalogue import Check
+from tests.workflows.release_interpreter import FatalError
+from tests.workflows.release_plans import CLEANED, NEW, OLD, WAITS
+
+
+@dataclass
+class Wait:
+    """`named` says, for each release whose check has found the call in this wait, whether it named the call."""
+
+    key: tuple
+    kind: str
+    beside_branches: bool
+    named: dict = field(default_factory=dict)
+
+
+@dataclass
+class Call:
+    """One round of a call.
+
+    `doubtful` are the waits that may or may not be open: one that a run passed just before it crashed, and one that
+    began while its run was ending. A call may be held at these, but need not be.
+    """
+
+    round: int = 0
+    wait: Wait | None = None
+    doubtful: set = field(default_factory=set)
+    begun: set = field(default_factory=set)
+    finished: set = field(default_factory=set)
+    works: set = field(default_factory=set)
+    answers: dict = field(default_factory=dict)
+    new_paths: set = field(default_factory=set)
+    ran_on: set = field(default_factory=set)
+    advanced_by: set = field(default_factory=set)
+    has_changed_paths: bool = False
+    has_backed_off_in_branch: bool = False
+    is_held: bool = False
+    state: str = "unfinished"
+
+    @property
+    def has_been_on_old_path(self):
+        return OLD in self.advanced_by or False in self.answers.values()
+
+
+class Oracle:
+    """Each public method takes one kind of entry. `counts` shows what has occurred, and what was excused."""
+
+    def __init__(self, plan):
+        self.plan = plan
+        self.calls = defaultdict(Call)
+        self.violations = []
+        self.counts = Counter()
+        self._children = set()
+        self._begun = set()
+
+    def require(self, condition, call, rule):
+        if not condition:
+            self.violations.append(f"{call}: {rule}")
+
+    def run(self, run):
+        call = self.calls[run.call]
+        if run.round != call.round:
+            self.require(call.wait is None, run.call, "was replaced before its open wait")
+            call = self.calls[run.call] = Call(round=run.round)
+        _JudgedRun(self, call, run).judge()
+        self._begun |= {(run.call, run.round, key) for key in call.begun}
+
+    def child(self, call, round_, key, fails):
+        child = (call, round_, key)
+        self.require(child in self._begun, call, f"started the child of {key} before its open wait")
+        self.require(child not in self._children, call, f"ran the child of {key} twice")
+        if not fails:
+            self._children.add(child)
+
+    def succeeded(self, call):
+        self.require(self.calls[call].wait is None, call, "succeeded before its open wait")
+        self.calls[call].state = "succeeded"
+
+    def failed(self, call, error):
+        self.require(isinstance(error, FatalError), call, f"failed with {error!r}")
+        self.calls[call].state = "failed"
+
+    def retried(self, call):
+        self.calls[call].state = "unfinished"
+
+    def accepted(self, call):
+        one = self.calls[call]
+        self.counts["accepted"] += 1
+        one.wait, one.is_held = None, False
+        one.doubtful.clear()
+
+    def checked(self, release, named, changed):
+        self.require(not changed, "tasks check", "changed a document")
+        self.counts["named"] += len(named)
+        for name, call in self.calls.items():
+            if call.wait is not None:
+                call.wait.named[release] = name in named
+            if name in named:
+                self.require(call.wait or call.doubtful, name, "was named without an open wait")
+                self.require(self.may_hold(call, release), name, f"was named by the check of release {release}")
+
+    def replayed(self, run):
+        self.require(not run.has("worked"), run.call, "ran a step in `tasks check`")
+
+    def settled(self, release):
+        """A release has been alone for long enough, and every signal has been sent."""
+        for name, call in self.calls.items():
+            self.require(call.state == "succeeded" or call.is_held, name, "is neither finished nor held")
+            self.counts[f"left held: {self.plan.style}, release {release}"] += call.is_held
+
+    def ended(self):
+        """An operator has accepted the changes of every held call."""
+        for name, call in self.calls.items():
+            self.require(call.state == "succeeded", name, "did not finish")
+
+    def may_hold(self, call, release):
+        """Return whether a release may fail to lead a call back to its open wait."""
+        if self.plan.style == "unchanged" or call.advanced_by <= {release}:
+            return False
+        if self.plan.style == "unpatched":
+            return True
+        if release == OLD:
+            return True in call.answers.values() or call.has_changed_paths
+        if release == NEW:  # Only the third release takes the new path without storing an answer.
+            return CLEANED in call.advanced_by
+        return call.has_been_on_old_path
+
+
+class _JudgedRun:
+    """`expected` is the open wait, and `doubtful` are those that may be open, until the run has reached them."""
+
+    def __init__(self, oracle, call, run):
+        self.oracle = oracle
+        self.counts = oracle.counts
+        self.call = call
+        self.run = run
+        self.expected = call.wait
+        self.doubtful = set(call.doubtful)
+        self.reached = set()
+        self.passed = set()
+        self.answers = {}
+        self.is_held = any(event == "reported" and one["check"] is Check.WORKFLOW_CHANGED for event, one in run.events)
+        self.is_leaving = False
+
+    def require(self, condition, rule):
+        self.oracle.require(condition, self.run.call, f"{rule} (release {self.run.release})")
+
+    def judge(self):
+        call, run = self.call, self.run
+        self.counts["runs"] += 1
+        call.ran_on.add(run.release)
+        for event, details in run.events:
+            if method := getattr(self, f"on_{event}", None):
+                method(**details)
+        call.is_held = self.is_held
+        if not run.has("crashed"):
+            call.doubtful -= self.passed
+        if self.expected and not (self.is_held or any(map(run.has, ("crashed", "left", "raised")))):
+            self.require(self.may_forget, f"did not return to {self.expected.key}, and was not reported")
+            self.counts["answers forgotten"] += 1
+        if self.expected is None and not self.doubtful:
+            self.advance()
+
+    @property
+    def may_forget(self):
+        """Whether the run may end in order to forget its answers, because other code has continued the call."""
+        return True in self.answers.values() and self.call.advanced_by != {NEW}
+
+    def advance(self):
+        call, release = self.call, self.run.release
+        call.advanced_by.add(release)
+        has_left_new_path = release == OLD and True in call.answers.values()
+        has_left_old_path = release == CLEANED and call.has_been_on_old_path
+        call.has_changed_paths |= has_left_new_path or has_left_old_path or (release == NEW and CLEANED in call.ran_on)
+        call.answers |= self.answers
+
+    def begin(self, key, in_branch):
+        """The run does something that no earlier run has done."""
+        if self.expected is not None:
+            self.require(in_branch and self.expected.beside_branches, f"began {key} before {self.expected.key}")
+            self.counts["steps in branches before the wait"] += 1
+        self.call.begun.add(key)
+        self.advance()
+
+    # Events
+
+    def on_reached(self, key, in_branch, **_):
+        self.call.has_backed_off_in_branch |= in_branch and key[0].endswith("-pause")
+        if self.expected and self.expected.key == key:
+            self.expected = None
+        self.doubtful.discard(key)
+        self.reached.add(key)
+
+    def on_worked(self, key, in_branch, **_):
+        self.begin(key, in_branch)
+
+    def on_finished(self, key, work, **_):
+        call = self.call
+        self.require(key not in call.finished, f"ran {key} twice")
+        if work in call.works and self.oracle.plan.style != "unpatched":
+            self.require(call.has_changed_paths, f"repeated the work of {work} as {key}")
+            self.counts["excused: work repeated by code without the patch"] += 1
+        call.finished.add(key)
+        call.works.add(work)
+        call.doubtful -= self.passed
+
+    def on_passed(self, key, kind, in_branch, **_):
+        call = self.call
+        if kind not in WAITS:
+            return
+        if key not in call.begun:
+            self.begin(key, in_branch)
+        if call.wait and call.wait.key == key:
+            call.wait = None
+            call.doubtful.add(key)
+        self.passed.add(key)
+
+    def on_left(self):
+        self.is_leaving = True
+
+    def on_stopped(self, key, kind, in_branch, beside):
+        call = self.call
+        if kind not in WAITS:
+            is_explained = in_branch or self.is_leaving or self.is_held or self.run.has("crashed") or self.may_forget
+            self.require(is_explained, f"stopped at {key} without a reason")
+        elif self.expected or self.is_held:
+            if in_branch and (self.expected is None or self.expected.beside_branches):
+                call.begun.add(key)
+        elif call.wait and call.wait.key == key:
+            call.wait.beside_branches = beside or (call.wait.beside_branches and self.is_leaving)
+        elif self.is_leaving or call.wait or (self.doubtful and self.may_forget):
+            self.on_cancelled(key, kind)
+        else:
+            self.begin(key, in_branch)
+            self.counts["waits"] += 1
+            call.wait = Wait(key, kind, beside)
+            call.doubtful.clear()
+
+    def on_cancelled(self, key, kind, **_):
+        if kind in WAITS:
+            self.call.begun.add(key)
+            self.call.doubtful.add(key)
+            self.passed.discard(key)
+
+    def on_patched(self, name, is_new, in_branch):
+        call = self.call
+        self.require(self.answers.setdefault(name, is_new) == is_new, f"got two answers for {name}")
+        if name not in call.answers:
+            self.counts[f"patched: {'new' if is_new else 'old'}"] += 1
+        if is_new and name not in call.new_paths:
+            has_caught_up = self.expected is None and call.finished <= self.reached
+            self.require(has_caught_up, f"took the new path of {name}, although it had passed that place")
+            call.new_paths.add(name)
+        if call.ran_on == {NEW} and not is_new and name not in call.answers:
+            self.require(
+                in_branch or call.has_backed_off_in_branch,
+                f"took the old path of {name}, although only this release has run it",
+            )
+            self.counts["excused: old path for a new call in a branch"] += 1
+
+    def on_reported(self, check):
+        call, release = self.call, self.run.release
+        if check is not Check.WORKFLOW_CHANGED:
+            self.require(self.oracle.plan.style == "unpatched" or call.has_changed_paths, f"failed the check {check}")
+            return
+        self.counts["held"] += not call.is_held
+        self.require(call.wait or call.doubtful, "was held without an open wait")
+        self.require(self.oracle.may_hold(call, release), "was held, although its path has not changed")
+        if call.wait and release in call.wait.named:
+            self.require(call.wait.named[release], f"was held at {call.wait.key}, but `tasks check` did not name it")
+            self.counts["held as named"] += not call.is_held

@@ -1,0 +1,150 @@
+"""Generate the releases of a workflow, and the order in which they are deployed, from a seed.
+
+A release is a block: a list of operations, which are plain data. The names of steps repeat only in loops. An operation
+keeps its `id` when it is renamed or moved.
+"""
+
+import random
+from copy import deepcopy
+from dataclasses import dataclass
+from itertools import count
+
+OLD, NEW, CLEANED = range(3)
+"""The releases. The third is the second without its patches."""
+
+WAITS = ("sleep", "wait_for", "call")
+_BLOCKS = ("handler", "then", "else", "body", "waiting", "working")
+
+
+@dataclass(frozen=True)
+class Plan:
+    """`style` is "unchanged", "unpatched" or "patched". A call replaces itself until it has run `rounds` times."""
+
+    seed: int
+    style: str
+    releases: tuple
+    deploys: tuple
+    is_async: bool
+    rounds: int
+
+
+def generate(seed):
+    return _Generator(seed).plan()
+
+
+def _blocks_of(block, *, may_wait=True):
+    """Yield a block and those inside it, each with whether it may have a wait."""
+    yield block, may_wait
+    for operation in block:
+        for key in _BLOCKS:
+            if key in operation:
+                yield from _blocks_of(operation[key], may_wait=may_wait and key != "working")
+
+
+def _resolved(block, side):
+    """Return a block in which each patch is replaced by its "old" or its "new" side."""
+    result = []
+    for operation in block:
+        if operation["kind"] == "patch":
+            result += _resolved(operation[side], side)
+        else:
+            result.append(operation | {key: _resolved(operation[key], side) for key in _BLOCKS if key in operation})
+    return result
+
+
+def _patch(name, old, new):
+    return {"kind": "patch", "name": name, "old": old, "new": new}
+
+
+class _Generator:
+    def __init__(self, seed):
+        self.dice = random.Random(seed)  # noqa: S311 - no secret
+        self.seed = seed
+        self.numbers = count(1)
+        self.is_async = self.dice.random() < 0.3
+
+    def plan(self):
+        style = self.dice.choice(("unchanged", "unpatched", "unpatched", "patched", "patched", "patched"))
+        patched = self.block(0, self.dice.randint(1, 3))
+        patched.insert(self.dice.randint(0, len(patched)), self.step(self.dice.choice(WAITS), 1))
+        for number in range(0 if style == "unchanged" else self.dice.randint(1, 3)):
+            self.edit(patched, f"patch{self.dice.randint(0, number)}")
+        old, new = _resolved(patched, "old"), _resolved(patched, "new")
+        deploys = [(NEW,), (NEW,), (NEW, OLD), (NEW, OLD, NEW)]
+        if style == "patched":
+            deploys.append((NEW, CLEANED))
+        releases = (old, patched if style == "patched" else new, new)
+        return Plan(self.seed, style, releases, self.dice.choice(deploys), self.is_async, self.dice.choice((1, 1, 2)))
+
+    # The first release
+
+    def block(self, depth, size, *, may_wait=True, in_branch=False):
+        return [self.operation(depth, may_wait=may_wait, in_branch=in_branch) for _ in range(size)]
+
+    def operation(self, depth, *, may_wait, in_branch):
+        kinds = ["run"] * 4 + list(WAITS) * may_wait
+        if depth < 2:
+            kinds += ["if", "loop", "loop"] + ["gather"] * 4 * (self.is_async and not in_branch)
+        kind = self.dice.choice(kinds)
+
+        def inner(**changes):
+            options = {"may_wait": may_wait, "in_branch": in_branch} | changes
+            return self.block(depth + 1, self.dice.randint(1, 2), **options)
+
+        if kind == "if":
+            return {"kind": kind, "threshold": self.dice.randint(1, 4), "then": inner(), "else": inner()[1:]}
+        if kind == "loop":
+            body = inner() + ([self.step(self.dice.choice(WAITS), 2)] if may_wait and self.dice.random() < 0.6 else [])
+            return {"kind": kind, "times": 2, "body": body}
+        if kind == "gather":  # A task waits for one thing at a time, so only one branch has waits.
+            branches = {"waiting": inner(in_branch=True), "working": inner(in_branch=True, may_wait=False)}
+            if self.dice.random() < 0.6:
+                branches["waiting"].append(self.step(self.dice.choice(WAITS), 2))
+            return {"kind": kind, "order": self.dice.sample(sorted(branches), 2), **branches}
+        return self.step(kind, depth, may_wait=may_wait, in_branch=in_branch)
+
+    def step(self, kind, depth, *, may_wait=False, in_branch=True):
+        """`failure` says what the task does if the step fails, which it does at most once."""
+        name = f"{kind}{next(self.numbers)}"
+        step = {"kind": kind, "id": name, "name": name, "failure": None}
+        if kind == "run":
+            failures = [None] * 5 + ["retry", "retry", "catch", "fail"] + ["back off"] * may_wait
+            step["failure"] = self.dice.choice(failures)
+        elif kind == "wait_for":
+            step["seconds"] = self.dice.choice((None, 90))
+            step["failure"] = "catch" if step["seconds"] else None
+        else:
+            step["seconds"] = self.dice.choice((30, 90))
+            step["failure"] = self.dice.choice((None, None, "catch")) if kind == "call" else None
+        if step["failure"] == "catch":
+            size = self.dice.randint(0, 1) * (depth < 2)
+            step["handler"] = self.block(2, size, may_wait=may_wait, in_branch=in_branch)
+        return step
+
+    # The second release
+
+    def edit(self, release, name):
+        """Put a patch in one of the release's blocks. A move puts it in two places."""
+        block, may_wait = self.dice.choice([(release, True), *_blocks_of(release)])
+        places = [at for at, operation in enumerate(block) if operation["kind"] != "patch"]
+        how = self.dice.choice(("add", "remove", "change", "move")) if places else "add"
+        if how == "add":
+            added = self.step(self.dice.choice(("run",) * 3 + WAITS * may_wait), 2)
+            block.insert(self.dice.randint(0, len(block)), _patch(name, [], [added]))
+            return
+        at = self.dice.choice(places)
+        old = block[at]
+        block[at] = _patch(name, [old], [self.changed(deepcopy(old))] if how == "change" else [])
+        if how == "move":
+            block.insert(self.dice.randint(0, len(block)), _patch(name, [], [deepcopy(old)]))
+
+    def changed(self, operation):
+        """Rename a step, or change a condition, a loop's length or the order of branches."""
+        kind = operation["kind"]
+        if kind == "if":
+            return operation | {"threshold": (operation["threshold"] + self.dice.randint(1, 5)) % 6}
+        if kind == "loop":
+            return operation | {"times": operation["times"] + self.dice.choice((-1, 1))}
+        if kind == "gather":
+            return operation | {"order": operation["order"][::-1]}
+        return operation | {"name": f"{operation['name']}-renamed"}
