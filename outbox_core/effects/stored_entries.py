@@ -90,6 +90,11 @@ class HistoryEntry:
         return stored_text(self.document, "why")
 
     @property
+    def accepts_changes(self) -> bool:
+        """Whether the operator has dropped the task's open wait."""
+        return bool(self.document.get("accept_changes"))
+
+    @property
     def operation(self) -> str:
         """The id of the operator's command."""
         return stored_text(self.document, "operation")

@@ -333,7 +333,7 @@ def _is_operator_action(entry: HistoryEntry) -> bool:
 
 def _operator_action(entry: HistoryEntry) -> OperatorAction:
     return OperatorAction(
-        what=ACCEPTED if entry.document.get("accept_changes") else _OPERATORS.get(entry.edge, "made again"),
+        what=ACCEPTED if entry.accepts_changes else _OPERATORS.get(entry.edge, "made again"),
         at=entry.at,
         by=entry.by,
         why=entry.why,
