@@ -10,6 +10,7 @@ from itertools import pairwise
 import pytest
 
 from outbox_core import InvalidInputError, OutboxWarning, StepTimeoutError
+from outbox_core.errors import RunCancelledError
 from tests.workflows.releases import Service
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("T17")]
@@ -165,10 +166,10 @@ def test_the_wait_stays_open_through_a_run_that_does_not_reach_it(timed, kit, ho
     def broken(_step):
         if how == "retry":
             raise service.task.retry(countdown=60)
-        raise SystemExit if how == "crash" else OSError
+        raise RunCancelledError if how == "crash" else OSError
 
     service.release(broken)
-    with suppress(SystemExit):
+    with suppress(RunCancelledError):
         service.signal("review")
     service.release(partial(pays, service))
     kit.advance(timedelta(minutes=10))
@@ -215,9 +216,9 @@ def test_a_wait_is_open_before_its_suspension_is_stored(timed, kit, monkeypatch)
     service = Service(timed)
 
     def crash(*_):
-        raise SystemExit
+        raise RunCancelledError
 
-    with monkeypatch.context() as patch, suppress(SystemExit):
+    with monkeypatch.context() as patch, suppress(RunCancelledError):
         patch.setattr("outbox_core.tasks.steps.stored.StoredStepLog.suspend", crash)
         service.start(partial(reviewed, service))
     service.release(partial(pays, service))

@@ -261,3 +261,19 @@ def test_step_not_reached_passes_for_the_handler_of_a_retried_step(timed):
     timed.broken.clear()
     service.change("retry")
     assert (service.state, service.done) == ("succeeded", ["refund", "ship"])
+
+
+def test_step_not_reached_passes_for_a_removed_step(service):
+    def code(step):
+        step.wait_for("review")
+        step.wait_for("payment")
+        service.do(step, "ship")
+
+    service.start(lambda step: (service.do(step, "scan"), code(step)))
+    service.release(code)
+    service.signal("review")
+    service.flows.broken.add("ship")
+    service.signal("payment")
+    service.flows.broken.clear()
+    service.change("retry")
+    assert (service.state, service.row.unreached_steps) == ("succeeded", {"0"})

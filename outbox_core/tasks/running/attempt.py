@@ -176,7 +176,7 @@ class Attempt:
 
     def stop_steps(self) -> None:
         """Let no further step begin if a `run_once` of this run was refused."""
-        steps: Any = self._steps
+        steps = self._steps
         if steps is not None and steps.refusal is None:
             steps.refusal = refusal_of(self.run.effect)
 

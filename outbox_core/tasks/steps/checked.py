@@ -9,7 +9,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.effects.outcomes import Suspended
 from outbox_core.effects.paths import END, REPLACEMENT, PathChange, step_label
 from outbox_core.effects.steps import StepKind
-from outbox_core.errors import StrictModeError
+from outbox_core.errors import InvalidInputError, StrictModeError
 from outbox_core.tasks.steps.arguments import differ
 from outbox_core.tasks.steps.log import WAITS, Suspension, is_same_kind
 from outbox_core.tasks.steps.numbers import OverlapError
@@ -27,7 +27,7 @@ class CheckedStepLog(StoredStepLog):
 
     def __init__(self, task: Any, run: ClaimedTask, is_leaving: Callable[[], bool], transaction: object) -> None:
         super().__init__(task, run, is_leaving, transaction)
-        self.refusal: StrictModeError | None = None
+        self.refusal: InvalidInputError | None = None
         self._checks = run.runtime.checks
         self._held: PathChange | None = None
         self._other_arguments: set[str] = set()
@@ -154,6 +154,6 @@ class CheckedStepLog(StoredStepLog):
         self.run.change_path(self._held or self.path.change_at_end(is_complete=is_complete))
         if self.refusal is not None:
             raise self.refusal
-        if has_succeeded and (left := self.path.left_behind()):
+        if is_complete and (left := self.path.left_behind()):
             detail = f"task {self.task.name} has run a new step, and did not reach step {left[0].label!r}"
             self._checks.report(Check.STEP_NOT_REACHED, self.task.name, detail, example=self.run.effect.task_id)

@@ -56,7 +56,8 @@ class RunPath:
 
     def note_begun(self, step: StoredStep) -> None:
         """Note that the run has come to a step."""
-        if self._unreached.pop(step.key, None) is None and self._unreached:
+        has_returned = self._workflow.open_wait is not None and self.expected is None
+        if self._unreached.pop(step.key, None) is None and self._unreached and not has_returned:
             self._is_out_of_order = True
         if self.is_expected(*step.key):
             self.expected = None
@@ -100,9 +101,19 @@ class RunPath:
         return self.expected is None and self._unreached.keys() <= obsolete
 
     def left_behind(self) -> list[StoredStep]:
-        """Return the unreached steps, if a new step has run before them. That is how a renamed step appears."""
-        finished = [step for step in self._unreached.values() if step.value and not step.in_handler]
-        return finished if self._is_out_of_order else []
+        """Return the steps that no earlier run has missed, if a new step has run in their place, as after a rename."""
+        if not (self._is_out_of_order and self._is_unreached_known):
+            return []
+        steps = [self._workflow.steps[at] for at in self._unreached_positions() if at not in self._workflow.unreached]
+        return [step for step in steps if step.value and not step.in_handler]
+
+    @property
+    def _is_unreached_known(self) -> bool:
+        """A branch that the suspension has interrupted might have come to more of its steps."""
+        return self._waiting is None or not self._has_other_branches
+
+    def _unreached_positions(self) -> tuple[int, ...]:
+        return tuple(at for at, step in self._workflow.steps.items() if step.key in self._unreached)
 
     # Writes
 
@@ -121,14 +132,13 @@ class RunPath:
         change = self._change()
         if not is_complete:
             return change
-        unreached = tuple(at for at, step in self._workflow.steps.items() if step.key in self._unreached)
-        is_known = self._waiting is None or not self._has_other_branches
+        unreached = self._unreached_positions()
         return replace(
             change,
             open_wait=self._open_wait(),
             closes_wait=self._is_wait_stored,
             skipped_wait=self.expected.label if self.expected else "",
-            unreached=unreached if is_known and unreached != self._workflow.unreached else None,
+            unreached=unreached if self._is_unreached_known and unreached != self._workflow.unreached else None,
         )
 
     def held(self, wait: OpenWait, place: str, now: datetime) -> tuple[Suspended, PathChange]:
