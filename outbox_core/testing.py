@@ -244,13 +244,14 @@ class OutboxTest:
         """Run calls and advance the clock until none is waiting. Returns the calls that were attempted.
 
         Raises AssertionError if a call is still waiting after `within`, or is due but cannot run, as when its tenant
-        is paused. Calls that wait for the ordering key of a failed call are left waiting.
+        is paused or it is held. Calls that wait for the ordering key of a failed call are left waiting.
         """
         attempted: dict[str, Ran] = {}
         deadline = self.now + _duration(within, "within")
         while True:
             ran = self.drain_and_run_all()
             attempted |= {effect.effect_id: effect for effect in ran}
+            self._require_none_held()
             due_times = self._due_times() + self._pause_ends()
             if not due_times:
                 return list(attempted.values())
@@ -371,6 +372,12 @@ class OutboxTest:
         if waiting or undrained:
             summary = f"{len(waiting)} effects are waiting; undrained tenants: {', '.join(undrained) or 'none'}"
             raise AssertionError(f"{summary}\n{_format_effects(self._all_effects())}")
+
+    def _require_none_held(self) -> None:
+        for task in self._stored_effects():
+            wait = task.open_wait
+            if task.is_suspended and wait and wait.held_at:
+                raise AssertionError(f"{task.name} is held: it came to {wait.held_at} before its wait {wait.label!r}")
 
     def _assert_count(self, target: str | NamedTask, what: str, found: Sequence[Ran], times: int) -> None:
         name = _name_of(target)

@@ -153,7 +153,7 @@ class Check(Enum):
         ),
         (
             "Roll the release back, keep the old path with `self.step.patched`, or run `outbox tasks run "
-            "--accept-changes`. If a test such as `while not ready():` decides whether to wait, put it in a step."
+            "--accept-changes`. If a query or a test such as `while not ready():` leads to the wait, put it in a step."
         ),
     )
     CALL_OUTSIDE_STEP = (
@@ -172,24 +172,24 @@ class Check(Enum):
         "step-arguments-changed",
         Stage.CALL,
         "Steps of one name are matched by position, so an item of the loop gets another's result and is skipped.",
-        "Put the item's id in the step's name, or read the list of items in an earlier step.",
+        "Read the list of items in an earlier step, and put each item's id in the name of its step.",
     )
     HANDLED_STEP_RETRIED = (
         "handled-step-retried",
         Stage.CALL,
         "The task goes on as though the step had never failed, so it can ship an order that it has refunded.",
         (
-            "Return after a step that undoes work, or raise a new exception after the `except` block. If that step "
-            "only sends a notice, allow this check."
+            "Return after a step that undoes work, or raise a new exception after the `except` block. If that step, in "
+            "`except` or `finally`, does no harm before a retry, as when it sends a notice, allow this check."
         ),
     )
     RECEIPT_ARGUMENTS_CHANGED = (
         "receipt-arguments-changed",
         Stage.CALL,
-        "A retry with other arguments keeps the task's receipts, so `run_once` skips the write for the new arguments.",
+        "A task or step that runs again with other arguments keeps its receipts, so `run_once` skips the new write.",
         (
-            'Put what has changed in the name, as in `f"import:{page}"`. If the retry is meant to skip the write, '
-            "allow this check."
+            'Put what has changed in the name, as in `f"import:{page}"`. If the write is meant to be skipped, '
+            "as when the task only tidies its arguments in place, allow this check."
         ),
     )
     OVERRIDE_SKIPPED = (
@@ -240,11 +240,17 @@ class Check(Enum):
         "The list of the task's calls is too large for its result, so `children` and `collect` do not find them.",
         "Declare the task with `trail=False`.",
     )
+    RUN_ONCE_REPEATED = (
+        "run-once-repeated",
+        Stage.REPORT,
+        "The second call has the same name and arguments, so its function is skipped.",
+        "Give each write its own name. If the call only repeats a transaction, allow this check.",
+    )
     STEP_NOT_REACHED = (
         "step-not-reached",
         Stage.REPORT,
-        "If a release has renamed that step, its work has been done twice.",
-        "Keep the old name for the calls that have it, with `self.step.patched`.",
+        "If a release has renamed that step, or lacks the patch that led to it, its work has been done twice.",
+        "Keep the old name for waiting calls with `self.step.patched`. Read the items of a loop in a step.",
     )
     PATTERN_MATCHES_NO_TASK = (
         "pattern-matches-no-task",

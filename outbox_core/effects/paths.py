@@ -35,6 +35,10 @@ class OpenWait:
     """Whether the wait was in such a branch, and not in the task's own function."""
     patches: tuple[str, ...] = ()
     """The names that the run had passed to `patched`."""
+    worker: str = ""
+    """The id of the run's worker, if the run had taken the new path of a patch."""
+    unrecorded: tuple[str, ...] = ()
+    """The places at which the run left no record, such as a cancelled step. The next run may come to them again."""
     held_at: str = ""
     """Where the latest run was stopped, because it had left its path, such as "step 'pay'" or END."""
     held_since: datetime | None = None
@@ -79,6 +83,11 @@ def split_label(label: str) -> tuple[str, int]:
     return (numbered[1], int(numbered[2])) if numbered else (label, 0)
 
 
+def place_of_step(name: str, number: int) -> str:
+    """Describe a step as a place that a run comes to."""
+    return f"step {step_label(name, number)!r}"
+
+
 def read_open_wait(document: Mapping[str, Any]) -> OpenWait | None:
     """Return the open wait of a task's document, which may be damaged. A claim applies the same rule."""
     stored = document.get(OPEN_WAIT)
@@ -92,6 +101,8 @@ def read_open_wait(document: Mapping[str, Any]) -> OpenWait | None:
         beside_branches=stored.get("beside_branches") is not False,
         in_branch=stored.get("in_branch") is not False,
         patches=tuple(stored_ids(stored.get("patches"))),
+        worker=stored_text(stored, "worker"),
+        unrecorded=tuple(stored_ids(stored.get("unrecorded"))),
         held_at=stored_text(stored, "held_at"),
         held_since=stored_time(stored, "held_since"),
     )

@@ -24,6 +24,7 @@ from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.holds import HoldTime, hold_limit, no_limit
 from outbox_core.effects.quotas import Limit, is_no_rate
+from outbox_core.effects.replaying import is_replaying
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
 from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
@@ -45,7 +46,6 @@ from outbox_core.tasks.internals import (
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
-from outbox_core.tasks.steps.outside import replaying
 from outbox_core.tasks.threads import call_as_run, value_in_run
 from outbox_core.telemetry.context import bound
 
@@ -277,12 +277,12 @@ class DurableTask(Task):
 
     def update_state(self, *args: Any, **options: Any) -> None:
         """Store the task's progress, unless `outbox tasks check` is replaying it."""
-        if not replaying.is_set():
+        if not is_replaying():
             super().update_state(*args, **options)
 
     def send_event(self, *args: Any, **fields: Any) -> Any:
         """Send a monitoring event, unless `outbox tasks check` is replaying the task."""
-        return None if replaying.is_set() else super().send_event(*args, **fields)
+        return None if is_replaying() else super().send_event(*args, **fields)
 
     def hold_limit(self, until: HoldTime) -> None:
         """Let nothing start under this task's limit for a duration, or until a datetime or a Retry-After value.

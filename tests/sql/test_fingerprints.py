@@ -81,11 +81,15 @@ def test_the_order_of_keys_does_not_matter():
     assert Fingerprint({"a": 1, 2: 3}).matches(Fingerprint({2: 3, "a": 1}))
 
 
-@pytest.mark.parametrize("make", [object, io.BytesIO, lambda: iter([1]), lambda: (one for one in "a")])
-def test_an_unreadable_object_matches_only_itself(make):
-    value = make()
+def test_an_unreadable_object_matches_only_itself():
+    value = object()
     assert Fingerprint(value).matches(Fingerprint(value))
-    assert not Fingerprint(make()).matches(Fingerprint(make()))
+    assert not Fingerprint(object()).matches(Fingerprint(object()))
+
+
+@pytest.mark.parametrize("value", [io.BytesIO(), iter([1]), (one for one in "a")])
+def test_a_file_or_an_iterator_matches_nothing(value):
+    assert not Fingerprint(value).matches(Fingerprint(value))
 
 
 def test_a_lazy_object_is_not_evaluated():

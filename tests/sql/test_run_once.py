@@ -68,7 +68,7 @@ def test_only_one_successful_call_commits(flows, ledger, server, kind, caplog):
     outcome(flows, pay)
     flows.work()
     assert returned == [["1", "%s"]] * 6
-    assert caplog.text.count("'book' was used twice in one run") == 1
+    assert caplog.text.count("'book' is repeated after its write in one run") == 1
     assert ledger.count() == 1
     assert flows.ran("value") == ["thanks"]
 

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from datetime import UTC, datetime
+from io import StringIO
 from itertools import count
 from uuid import UUID
 
@@ -42,21 +43,47 @@ def test_a_loop_is_refused_if_every_use_is_a_read(flows, ledger):
         outcome(flows, pay)
 
 
-def test_a_changed_object_is_refused_unless_the_function_has_changed_it(flows, ledger, connection):
-    def book(line):
-        line["booking"] = ledger.book()
-
+@pytest.mark.parametrize("kind", ["list", "iterator", "file", "cursor"])
+def test_an_argument_that_the_function_consumes_is_refused(flows, ledger, connection, kind):
     def pay(_task):
-        line = {"amount": 1}
+        lines, take = {
+            "list": ([1, 2], list.pop),
+            "iterator": (iter([1, 2]), next),
+            "file": (StringIO("1\n2\n"), StringIO.readline),
+            "cursor": (connection.execute("SELECT generate_series(1, 2)"), psycopg.Cursor.fetchone),
+        }[kind]
         for _ in range(2):
-            ledger.outbox.run_once("book", book, line, session=connection)
-        flows.do("repeated")
-        line["amount"] = 2
-        ledger.outbox.run_once("book", book, line, session=connection)
+            ledger.outbox.run_once("book", take, lines, session=connection)
 
     with pytest.raises(InvalidInputError, match=REFUSED):
         outcome(flows, pay)
-    assert flows.ran("value") == ["repeated"]
+
+
+def test_run_once_repeated_fires(flows, ledger):
+    with pytest.warns(OutboxWarning, match="run-once-repeated"):
+        outcome(flows, lambda _: [ledger.book_once(1) for _ in range(2)])
+    assert ledger.count() == 1
+
+
+def test_run_once_repeated_passes_in_a_retry(flows, ledger, recwarn):
+    outcome(flows, lambda task: (ledger.book_once(1), task.request.retries or task.retry(countdown=0)))
+    assert (ledger.count(), list(recwarn)) == (1, [])
+
+
+def test_receipt_arguments_changed_fires_for_the_item_that_takes_a_failed_steps_place(flows, ledger):
+    install(flows.app, strict=True)
+    pending = ["a", "b"]
+
+    def pay(item):
+        ledger.book_once(item)
+        pending.remove(item)
+        raise OSError
+
+    with pytest.raises(StrictModeError, match=CHANGED):
+        outcome(
+            flows, lambda task: task.step.run("pay", pay, pending[0]), autoretry_for=(OSError,), default_retry_delay=0
+        )
+    assert pending == ["b"]
 
 
 def test_a_transaction_can_be_repeated_on_a_new_connection(flows, ledger, server):

@@ -1,6 +1,7 @@
 """`run_once` in a workflow that a release changes while it waits."""
 
 import json
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -92,3 +93,15 @@ def test_a_call_in_the_function_is_not_a_call_outside_a_step(flows, ledger, conn
     service.signal("review")
     flows.work()
     assert (service.state, service.done) == ("succeeded", ["mail"])
+
+
+def test_a_write_that_was_rolled_back_may_be_tried_again_before_the_wait(service, ledger, connection):
+    def code(step):
+        with suppress(KeyError):
+            ledger.outbox.run_once("create", {}.popitem, session=connection)
+        connection.commit()
+        waits(step)
+
+    service.start(code)
+    service.signal("review")
+    assert service.state == "succeeded"

@@ -168,7 +168,7 @@ def test_the_guide_releases_a_changed_workflow(deploy):
     assert accepted.get(30) == "billed"
 
     release(shop, head + patched)
-    assert "1 task checked; none" in celery(shop, "outbox", "tasks", "check", "--yes")
+    assert "1 task checked; no problem" in celery(shop, "outbox", "tasks", "check", "--yes")
     shop.worker("-npatched")
     changed.stop()
     assert (rejected.get(90), send("document-19", "default").get(30)) == ("rejected", "billed")

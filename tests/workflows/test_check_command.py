@@ -1,5 +1,6 @@
 """`outbox tasks check` says what a release would do to waiting tasks, and changes nothing."""
 
+import threading
 import tracemalloc
 from contextlib import suppress
 from datetime import timedelta
@@ -8,6 +9,7 @@ from functools import partial
 import pytest
 from celery import chord, group, signals
 from click.testing import CliRunner
+from pymongo import MongoClient
 
 from outbox_core.cli import outbox as commands
 from tests.tasks.deployment import published
@@ -38,7 +40,11 @@ def retries(service, _step):
     service.task.retry()
 
 
-def holds_a_limit(service, _step):
+def raises_anything(_service, _step):
+    raise GeneratorExit
+
+
+def pauses(service, _step):
     service.outbox.pause_tasks("process", by="task", why="a test")
 
 
@@ -50,7 +56,8 @@ def holds_a_limit(service, _step):
         (waits_elsewhere, "step 'approval'"),
         (replaces, "a call of replace"),
         (retries, "a call of retry"),
-        (holds_a_limit, "a change to the outbox outside a step"),
+        (pauses, "a change to the outbox outside a step"),
+        (raises_anything, "the exception GeneratorExit in "),
         (lambda *_: {}["missing"], "the exception KeyError in "),
     ],
 )
@@ -102,6 +109,27 @@ def test_what_a_replay_sends_is_discarded(service, cli):
         signal.disconnect(receive)
     assert (documents(service), published(flows.app), received) == (before, [], [])
     assert flows.app.AsyncResult("one").state != "PROGRESS"
+
+
+def test_a_write_through_the_applications_own_client_ends_the_replay(service, cli, mongo_server):
+    def code(_step):
+        with MongoClient(mongo_server.url) as client, client.start_session() as session, session.start_transaction():
+            service.outbox.schedule_task("daily", service.flows.value.s(1), every="1d", session=session)
+
+    before = documents(service)
+    service.release(code)
+    assert (places(cli), documents(service)) == (["a change to the outbox outside a step"], before)
+
+
+def test_a_thread_that_outlives_the_command_sends_nothing(service, cli):
+    has_ended = threading.Event()
+    thread = threading.Thread(target=lambda: (has_ended.wait(30), service.flows.value.delay("late")))
+    before = documents(service)
+    service.release(lambda step: (thread.start(), reviewed(service, step)))
+    assert places(cli, code=0) == []
+    has_ended.set()
+    thread.join()
+    assert documents(service) == before
 
 
 def test_tasks_are_grouped_and_those_without_an_open_wait_do_not_run(service, cli):

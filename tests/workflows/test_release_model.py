@@ -15,7 +15,7 @@ from tests.workflows.release_driver import ReleaseDriver
 from tests.workflows.release_interpreter import register
 from tests.workflows.release_plans import generate
 
-pytestmark = [pytest.mark.promise("T17"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
+pytestmark = [pytest.mark.promise("T30"), pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")]
 
 PART_SIZE = 6
 

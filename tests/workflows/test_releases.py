@@ -10,10 +10,11 @@ from itertools import pairwise
 import pytest
 
 from outbox_core import InvalidInputError, OutboxWarning, StepTimeoutError
+from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import RunCancelledError
 from tests.workflows.releases import Service
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T17")]
+pytestmark = [pytest.mark.quick, pytest.mark.promise("T30")]
 
 ignoring_warnings = pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
 
@@ -62,7 +63,7 @@ def catches(service, step):
         (returns, "the end of the task"),
         (waits_elsewhere, "step 'approval'"),
         (replaces, "a call of replace"),
-        (sleeps_instead, "step 'review'"),
+        (sleeps_instead, "step 'review' as a sleep step"),
         (catches, "step 'pay'"),
     ],
 )
@@ -351,7 +352,66 @@ def test_a_failure_beside_the_open_wait_is_retried(timed, kit, pause):
     assert (service.state, service.done) == ("succeeded", ["ship"])
 
 
+def test_a_step_that_was_cancelled_may_run_again_before_the_wait(timed):
+    service = Service(timed, is_async=True)
+
+    async def code(step):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.05):
+                await step.run("enrich", asyncio.sleep, 30)
+        await step.wait_for("first")
+        await step.wait_for("second")
+
+    service.start(code)
+    service.signal("first")
+    service.signal("second")
+    assert service.state == "succeeded"
+
+
+@ignoring_warnings
+def test_the_kit_names_a_held_task(timed, kit):
+    service = Service(timed)
+    service.start(lambda step: step.sleep("later", 1))
+    service.release(partial(pays, service))
+    with pytest.raises(AssertionError, match="process is held: it came to step 'pay' before its wait 'later'"):
+        kit.run_to_the_end()
+
+
 # Patches
+
+
+def billing(service, step, *, has_patch):
+    is_new = has_patch and step.patched("bill first")
+    if is_new:
+        service.do(step, "bill first", "bill")
+    step.wait_for("review")
+    if not is_new:
+        service.do(step, "bill")
+
+
+@pytest.mark.parametrize("strict", [True, False])
+def test_code_without_a_patch_leaves_a_call_to_the_live_worker_that_has_it(flows, strict):
+    service = Service(flows, strict=strict)
+    service.start(partial(billing, service, has_patch=True))
+    service.edit({"$set": {"open_wait.worker": "new"}})
+    idle = {"tasks": [], "pool": "solo", "concurrency": 1, "running": 0}
+    report = WorkerReport(worker_id="new", name="new", queues=["celery"], default_queue="celery", **idle)
+    service.outbox.store.workers.record(report)
+    service.release(partial(billing, service, has_patch=False))
+    service.signal("review")
+    assert (service.state, service.held_at) == ("suspended", "")
+    service.release(partial(billing, service, has_patch=True))
+    service.resume()
+    assert (service.state, service.done) == ("succeeded", ["bill"])
+
+
+def test_after_a_rollback_the_work_that_the_old_path_repeats_is_reported(service):
+    service.start(partial(billing, service, has_patch=True))
+    service.edit({"$set": {"open_wait.worker": "stopped"}})
+    service.release(partial(billing, service, has_patch=False))
+    with pytest.warns(OutboxWarning, match="did not reach step 'bill first'"):
+        service.signal("review")
+    assert service.state == "succeeded"
 
 
 def patched(service, step):

@@ -10,7 +10,7 @@ import pytest
 from celery import group
 
 from outbox_core import OutboxWarning
-from outbox_core.tasks.steps.arguments import differ, hash_arguments
+from outbox_core.tasks.steps.arguments import by_name, hash_arguments
 from tests.workflows.releases import Service
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("T29")]
@@ -120,13 +120,13 @@ def charging(service, orders, name_of, step):
             step.run(name_of(order), service.flows.do, order)
 
 
-@pytest.mark.parametrize("orders", ["ab", "abc"])
-def test_step_arguments_changed_fires_for_a_loop_over_a_query(service, orders):
+@pytest.mark.parametrize(("orders", "done"), [("ab", "a"), ("abc", "a"), ("acb", "ac")])
+def test_step_arguments_changed_fires_for_a_loop_over_a_query(service, orders, done):
     service.flows.broken.add("b")
     service.start(partial(charging, service, orders, lambda _: "charge"))
     service.flows.broken.clear()
     service.change("retry")
-    assert (service.state, service.done) == ("failed", ["a"])
+    assert (service.state, service.done) == ("failed", list(done))
     assert "step-arguments-changed:process" in service.error
 
 
@@ -159,6 +159,37 @@ def test_step_arguments_changed_passes_for_a_single_step_and_for_times(service, 
     assert service.state == "succeeded"
 
 
+def test_step_arguments_changed_passes_for_an_argument_that_is_new_in_each_run(service, kit):
+    def code(step):
+        token = uuid4()
+        for order in "abc":
+            step.run("charge", lambda *_: service.flows.do(order), order, token)  # noqa: B023 - it runs at once
+            step.sleep("pause", 1)
+
+    service.flows.broken.add("b")
+    service.start(code)
+    kit.run_to_the_end()
+    service.flows.broken.clear()
+    service.change("retry")
+    kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["a", "b", "c"])
+
+
+def test_step_arguments_changed_fires_if_the_first_use_of_a_name_is_removed(service):
+    def code(step):
+        step.wait_for("go")
+        service.do(step, "email", "invoice")
+
+    service.start(lambda step: (service.do(step, "email", "welcome"), code(step)))
+    service.release(code)
+    service.signal("go")
+    assert "step-arguments-changed:process" in service.error
+
+
+def capturing(value):
+    return lambda: value
+
+
 class Order:
     def __init__(self, **fields):
         vars(self).update(fields)
@@ -182,12 +213,15 @@ class Order:
         ((str, SimpleNamespace(nonce="a")), (str, SimpleNamespace(nonce="b")), False),
         ((str, 1), (str, 1, "added"), False),
         ((str, [1, [2]]), (str, [1, [3]]), True),
+        ((capturing(1),), (capturing(2),), True),
+        ((capturing(Order(id=1)),), (capturing(Order(id=2)),), True),
+        ((capturing([]),), (capturing([1]),), False),
         ((str, 10**5000), (str, 10**5000 + 1), True),
     ],
 )
 def test_the_hash_of_arguments_has_what_identifies_an_item(first, second, differs):
-    hashes = [hash_arguments(function, args, {}) for function, *args in (first, second)]
-    assert differ(*hashes) is differs
+    old, new = (by_name(hash_arguments(function, args, {})) for function, *args in (first, second))
+    assert any(old[name] != new[name] for name in old.keys() & new.keys()) is differs
 
 
 def refunding(service, ship, step, *, reraises=True):

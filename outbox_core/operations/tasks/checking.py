@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.job import Job
-from outbox_core.errors import InvalidInputError
+from outbox_core.effects.replaying import replaying
 from outbox_core.stores.codec.effects import decode_as_claimed
-from outbox_core.stores.mongo.store import read_only
-from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.running.claimed import ClaimedTask
-from outbox_core.tasks.running.replay import Replay, replay
-from outbox_core.tasks.steps.outside import replaying
+from outbox_core.tasks.running.replay import replay
 from outbox_core.telemetry.meters import Meters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable
     from datetime import datetime
 
     from outbox_core.effects.model import Effect
@@ -69,11 +65,12 @@ class TaskChecker:
         self, tasks: Iterable[StoredEffect], progress: Callable[[CheckReport], object], stopping: Callable[[], bool]
     ) -> CheckReport:
         """Replay tasks that have an open wait. Raises TransientError."""
-        for task in tasks:
-            if stopping():
-                return replace(self._report, ended=False)
-            self._check(task)
-            progress(self._report)
+        with replaying():
+            for task in tasks:
+                if stopping():
+                    return replace(self._report, ended=False)
+                self._check(task)
+                progress(self._report)
         return self._report
 
     def _check(self, task: StoredEffect) -> None:
@@ -93,9 +90,7 @@ class TaskChecker:
             self._add(task, "a stored task that cannot be read")
             return
         new_run = partial(self._new_run, effect, self._store.maintenance.estimated_now())
-        with self._discarding():
-            place = replay(handler, new_run, tasks)
-        if place:
+        if place := replay(handler, new_run, tasks):
             self._add(task, place)
 
     def _is_of_this_service(self, task: StoredEffect, *, has_task: bool) -> bool:
@@ -117,15 +112,6 @@ class TaskChecker:
         )
         return ClaimedTask(self._store.tenant, self._runtime, job)
 
-    @contextmanager
-    def _discarding(self) -> Iterator[None]:
-        replaying.set()
-        try:
-            with read_only(self._store, _refuse_write):
-                yield
-        finally:
-            replaying.clear()
-
     def _add(self, task: StoredEffect, place: str) -> None:
         groups = self._report.departures
         key = (task.name, task.open_wait.label if task.open_wait else "", place)
@@ -135,10 +121,3 @@ class TaskChecker:
         group.count += 1
         if len(group.task_ids) < _MAX_IDS:
             group.task_ids.append(task.task_id)
-
-
-def _refuse_write() -> None:
-    attempt = current_attempt.get()
-    if isinstance(attempt, Replay):
-        attempt.end_at("a change to the outbox outside a step")
-    raise InvalidInputError("`outbox tasks check` does not let a task change the outbox")

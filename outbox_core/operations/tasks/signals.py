@@ -50,12 +50,13 @@ def parse_value(text: str, advice: str) -> object:
 
 
 def operator_signal(runtime: Runtime, name: str, value: object, signal_id: Id | None, why: str) -> Signal:
-    """Return the signal of a command. Without an id, the reason identifies it. Raises InvalidInputError."""
+    """Return the signal of a command. Without an id, its value and the reason identify it. Raises InvalidInputError."""
     require_name(name, "a signal's name")
-    own_id = _computed_id(name, why) if signal_id is None else as_id(signal_id)
-    require_event_id(own_id, "signal_id")
     require_json(value, "the signal's value", runtime.limits.max_event_bytes)
-    return Signal(own_id, name, json.dumps(to_json(value, "the signal's value"), ensure_ascii=False))
+    text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
+    own_id = _computed_id(name, text, why) if signal_id is None else as_id(signal_id)
+    require_event_id(own_id, "signal_id")
+    return Signal(own_id, name, text)
 
 
 def _computed_id(*parts: str) -> str:

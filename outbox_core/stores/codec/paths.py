@@ -47,7 +47,7 @@ def path_fields(change: PathChange) -> dict[str, Any]:
 
 
 def _wait_document(wait: OpenWait) -> dict[str, Any]:
-    document = {**vars(wait), "patches": list(wait.patches)}
+    document = {**vars(wait), "patches": list(wait.patches), "unrecorded": list(wait.unrecorded)}
     return {name: value for name, value in document.items() if value not in ("", None, [])}
 
 

@@ -35,12 +35,10 @@ from outbox_core.stores.mongo.tenant_data import MongoTenantData
 from outbox_core.stores.mongo.transactions import MongoTransactions
 from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.stores.mongo.workflows import MongoWorkflows
-from outbox_core.stores.mongo.write_checks import refusing_writes
 from outbox_core.tasks.parameters import KnownParameters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from contextlib import AbstractContextManager
+    from collections.abc import Sequence
 
     from pymongo.database import Database
 
@@ -121,8 +119,3 @@ def driver_database(store: Store) -> Database[dict[str, Any]]:
     if not isinstance(store, MongoStore):
         raise InvariantError(f"{type(store).__name__} has no MongoDB database")
     return store.database
-
-
-def read_only(store: Store, refuse: Callable[[], None]) -> AbstractContextManager[None]:
-    """Return a context manager that calls `refuse`, which raises, before each change of data in the store."""
-    return refusing_writes(driver_database(store).client, refuse)

@@ -11,6 +11,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
 
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
+from outbox_core.effects.replaying import refuse_replayed_write
 from outbox_core.errors import (
     ContentionError,
     EventConflictError,
@@ -140,6 +141,7 @@ class MongoTransactions:
 
     @contextmanager
     def adopt(self, session: object) -> Iterator[AdoptedTransaction]:
+        refuse_replayed_write()
         # The caller's client may have no timeout.
         with pymongo.timeout(self._limits.op_timeout.total_seconds()):
             validated = self._callers.validate(session)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import inspect
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.effects.batch_writes import note_batch_write
+from outbox_core.effects.replaying import refuse_replayed_write
 from outbox_core.effects.running import current_transaction
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
 _CHANGES_OF_DATA = frozenset({"insert", "update", "delete", "findAndModify", "bulkWrite"})
 _HOOKS = frozenset({__name__, "outbox_core.stores.mongo.internals"})
@@ -21,8 +21,11 @@ _HOOKS = frozenset({__name__, "outbox_core.stores.mongo.internals"})
 
 def checked_write(client: object, session: object, operation: str, write: Callable[[], Any]) -> Any:  # noqa: ANN401
     """Make a write, and return the driver's result. Raises StrictModeError before one that lacks its session."""
+    if operation not in _CHANGES_OF_DATA:
+        return write()
+    refuse_replayed_write()
     transaction = current_transaction.get()
-    if not isinstance(transaction, OutboxTransaction) or operation not in _CHANGES_OF_DATA:
+    if not isinstance(transaction, OutboxTransaction):
         return write()
     own_session = transaction.session
     if own_session is None or own_session.client is not client:
@@ -36,23 +39,6 @@ def checked_write(client: object, session: object, operation: str, write: Callab
     if session is own_session and _has_changed_data(operation, result):
         note_batch_write()
     return result
-
-
-@contextmanager
-def refusing_writes(client: Any, refuse: Callable[[], None]) -> Iterator[None]:  # noqa: ANN401 - also the stand-in
-    """Call `refuse`, which raises, before each change of data through a client, in any thread."""
-
-    def around_write(_client: object, _session: object, operation: str, write: Callable[[], Any]) -> Any:  # noqa: ANN401
-        if operation in _CHANGES_OF_DATA:
-            refuse()
-        return write()
-
-    usual = getattr(client, "around_write", None)
-    client.around_write = around_write
-    try:
-        yield
-    finally:
-        client.around_write = usual
 
 
 def _is_called_by_store() -> bool:

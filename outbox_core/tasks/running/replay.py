@@ -14,6 +14,7 @@ from outbox_core.common.tracebacks import place_of
 from outbox_core.effects.coroutines import current_body
 from outbox_core.effects.outcomes import Suspended
 from outbox_core.effects.paths import WITHOUT_STEPS
+from outbox_core.effects.replaying import end_replay
 from outbox_core.effects.running import acting_for, assigned
 from outbox_core.effects.steps import Wait
 from outbox_core.errors import BotOverstayedError, StrictModeError
@@ -56,17 +57,25 @@ class _ReplayedSteps(CheckedStepLog):
         self.departure = place
 
     def before_work(self) -> None:
-        """Only a branch gets here, because any other new step has stopped the run."""
-        self._end_branch("a new step in a branch")
+        """End the replay at a step that may precede the wait, because its function must not run."""
+        self._end_branch("a step that must run first")
+
+    def check_call(self, what: str, *, has_id: bool) -> None:
+        """The replay's own end is no suspension."""
+        if self.stopped is None:
+            super().check_call(what, has_id=has_id)
+
+    def _leave_to_patched_worker(self) -> None:
+        """The code that is checked will replace that worker's."""
 
     def check_write(self, what: str) -> None:
         """End the replay, because the function must not run."""
-        super().check_write(what)
         self._end_branch(what)
 
     def _end_branch(self, place: str) -> NoReturn:
+        wait = self.path.expected
         with self._lock:
-            self._lock.wait_for(lambda: self.stopped, _BRANCH_WAIT_S)
+            self._lock.wait_for(lambda: self.stopped, _BRANCH_WAIT_S if wait and wait.beside_branches else 0)
         self.leave_path(place)
         raise Suspension
 
@@ -94,7 +103,9 @@ class Replay(Attempt):
         try:
             with self._as_run():
                 self._run_body(lambda: self.task(*self._request["args"], **self._request["kwargs"]))
-        except (Exception, BotOverstayedError, SystemExit) as error:  # noqa: BLE001 - the task is user code
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:  # noqa: BLE001 - the task is user code
             return self._describe(error)
         return str(steps.departure)
 
@@ -122,6 +133,7 @@ class Replay(Attempt):
             with (
                 acting_for(self.run.effect.tenant_id),
                 assigned(current_attempt, self),
+                assigned(end_replay, self.end_at),
                 assigned(current_body, threading.current_thread()),
                 as_current_task(self.task, Context(request, called_directly=False)),
                 self.run.limited(TIME_LIMIT),

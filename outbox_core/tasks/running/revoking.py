@@ -11,12 +11,13 @@ from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.replaying import is_replaying
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.internals import change_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.notices import announce_revoked
-from outbox_core.tasks.steps.outside import replaying, should_send
+from outbox_core.tasks.steps.outside import should_send
 from outbox_core.tasks.task import is_in_memory
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class DurableControl(Control):
 
     def broadcast(self, *args: Any, **options: Any) -> Any:
         """Send a command to the workers, unless `outbox tasks check` is replaying the caller."""
-        return None if replaying.is_set() else super().broadcast(*args, **options)
+        return None if is_replaying() else super().broadcast(*args, **options)
 
     def purge(self, *args: Any, **options: Any) -> Any:
         """Discard the broker's messages, and warn of the stored calls that remain."""

@@ -15,6 +15,7 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.model import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
+from outbox_core.effects.replaying import is_replaying
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
@@ -44,7 +45,7 @@ from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expect_merge, refuse_unique
 from outbox_core.tasks.steps.api import StepAttribute
-from outbox_core.tasks.steps.outside import replaying, should_send
+from outbox_core.tasks.steps.outside import should_send
 from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, is_in_memory, outbox_of, remote_task
 
 if TYPE_CHECKING:
@@ -114,7 +115,7 @@ def _should_send(name: str, task: DurableTask | None, options: dict[str, Any]) -
     """Only a stored call is recognized by its id. The running task's own retry needs no check."""
     attempt = current_attempt.get()
     if attempt is None or options.get("task_id") == attempt.run.effect.task_id:
-        return not replaying.is_set()
+        return not is_replaying()
     return should_send(f"a call of {name}", has_id=task is not None and bool(options.get("task_id")))
 
 

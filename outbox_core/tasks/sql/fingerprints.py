@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections import deque
+from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -80,6 +81,11 @@ class Fingerprint:
         self._opaque = tuple(map(_reference, reader.opaque))
         self._records = tuple((_reference(record), fields) for record, fields in reader.records)
 
+    @property
+    def has_records(self) -> bool:
+        """Whether the value contains saved objects of an ORM."""
+        return bool(self._records)
+
     def matches(self, other: Fingerprint) -> bool:
         """Return whether the values are the same. A record may have been loaded again, but not changed in place."""
         if (self.digest, len(self._opaque)) != (other.digest, len(other._opaque)):
@@ -97,6 +103,7 @@ class _Reader:
         self.opaque: list[object] = []
         self.records: list[tuple[object, str]] = []
         self._tools = _loaded(*_TOOLS)
+        self._cursors = _loaded(*(path for path in _TOOLS if "cursor" in path.lower()))
         self._sequences = (list, tuple, deque, *_loaded(*_ROWS))
         self._tasks = _loaded("celery.app.task:Task")
         self._models = _loaded("django.db.models:Model")
@@ -113,7 +120,9 @@ class _Reader:
         if issubclass(kind, _AS_TEXT):
             return f"{kind.__name__}({str(value)!r})"
         if issubclass(kind, self._tools):
-            return "tool"
+            return (
+                f"cursor at {value.rownumber}" if issubclass(kind, self._cursors) and _is_half_read(value) else "tool"
+            )
         if id(value) not in self._seen:
             self._seen[id(value)] = (value, "cycle")
             self._seen[id(value)] = (value, _digest(self._content(value, depth - 1, objects)))
@@ -161,6 +170,10 @@ class _Reader:
     def _identity(self, value: object) -> str:
         self.opaque.append(value)
         return type(value).__qualname__
+
+
+def _is_half_read(cursor: Any) -> bool:
+    return bool(cursor.description) and 0 < (cursor.rownumber or 0) < cursor.rowcount
 
 
 def _parts(value: Any) -> list[object] | None:  # noqa: PLR0911 - one case for each built-in type
@@ -225,5 +238,6 @@ def _reference(value: object) -> Callable[[], object]:
 
 
 def _is_same(one: Callable[[], object], other: Callable[[], object]) -> bool:
+    """An iterator or a file gives something else each time that it is read."""
     value = one()
-    return value is not None and value is other()
+    return value is not None and value is other() and not issubclass(type(value), Iterator | AsyncIterator)

@@ -105,8 +105,16 @@ def _task_hash(run: object, read_arguments: Callable[[], tuple[Any, Any] | None]
         return None
     uses = uses_of(run)
     if uses.task_arguments is None and (arguments := read_arguments()):
-        uses.task_arguments = int(Fingerprint(arguments).digest[: HASH_BITS // 4], 16)
-    return uses.task_arguments
+        uses.task_arguments = _short_hash(arguments)
+    running = current_step.get()
+    if uses.task_arguments is None or running is None or not running[1].arguments:
+        return uses.task_arguments
+    # A failed step of a loop leaves its receipt to whichever item takes its place.
+    return uses.task_arguments ^ _short_hash(running[1].arguments)
+
+
+def _short_hash(value: object) -> int:
+    return int(Fingerprint(value).digest[: HASH_BITS // 4], 16)
 
 
 def _id_window(runtime: Runtime, effect: Effect) -> timedelta:

@@ -82,14 +82,13 @@ class Use:
             self._keep(error)
             raise
         if key in self.uses.written:
-            _log.warning(
-                "run_once %r was used twice in one run, so its function was skipped; give each write its own name",
-                self.receipt.name,
-            )
+            detail = f"task {self.task_name}: run_once {self.receipt.name!r} is repeated after its write in one run"
+            self.checks.report(Check.RUN_ONCE_REPEATED, self.task_name, detail, example=self.task_id)
 
     def _fingerprints(self) -> tuple[Fingerprint, ...]:
-        """A repeated transaction may pass an object that the function, or the session's flush, has changed."""
-        return self._before, Fingerprint(self.call)
+        """A repeated transaction may pass an ORM's object that the function, or the session's flush, has changed."""
+        after = Fingerprint(self.call)
+        return (self._before, after) if after.has_records else (self._before,)
 
     def _check_call(self, earlier: tuple[Fingerprint, ...]) -> None:
         if not any(map(self._before.matches, earlier)):
@@ -103,7 +102,9 @@ class Use:
     def _check_task_arguments(self, written: Written) -> None:
         hashes = {written.task_arguments, self.receipt.task_arguments}
         if None not in hashes and len(hashes) > 1:
-            detail = f"task {self.task_name}: run_once {self.receipt.name!r} has run for other arguments of the task"
+            detail = (
+                f"task {self.task_name}: run_once {self.receipt.name!r} has run for other arguments of the task or step"
+            )
             self.checks.fail(Check.RECEIPT_ARGUMENTS_CHANGED, self.task_name, detail, example=self.task_id)
 
     def _keep(self, error: InvalidInputError) -> None:

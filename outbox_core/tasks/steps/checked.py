@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.system import retry_transient
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import Suspended
-from outbox_core.effects.paths import END, REPLACEMENT, PathChange, step_label
-from outbox_core.effects.steps import StepKind
-from outbox_core.errors import InvalidInputError, StrictModeError
-from outbox_core.tasks.steps.arguments import differ
+from outbox_core.effects.paths import END, REPLACEMENT, PathChange, place_of_step
+from outbox_core.effects.steps import MAX_STEPS, StepKind
+from outbox_core.errors import AccessDeniedError, InvalidInputError, StrictModeError
+from outbox_core.tasks.steps.argument_changes import ArgumentChanges
 from outbox_core.tasks.steps.log import WAITS, Suspension, is_same_kind
 from outbox_core.tasks.steps.numbers import OverlapError
 from outbox_core.tasks.steps.stored import StoredStepLog
@@ -30,7 +33,7 @@ class CheckedStepLog(StoredStepLog):
         self.refusal: InvalidInputError | None = None
         self._checks = run.runtime.checks
         self._held: PathChange | None = None
-        self._other_arguments: set[str] = set()
+        self._arguments = ArgumentChanges(self._workflow)
         self._repeatable: set[StepKey] = set()
         """The steps that could run again before the open wait, because they are in a branch beside it."""
 
@@ -44,17 +47,21 @@ class CheckedStepLog(StoredStepLog):
         if self.refusal is not None:
             raise self.refusal
         stored = self._steps.get((name, number))
-        if self.path.expected and self._is_strict and self._leaves_path(stored, kind):
-            self.leave_path(f"step {step_label(name, number)!r}")
+        place = place_of_step(name, number)
+        if self.path.expected and self._leaves_path(stored, kind) and not self.path.may_repeat(place):
+            self._leave_to_patched_worker()
+            if self._is_strict:
+                self.leave_path(place if stored is None or stored.kind is kind else f"{place} as a {kind} step")
+        elif self.path.is_expected(name, number):
+            self._leave_to_patched_worker()
         if self.path.expected and self.path.may_begin_new_step(self._numbers.branch(with_others=False)):
             self._repeatable.add((name, number))
+        is_moved = stored is not None and self.path.is_before_passed(self._positions.get(stored.key, MAX_STEPS))
+        if self._arguments.is_shifted(name, arguments, stored, is_moved=is_moved):
+            self._fail_arguments(name)
         if stored is None:
+            self._fail_arguments(self._arguments.take_shortened())
             self._check_handled(name, number)
-        elif differ(stored.arguments, arguments):
-            self._other_arguments.add(name)
-        if name in self._other_arguments and self._is_repeated(name, number):
-            self._other_arguments.remove(name)
-            self._fail(Check.STEP_ARGUMENTS_CHANGED, f"step {name!r} was stored for other arguments")
 
     def _leaves_path(self, stored: StoredStep | None, kind: StepKind) -> bool:
         if stored is not None and not is_same_kind(stored.kind, kind):
@@ -68,12 +75,26 @@ class CheckedStepLog(StoredStepLog):
         wait = self.path.expected
         if wait is None or self.stopped is not None:
             return
+        self._leave_to_patched_worker()
         outcome, change = self.path.held(wait, place, self.run.now())
         if not (self._is_strict and change.forgotten_patches):
             self._report_departure(place, wait.label)
         if self._is_strict:
             self._held = change
             self._stop(outcome)
+
+    def _leave_to_patched_worker(self) -> None:
+        """During a rolling deploy, code without a patch would take a call that is on its new path along the old one."""
+        wait = self.path.expected
+        worker_id = self.path.worker_with_patch()
+        if wait is None or not worker_id:
+            return
+        queue = broker_queue(self.run.effect.queue)
+        with suppress(AccessDeniedError):
+            workers = retry_transient(self.run.runtime.clock, math.inf, self.task.app.outbox.store.workers.all)
+            if any(one.worker_id == worker_id and one.alive and one.consumes(queue) for one in workers):
+                outcome, self._held = self.path.held(wait, "", self.run.now())
+                self._stop(outcome)
 
     def before_replacing(self) -> None:
         """Raise if the task must not be replaced."""
@@ -89,14 +110,14 @@ class CheckedStepLog(StoredStepLog):
 
     def suspend(self, step: StoredStep) -> None:
         """Also check that this is the open wait, or follows it."""
-        self.leave_path(f"step {step.label!r}")
+        self.leave_path(place_of_step(*step.key))
         super().suspend(step)
 
     # Steps
 
-    def _is_repeated(self, name: str, number: int) -> bool:
-        """A later use of the name may have failed, which left no step."""
-        return number > 1 or (name, 2) in self._known or self._workflow.error_step == step_label(name, 2)
+    def _fail_arguments(self, name: str) -> None:
+        if name:
+            self._fail(Check.STEP_ARGUMENTS_CHANGED, f"step {name!r} was stored for other arguments")
 
     def _check_handled(self, name: str, number: int) -> None:
         failed = self._set_aside.get((name, number))
@@ -114,8 +135,12 @@ class CheckedStepLog(StoredStepLog):
     def check_write(self, what: str) -> None:
         """Check a write that no earlier run has made, as a step that is not stored is checked."""
         self.check_call(what, has_id=True)
-        if self._is_strict and not self.path.may_begin_new_step(self._numbers.branch(with_others=False)):
+        is_expected = self.path.may_repeat(what) or self.path.may_begin_new_step(
+            self._numbers.branch(with_others=False)
+        )
+        if self._is_strict and not is_expected:
             self.leave_path(what)
+        self.path.note_unrecorded(what)
 
     def _fail(self, check: Check, detail: str) -> None:
         name = self.task.name
@@ -140,8 +165,9 @@ class CheckedStepLog(StoredStepLog):
         if self.stopped is None and error is None:
             self.require_awaited(ended=True)
         if has_returned:
-            with suppress(Suspension):
+            with suppress(Suspension, StrictModeError):
                 self.leave_path(END)
+                self._fail_arguments(self._arguments.take_shortened())
         if isinstance(error, OverlapError):
             raise error
         if error is not None and self.stopped is None:
@@ -149,7 +175,7 @@ class CheckedStepLog(StoredStepLog):
             self.forget_failures(error, self._repeatable if self.path.expected and self._is_strict else None)
         elif isinstance(error, Exception):
             self.path.note_failed_branch()
-        has_succeeded = has_returned and self.stopped is None
+        has_succeeded = has_returned and self.stopped is None and self.refusal is None
         is_complete = has_succeeded or (self._is_waiting and self.refusal is None)
         self.run.change_path(self._held or self.path.change_at_end(is_complete=is_complete))
         if self.refusal is not None:

@@ -98,9 +98,11 @@ class StepLog:
             self.in_progress.append(kind)
         try:
             yield step
-        except Exception as error:
+        except BaseException as error:
             if any(failure is error for failure, _step in self._failures):
                 self._note_ended(step)
+            else:
+                self._note_interrupted(step)
             raise
         else:
             self._note_ended(step)
@@ -109,6 +111,9 @@ class StepLog:
 
     def _note_ended(self, step: StoredStep) -> None:
         """Note that a step has given its value or its error to the task."""
+
+    def _note_interrupted(self, step: StoredStep) -> None:
+        """Note that a step was cancelled, refused or suspended."""
 
     def keep_open(self) -> Callable[..., None]:
         """Keep the run from ending until the returned function is called."""

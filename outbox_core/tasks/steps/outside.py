@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.replaying import is_replaying
 from outbox_core.effects.running import assigned
 from outbox_core.tasks.current import current_attempt, current_step
 
@@ -14,9 +14,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.tasks.current import CurrentAttempt
-
-replaying = threading.Event()
-"""Set while `outbox tasks check` replays tasks. It applies to the whole process, because tasks can start threads."""
 
 _in_run_once: ContextVar[bool] = ContextVar("outbox_in_run_once", default=False)
 
@@ -33,7 +30,7 @@ def check_outside_step(what: str, *, has_id: bool) -> None:
 def should_send(what: str, *, has_id: bool) -> bool:
     """Call `check_outside_step`, and return False if a replay discards this."""
     check_outside_step(what, has_id=has_id)
-    return not replaying.is_set()
+    return not is_replaying()
 
 
 @contextmanager

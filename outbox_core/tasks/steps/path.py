@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.steps import StoredStep
     from outbox_core.tasks.steps.numbers import Branch
 
+_MAX_UNRECORDED = 100
 _SHORTEST_HOLD = timedelta(seconds=1)
 _LONGEST_HOLD = timedelta(minutes=1)
 
@@ -24,10 +25,12 @@ _LONGEST_HOLD = timedelta(minutes=1)
 class RunPath:
     """`expected` is the open wait until the run has returned to it. The `StepLog`'s lock protects this object."""
 
-    def __init__(self, workflow: Workflow, claims: int) -> None:
+    def __init__(self, workflow: Workflow, claims: int, worker: str) -> None:
         self.expected = _with_number(workflow)
         self._workflow = workflow
         self._claims = claims
+        self._worker = worker
+        self._unrecorded: dict[str, None] = {}
         self._unreached = {step.key: step for step in (*workflow.steps.values(), *workflow.set_aside)}
         self._is_out_of_order = False
         self._last_passed = -1
@@ -54,10 +57,35 @@ class RunPath:
             return True
         return wait.beside_branches and (not branch.is_body or (wait.in_branch and branch.has_others))
 
+    def may_repeat(self, place: str) -> bool:
+        """Return whether the suspended run had come to a place too, without leaving a record."""
+        return self.expected is not None and place in self.expected.unrecorded
+
+    def note_unrecorded(self, place: str) -> None:
+        """Note a step that was cancelled, or a write that may be rolled back."""
+        self._unrecorded[place] = None
+
+    def is_before_passed(self, position: int) -> bool:
+        """Return whether a step was stored before one that the body has passed already."""
+        return position < self._last_passed
+
+    def worker_with_patch(self) -> str:
+        """Return the worker that has suspended the call, if it had applied a patch that this run's code lacks."""
+        wait = self.expected
+        if wait is None or wait.worker == self._worker:
+            return ""
+        return wait.worker if self._lacks_patch else ""
+
+    @property
+    def _lacks_patch(self) -> bool:
+        wait = self._workflow.open_wait
+        applied = [name for name in wait.patches if self._stored_patches.get(name)] if wait else []
+        return not self._asked.keys() >= set(applied)
+
     def note_begun(self, step: StoredStep) -> None:
         """Note that the run has come to a step."""
         has_returned = self._workflow.open_wait is not None and self.expected is None
-        if self._unreached.pop(step.key, None) is None and self._unreached and not has_returned:
+        if self._unreached.pop(step.key, None) is None and self._unreached and (not has_returned or self._lacks_patch):
             self._is_out_of_order = True
         if self.is_expected(*step.key):
             self.expected = None
@@ -172,6 +200,8 @@ class RunPath:
             beside_branches=self._has_other_branches,
             in_branch=not branch.is_body,
             patches=tuple(self._asked),
+            worker=self._worker if any(self._asked.values()) else "",
+            unrecorded=tuple(self._unrecorded)[-_MAX_UNRECORDED:],
         )
 
 

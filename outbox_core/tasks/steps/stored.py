@@ -19,6 +19,7 @@ from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.outcomes import Postponed, Suspended
+from outbox_core.effects.paths import place_of_step
 from outbox_core.effects.running import contended, current_transaction
 from outbox_core.effects.steps import (
     FailedSteps,
@@ -80,7 +81,7 @@ class StoredStepLog(StepLog):
         self._taken = {step.signal for step in self._steps.values()}
         self._handlers: dict[StepKey, list[StepKey]] = defaultdict(list)
         """The steps that have begun while the task was handling each step's failure."""
-        self.path = RunPath(self._workflow, run.effect.claims)
+        self.path = RunPath(self._workflow, run.effect.claims, run.job.worker)
 
     def now(self) -> datetime:
         """Estimate the server time."""
@@ -115,6 +116,11 @@ class StoredStepLog(StepLog):
                 self.path.note_passed()
             if self.is_stored(step) and not self._steps[step.key].error:
                 self.path.note_finished(self._positions.get(step.key, -1), self._numbers.branch(with_others=False))
+
+    def _note_interrupted(self, step: StoredStep) -> None:
+        with self._lock:
+            if self.stopped is None and not self.is_stored(step):
+                self.path.note_unrecorded(place_of_step(*step.key))
 
     def patched(self, name: str) -> bool:
         """Return the stored answer, or else whether the run has returned to its open wait and all its stored steps."""
