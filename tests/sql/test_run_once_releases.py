@@ -96,12 +96,13 @@ def test_a_call_in_the_function_is_not_a_call_outside_a_step(flows, ledger, conn
 
 
 def test_a_write_that_was_rolled_back_may_be_tried_again_before_the_wait(service, ledger, connection):
-    def code(step):
+    def create(task):
         with suppress(KeyError):
             ledger.outbox.run_once("create", {}.popitem, session=connection)
         connection.commit()
-        waits(step)
+        waits(task.step)
 
-    service.start(code)
+    service.flows.flow(create).apply_async(task_id="one")
+    service.flows.work()
     service.signal("review")
     assert service.state == "succeeded"

@@ -213,18 +213,28 @@ def test_damaged_fields_are_shown_as_text(flows, cli, mongo_harness):
         assert "\x1b" not in text
 
 
-def test_flower_shows_steps_as_text_and_does_not_offer_to_run_now(flows, app, monkeypatch):
+def test_flower_shows_steps_as_text_and_offers_to_run_now(flows, app, monkeypatch):
     monkeypatch.setattr("outbox_core.flower.base._TIMEOUT_S", 60)
     result = eventful(flows)
     row = flows.row(result)
     with serving(app, **BASIC) as client:
         page = loaded(client, client.build_request("GET", "/outbox/effect", params={"id": row["_id"]}).url)
         listing = loaded(client, "/outbox/tasks?state=suspended")
-        assert "the task is suspended" in submit(client, {"do": "run", "id": row["_id"], "why": "test"})
-    expected = ["paid-17", "left-17", "caught ValueError", "with no timeout", ">Cancel<", html.escape(MARKUP)]
+        submit(client, {"do": "run", "id": row["_id"], "why": "test"})
+    assert flows.row(result)["history"][-1]["edge"] == "run_now"
+    expected = [
+        "paid-17",
+        "left-17",
+        ">caught<",
+        "ValueError",
+        "with no timeout",
+        ">Cancel<",
+        ">Run now<",
+        html.escape(MARKUP),
+    ]
     assert [text for text in expected if text not in page] == []
     assert "no timeout" in listing
-    unwanted = [MARKUP, HUSH, ">Run now<", f">{row['not_before'].year}-"]
+    unwanted = [MARKUP, HUSH, f">{row['not_before'].year}-"]
     assert [text for text in unwanted if text in page + listing] == []
 
 

@@ -128,6 +128,7 @@ class Attempt:
         self.stored_result = ""
         self.raised: Exception | None = None
         self._steps: CheckedStepLog | None = None
+        self._early_writes: list[str] = []
         self._chunks: list[Chunk] = []
         self._lock = threading.Lock()
         self._log = RunLog()
@@ -162,6 +163,8 @@ class Attempt:
                 self._steps = self._steps_class(self.task, self.run, self._worker.is_leaving, self._transaction)
                 self.run.note_steps()
                 self.stop_steps()
+                for what in self._early_writes:
+                    self._steps.path.note_unrecorded(what)
         return self._steps
 
     def check_call(self, what: str, *, has_id: bool) -> None:
@@ -171,7 +174,9 @@ class Attempt:
 
     def check_write(self, what: str) -> None:
         """Check a write that the body makes outside its steps, and that no earlier run has made."""
-        if self._steps is not None and not self._body_ended:
+        if self._steps is None:
+            self._early_writes.append(what)
+        elif not self._body_ended:
             self._steps.check_write(what)
 
     def stop_steps(self) -> None:
