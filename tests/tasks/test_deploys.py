@@ -1,6 +1,8 @@
 """The guides to changing a task or a workflow beside an old worker, and the way back to plain Celery."""
 
+import os
 import re
+import signal
 import subprocess
 import sys
 from collections import Counter
@@ -173,6 +175,39 @@ def test_the_guide_releases_a_changed_workflow(deploy):
     changed.stop()
     assert (rejected.get(90), send("document-19", "default").get(30)) == ("rejected", "billed")
     assert shop.notes() == ["document-18", "document-19"]
+
+
+MOVED_STEP = """
+@app.task(bind=True)
+def process(self, number):
+    is_new = ANSWER
+    if is_new:
+        self.step.run("bill first", note, self, number)
+    self.step.wait_for("review")
+    if not is_new:
+        self.step.run("bill", note, self, number)
+"""
+
+
+def test_an_old_worker_leaves_patched_calls_to_the_new_one(deploy):
+    shop = deploy()
+    shop.use_default_limits()
+    release(shop, DURABLE + MOVED_STEP.replace("ANSWER", "self.step.patched('bill first')"))
+    new = shop.worker("-nnew")
+    calls = [shop.app.send_task("tasks.process", [number], durable=True) for number in range(12)]
+    wait_until(lambda: len(list(shop.app.outbox.find_tasks(state="suspended"))) == len(calls))
+    release(shop, DURABLE + MOVED_STEP.replace("ANSWER", "False"))
+    old = shop.worker("-nold")
+    os.kill(new.pid, signal.SIGSTOP)  # It still counts as alive, and the old worker claims every call.
+    try:
+        for call in calls:
+            shop.app.outbox.signal(call.id, "review")
+        wait_until(lambda: all(shop.row(call)["claims"] > 1 for call in calls), 15)
+    finally:
+        os.kill(new.pid, signal.SIGCONT)
+    old.stop()
+    assert [call.get(200) for call in calls] == [None] * len(calls)
+    assert sorted(shop.notes()) == list(range(12))
 
 
 def test_the_guide_calls_a_group(deploy):
