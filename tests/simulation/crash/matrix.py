@@ -62,6 +62,7 @@ READS = frozenset(
         "effects.chunks",
         "effects.unread_signals",
         "maintenance.estimated_now",
+        "maintenance.revoked_within",
         "maintenance.tenants_to_unblock",
         "limiters.read",
         "limiters.permitted",

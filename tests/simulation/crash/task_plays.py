@@ -11,6 +11,7 @@ from outbox_core.boards.model import Card
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.chords import CHECK, END
 from outbox_core.effects.flow import NO_FLOW, large_queue
+from outbox_core.effects.revocations import LONGEST_TRANSACTION
 from outbox_core.effects.running import acting_for, assigned
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.tasks.current import Canvas, current_canvas
@@ -185,6 +186,7 @@ def _withdraw_revocation(scene, actor):
 
 def _revoke(scene, actor):
     actor.faulty.maintenance.remember_revoked([f"{scene.tenant}|#task|first"])
+    actor.faulty.maintenance.revoked_within(LONGEST_TRANSACTION, 10)
     actor.faulty.maintenance.unfinished_tenants()
     actor.store.effects.revoke(["first"])
     actor.faulty.maintenance.due_queues()
