@@ -21,8 +21,9 @@ def probe(check: str, max_age: int) -> None:
     The process updates the file every 5 s. Both checks pass while a worker is consuming, even if it is busy, and while
     beat is running or is a standby that waits for its scheduler's lock.
 
-    Only "ready" fails while the broker is down, read-only or full, and until the database has answered once with a
-    current schema. A restart would not fix those. A PostgreSQL that only holds calls for the relay is not checked.
+    Only "ready" fails while the broker is down, read-only or full, until the database has answered once with a
+    current schema, and while a worker's polls of MongoDB fail or get no answer. A restart would not fix those. A
+    PostgreSQL that only holds calls for the relay is not checked.
 
     Both fail if the process has never reached the broker, is frozen or dead, consumes no queue, or is idle while
     messages wait in its queues. So a worker that has stopped receiving is noticed only once the others fall behind.

@@ -3,11 +3,13 @@
 import os
 import signal
 import time
+from urllib.parse import urlsplit
 
 import pytest
 
 from outbox_core.dev import EmbeddedMongo
 from tests.acceptance.shifted_clock import set_shift
+from tests.cluster.proxy import Proxy, ProxyThread
 from tests.deploy.site import HOSTED
 from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until
@@ -49,6 +51,18 @@ def test_a_broker_outage_fails_only_readiness_and_a_frozen_process_fails_livenes
         os.kill(process.pid, signal.SIGSTOP)
     for name in processes:
         expect(site, name, "live", "stopped reporting")
+
+
+def test_a_worker_that_has_lost_mongodb_is_live_but_not_ready(site):
+    with ProxyThread() as thread:
+        proxy = Proxy(thread, lambda: urlsplit(site.env["OUTBOX_MONGO_URL"]).port)
+        site.worker(OUTBOX_MONGO_URL=f"mongodb://{proxy.address}/?directConnection=true", **health(site, "worker"))
+        expect(site, "worker", "ready")
+        with proxy.hanging():
+            expect(site, "worker", "ready", "no poll of MongoDB has succeeded")
+            expect(site, "worker", "live")
+        expect(site, "worker", "ready")
+        proxy.close()
 
 
 @pytest.mark.soak

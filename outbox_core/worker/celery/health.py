@@ -43,7 +43,7 @@ class HealthFile:
     def watch_worker(self, consumer: Any) -> None:
         """Start reporting on a worker."""
         signals.task_received.connect(self._note_received, weak=False)
-        self._start(lambda connection: self._worker_problem(consumer, connection))
+        self._start(lambda connection: self._worker_problem(consumer, connection), lambda: _poll_problem(consumer))
 
     def watch_beat(self, scheduler: Any) -> None:
         """Start reporting on beat."""
@@ -56,7 +56,7 @@ class HealthFile:
         from outbox_core.worker.celery.internals import wrap_tick  # noqa: PLC0415 - a sender needs none of these
 
         wrap_tick(scheduler, noted)
-        self._start(lambda _: self._beat_problem())
+        self._start(lambda _: self._beat_problem(), lambda: "")
 
     def _beat_problem(self) -> str:
         if self._latest_tick_at is None:  # A standby does not tick until it has the lock.
@@ -91,13 +91,13 @@ class HealthFile:
         stalled = not (received or busy or full) and any(waiting_in(connection.Producer(), queue) for queue in queues)
         return "it is idle while messages wait in its queues" if stalled else ""
 
-    def _start(self, problem_of: Callable[[Any], str]) -> None:
-        threading.Thread(target=self._run, args=(problem_of,), name="outbox-health", daemon=True).start()
+    def _start(self, problem_of: Callable[[Any], str], outage_of: Callable[[], str]) -> None:
+        threading.Thread(target=self._run, args=(problem_of, outage_of), name="outbox-health", daemon=True).start()
 
-    def _run(self, problem_of: Callable[[Any], str]) -> None:
+    def _run(self, problem_of: Callable[[Any], str], outage_of: Callable[[], str]) -> None:
         while True:
             fault = ""
-            outage = self._store_problem()
+            outage = self._store_problem() or outage_of()
             try:
                 with bounded_connection(self._app) as connection:
                     connection.connect()
@@ -112,7 +112,7 @@ class HealthFile:
             time.sleep(_INTERVAL_S)
 
     def _store_problem(self) -> str:
-        """Check until the first success, so that a rollout with wrong settings stops. Workers outlast later outages."""
+        """Check until the first success, so that a rollout with wrong settings stops."""
         if not self._store_checked:
             try:
                 with closing(Outbox.from_settings(self._settings)) as outbox:  # Short-lived, because workers fork.
@@ -125,3 +125,12 @@ class HealthFile:
         staged = self._path.with_name(f"{self._path.name}.new")
         staged.write_text(json.dumps(self._health), "utf-8")
         staged.replace(self._path)
+
+
+def _poll_problem(consumer: Any) -> str:
+    """Judge by the worker's own polls, which use the connections that its claims use."""
+    service = consumer.outbox_service
+    if service is None or service.dispatcher is None:
+        return ""
+    unanswered_s = service.dispatcher.poller.unanswered_s
+    return f"no poll of MongoDB has succeeded for {unanswered_s:.0f} s" if unanswered_s > _INTERVAL_S else ""

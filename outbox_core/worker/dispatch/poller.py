@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
@@ -13,7 +14,7 @@ from outbox_core.worker.dispatch.closed import ClosedQueues
 from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from outbox_core.effects.pauses import Scope
     from outbox_core.runtime import Runtime
@@ -57,6 +58,7 @@ class Poller:
         self._pauses: Sequence[Scope] = ()
         self._pauses_until = 0.0
         self._last_revoked_at: datetime | None = None
+        self._unanswered_since: float | None = runtime.clock.monotonic()
         self.app = ""
         self.on_polled: list[Callable[[Polled], object]] = []
         self.on_waiting: Callable[[Sequence[Waiting], bool], object] = lambda *_: None
@@ -66,6 +68,20 @@ class Poller:
     def patience_s(self) -> float:
         """How long new work is left to the worker to which it was announced."""
         return min(POLL_S, timings.PATIENCE_S + timings.PATIENCE_POLLS * self._poll_s)
+
+    @property
+    def unanswered_s(self) -> float:
+        """How long the worker has waited for a poll to succeed, or 0 if the latest one has. This needs no command."""
+        since = self._unanswered_since
+        return 0.0 if since is None else self._runtime.clock.monotonic() - since
+
+    @contextmanager
+    def _awaiting_answer(self) -> Iterator[None]:
+        """Enclose a command. If it raises, the wait continues."""
+        if self._unanswered_since is None:
+            self._unanswered_since = self._runtime.clock.monotonic()
+        yield
+        self._unanswered_since = None
 
     def poll_now(self) -> None:
         """Make a thorough poll at once."""
@@ -132,13 +148,15 @@ class Poller:
         return 0.0
 
     def _has_overdue(self) -> bool:
-        return self._polling.has_due(self._pool.duties().queues, timedelta(seconds=self.patience_s))
+        with self._awaiting_answer():
+            return self._polling.has_due(self._pool.duties().queues, timedelta(seconds=self.patience_s))
 
     def _poll(self, *, thorough: bool) -> None:
         queues = self._pool.duties().queues
         sent_at = self._runtime.clock.monotonic()
         reads = self._closed.reads(queues)
-        polled = self._polling.poll(queues, HORIZON, timedelta(seconds=self.patience_s), self.app, reads)
+        with self._awaiting_answer():
+            polled = self._polling.poll(queues, HORIZON, timedelta(seconds=self.patience_s), self.app, reads)
         if self._closed.note_polled(reads, polled, sent_at):
             self.poll_within(0.0)
         if not reads.searched:
