@@ -88,6 +88,9 @@ EVENT_BYTES_CEILING = 2 * 1024 * 1024
 MAX_COLUMN_CARDS = 1_000
 """Maximum cards in a column being renamed or removed, because they all move in one transaction."""
 
+RELAY_LEASE = timedelta(seconds=5)
+"""A relay that sends PostgreSQL nothing for this long loses its lock."""
+
 BLOCKED_WRITE_TIME = timedelta(seconds=2)
 """The time limit of a write that an open transaction may be blocking, if other work waits for the same thread."""
 

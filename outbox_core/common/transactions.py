@@ -59,8 +59,21 @@ class OwnTransactions(Protocol):
         """
 
 
+class RelaySession(Protocol):
+    """The transactions of one relay from PostgreSQL. `lock_id` identifies the lock that it shares with other relays."""
+
+    def begin(self, lock_id: str) -> AbstractContextManager[Transaction]:
+        """Like `OwnTransactions.begin`, for one transaction at a time."""
+
+    def end_others(self, lock_id: str, within_s: float) -> None:
+        """Abort what the lock's earlier holders have left open. Raises TransientError without an answer in time."""
+
+
 class Transactions(OwnTransactions, Protocol):
     """Open transactions on a majority snapshot, or join a caller's transaction."""
+
+    def relay_session(self) -> RelaySession:
+        """Return a new session for a relay. No I/O."""
 
     def adopt(self, session: object) -> AbstractContextManager[CallersTransaction]:
         """Join the open transaction of a caller's session. Leaving the block neither commits nor aborts it.

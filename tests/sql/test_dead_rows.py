@@ -88,10 +88,10 @@ def test_a_signal_without_a_recipient_is_a_dead_letter(flows, connection, task_i
 def refuse(monkeypatch, error, when):
     store_rows = relay.store_rows
 
-    def refusing(store, runtime, rows):
+    def refusing(store, runtime, rows, hold=None):
         if when(rows):
             raise error
-        store_rows(store, runtime, rows)
+        store_rows(store, runtime, rows, hold)
 
     monkeypatch.setattr(relay, "store_rows", refusing)
 

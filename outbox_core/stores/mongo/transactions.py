@@ -32,6 +32,7 @@ from outbox_core.stores.mongo.errors import (
     translated,
 )
 from outbox_core.stores.mongo.internals import TransactionEnd, is_starting
+from outbox_core.stores.mongo.relay_session import MongoRelaySession
 from outbox_core.stores.mongo.sessions import transaction_options, unwrapped
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.common.transactions import Transaction
+    from outbox_core.common.transactions import RelaySession, Transaction
     from outbox_core.stores.mongo.sessions import CallersSessions
 
 _T = TypeVar("_T")
@@ -124,16 +125,26 @@ class MongoTransactions:
     def begin(self) -> Iterator[Transaction]:
         with translated():
             session = self._database.client.start_session()
+        with session, self._begin_in(session) as transaction:
+            yield transaction
+
+    def relay_session(self) -> RelaySession:
+        return MongoRelaySession(self._database, self._begin_in)
+
+    @contextmanager
+    def _begin_in(self, session: ClientSession) -> Iterator[Transaction]:
         try:
-            # Leaving the block aborts an uncommitted transaction.
-            with session:
-                session.start_transaction(
-                    read_concern=ReadConcern("snapshot"),
-                    # The default is the client's write concern, which the URL can change.
-                    write_concern=self._database.write_concern,
-                    read_preference=Primary(),
-                )
+            session.start_transaction(
+                read_concern=ReadConcern("snapshot"),
+                # The default is the client's write concern, which the URL can change.
+                write_concern=self._database.write_concern,
+                read_preference=Primary(),
+            )
+            try:
                 yield MongoTransaction(self._database, session, self._limits)
+            finally:
+                if session.in_transaction:
+                    session.abort_transaction()
         except DRIVER_ERRORS as error:
             if is_contention(error):
                 raise as_outbox_error(error) from error

@@ -8,11 +8,12 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import ALL_TENANTS
+from outbox_core.common.limits import RELAY_LEASE
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.postgres.driver import errors
 from outbox_core.stores.postgres.schema import table_access
-from outbox_core.stores.postgres.sessions import CallersConnections
-from outbox_core.tasks.sql.rows import Backlog, SqlRow
+from outbox_core.stores.postgres.sessions import IDENTITY, CallersConnections
+from outbox_core.tasks.sql.rows import Backlog, SqlRow, TakenRows
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -22,9 +23,12 @@ if TYPE_CHECKING:
 
 _BATCH_BYTES = 4_000_000
 
-# A frozen relay loses the lock when the server closes its idle transaction.
-_TAKE = """SET LOCAL idle_in_transaction_session_timeout = %(lease)s;
-SELECT id, payload, created_at, statement_timestamp() AS now FROM (
+# A frozen relay loses the lock when the server closes its idle transaction. Each statement must set this again.
+_LEASE = f"SET LOCAL idle_in_transaction_session_timeout = {RELAY_LEASE // timedelta(milliseconds=1)};"
+
+_LOCK = f"SELECT pg_try_advisory_xact_lock(hashtext(%(name)s)) AS locked, {IDENTITY} AS identity"
+
+_TAKE = """SELECT id, payload, created_at, statement_timestamp() AS now FROM (
     SELECT *, sum(octet_length(payload)) OVER (ORDER BY id) - octet_length(payload) AS before
     FROM (SELECT * FROM OUTBOX.calls ORDER BY id LIMIT %(limit)s) first
 ) sized WHERE before < %(bytes)s ORDER BY id"""
@@ -113,23 +117,26 @@ class PostgresCalls:
         return {str(row["row_id"]): ALL_TENANTS if row["is_wanted"] else "" for row in rows}
 
     @contextmanager
-    def taken(self, limit: int) -> Iterator[Sequence[SqlRow]]:
-        query = self._query
-        database = query.database
-        lock = "SELECT pg_try_advisory_xact_lock(hashtext(%(name)s)) AS locked"
-        lease_ms = database.limits.effect_lease // timedelta(milliseconds=1)
-        with query.atomic() as transaction:
+    def taken(self, limit: int) -> Iterator[TakenRows]:
+        schema = self._query.database.schema
+        with self._query.atomic() as transaction:
+
+            def query(statement: str = "SELECT", **values: object) -> list[Row]:
+                return self._query(_LEASE + statement, transaction, **values)
+
             found = []
             read_at = None
             # A separate statement, so that the next one sees the previous relay's deletions.
-            if query(lock, transaction, name=f"effect-outbox relay {database.schema}")[0]["locked"]:
+            (lock,) = query(_LOCK, name=f"effect-outbox relay {schema}")
+            if lock["locked"]:
                 read_at = time.monotonic()
-                found = query(_TAKE, transaction, lease=lease_ms, limit=limit, bytes=_BATCH_BYTES)
-            yield [SqlRow(row["id"], row["payload"], _age(row), read_at) for row in found]
+                found = query(_TAKE, limit=limit, bytes=_BATCH_BYTES)
+            rows = [SqlRow(row["id"], row["payload"], _age(row), read_at) for row in found]
+            yield TakenRows(rows, f"{lock['identity']} {schema}", renew=query)
             if found:
                 # A deletion that a crash undoes only moves its row again.
                 delete = "SET LOCAL synchronous_commit = off; DELETE FROM OUTBOX.calls WHERE id = ANY(%(ids)s)"
-                query(delete, transaction, ids=[row["id"] for row in found])
+                query(delete, ids=[row["id"] for row in found])
 
     def backlog(self) -> Backlog:
         if obstacle := self.obstacle("monitor"):

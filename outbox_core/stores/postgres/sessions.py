@@ -30,11 +30,11 @@ _CHUNK_ROWS = 1_000
 _CHUNK_BYTES = 4_000_000
 _CONFLICTS = frozenset({"40001", "40P01", "55P03"})
 
-_IDENTITY = "pg_catalog.concat(current_database(), ' ', extract(epoch FROM pg_postmaster_start_time()))"
+IDENTITY = "pg_catalog.concat(current_database(), ' ', extract(epoch FROM pg_postmaster_start_time()))"
 
 # This reads only catalogues, so it cannot fail and abort the caller's transaction. The last column is null if there is
 # no table.
-_CHECK = f"""SELECT {_IDENTITY}, pg_backend_pid(), current_user::text, (
+_CHECK = f"""SELECT {IDENTITY}, pg_backend_pid(), current_user::text, (
     SELECT has_schema_privilege(n.oid, 'USAGE') AND has_column_privilege(c.oid, %s::text, 'INSERT')
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
     WHERE c.relname = %s AND n.nspname = %s
@@ -137,7 +137,7 @@ class CallersConnections:
         address = caller.address
         identity, backend_pid, role, granted = found
         if not self._query.database.is_at(address.host, address.port, address.database):
-            (own,) = self._query(f"SELECT {_IDENTITY} AS identity")
+            (own,) = self._query(f"SELECT {IDENTITY} AS identity")
             if own["identity"] != identity:
                 raise InvalidInputError(
                     f"session: it is connected to {address.host}:{address.port}/{address.database}, but workers relay "

@@ -2,6 +2,7 @@
 
 A crash between the last two moves a row twice. Its id was chosen by the sender, so it is stored once.
 A call that is merged into another task leaves a receipt under its id.
+A crash before MongoDB's commit leaves a transaction open, which the next relay aborts.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from outbox_core.common.limits import EVENT_BYTES_CEILING, RUN_TTL
 from outbox_core.effects.chunks import Chunk, chunk_ids, is_large, joined, packed, unpacked
@@ -34,6 +35,7 @@ from outbox_core.events.model import TenantEvent
 from outbox_core.events.transaction import open_transaction, retry_transaction, store_events
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.tasks.sql.holding import Hold, LockLostError
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 from outbox_core.tasks.steps.signalling import send_signal
@@ -41,6 +43,7 @@ from outbox_core.tasks.steps.signalling import send_signal
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from outbox_core.common.transactions import Transactions
     from outbox_core.effects.model import Enqueued
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
@@ -67,28 +70,33 @@ class Relay:
         self._calls = calls
         self._store = store
         self._runtime = runtime
+        self._session = store.tenant(DEFAULT_TENANT).transactions.relay_session()
         self._failures = (0, 0)
 
     def move(self, queue: str = "") -> int:
         """Move one batch, and return its size. A call of `RELAY` goes to `queue`. Raises TransientError."""
-        with self._calls.taken(BATCH) as rows:
-            if rows:
-                self._move(rows, queue)
+        hold = Hold(self._session)
+        try:
+            with self._calls.taken(BATCH) as rows:
+                if rows:
+                    hold.run(rows, partial(self._move, rows, queue, hold))
+        finally:
+            hold.join()
         return len(rows)
 
-    def _move(self, rows: Sequence[SqlRow], queue: str) -> None:
+    def _move(self, rows: Sequence[SqlRow], queue: str, hold: Hold) -> None:
         """Halve a batch that fails, until it is small enough or the row at fault is alone."""
         try:
-            store_rows(self._store, self._runtime, rows)
-        except ConfigurationError:
+            store_rows(self._store, self._runtime, rows, hold)
+        except (ConfigurationError, LockLostError):
             raise
         except Exception as error:  # A damaged row can cause any error.
             if is_outage(error):
                 self._failures = (0, 0)
                 raise
             if len(rows) > 1:
-                self._move(rows[: len(rows) // 2], queue)
-                self._move(rows[len(rows) // 2 :], queue)
+                self._move(rows[: len(rows) // 2], queue, hold)
+                self._move(rows[len(rows) // 2 :], queue, hold)
             elif not isinstance(error, TransientError) or self._keeps_failing(rows[0], error):
                 set_aside(self._store, self._runtime, rows[0], error, queue)
             else:
@@ -150,11 +158,13 @@ def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
         ) from None
 
 
-def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow]) -> None:
+def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow], hold: Hold | None = None) -> None:
     """Store rows in their order. Safe to repeat. Only a single row is tried again after a TransientError."""
     if any(len(row.payload) > runtime.limits.max_event_bytes for row in rows):  # The sender's limit may be higher.
         runtime = replace(runtime, limits=replace(runtime.limits, max_event_bytes=EVENT_BYTES_CEILING))
     tenant = store.tenant(DEFAULT_TENANT)
+    if hold is not None:
+        tenant = replace(tenant, transactions=cast("Transactions", hold))  # Only `begin` is used.
     for contents in _transactions(list(_contents(store, rows))):
         if len(rows) == 1:
             added = retry_transaction(tenant, runtime, partial(_write, store, runtime, contents))

@@ -26,7 +26,7 @@ from outbox_core.tasks.framework import AfterCommit
 from outbox_core.tasks.sql.event_rows import decode_event, event_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
     from outbox_core.effects.chords import ChordWrite
@@ -56,6 +56,15 @@ class SqlRow(NamedTuple):
     read_at: float | None = None
 
 
+class TakenRows(list[SqlRow]):
+    """The rows of the relay that holds a lock. `renew` keeps it for RELAY_LEASE more, or raises TransientError."""
+
+    def __init__(self, rows: Iterable[SqlRow], lock_id: str, renew: Callable[[], object]) -> None:
+        super().__init__(rows)
+        self.lock_id = lock_id
+        self.renew = renew
+
+
 class Backlog(NamedTuple):
     """The committed rows that wait for the relay, and the age of the first."""
 
@@ -81,7 +90,7 @@ class SqlCalls(Protocol):
     def find(self, text: str) -> SqlRow | None:
         """Return the first committed row that contains a text. Unlike `contains`, this needs the right to read."""
 
-    def taken(self, limit: int) -> AbstractContextManager[Sequence[SqlRow]]:
+    def taken(self, limit: int) -> AbstractContextManager[TakenRows]:
         """Yield the first rows, and delete them unless the block raises. Yields none while another relay has any."""
 
     def backlog(self) -> Backlog:

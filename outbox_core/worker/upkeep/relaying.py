@@ -39,6 +39,7 @@ class Relaying:
         self._pool = pool
         self._relay = Relay(outbox.postgres.calls, outbox.store, dispatcher.inserting_runtime)
         self._peers = dispatcher.peers
+        self._poller = dispatcher.poller
         self._spacing = Spacing(outbox.runtime)
         self._usable = False
         self._is_prompt = False
@@ -74,6 +75,8 @@ class Relaying:
 
     def _move(self) -> int:
         self._spacing.wait()
+        if not self._usable or self._poller.unanswered_s > POLL_S:
+            self._outbox.store.maintenance.now()  # A worker that has lost MongoDB fails here, without the lock.
         queues = sorted(name for name in self._pool.duties().queues if not name.endswith(TICKS_SUFFIX))
         moved = self._relay.move(queues[0] if queues else "")
         self._spacing.note(moved)

@@ -1,0 +1,104 @@
+"""Keep the relay's lock only while MongoDB answers."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.errors import TransientError, UnreachableError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from outbox_core.common.transactions import RelaySession, Transaction
+    from outbox_core.tasks.sql.rows import TakenRows
+
+CHECK_GAP_S = 0.5
+"""A batch that is stored within this time needs no check."""
+
+ANSWER_S = 2.0
+"""How long MongoDB may take to answer a check. With CHECK_GAP_S, it is well within RELAY_LEASE."""
+
+
+class LockLostError(Exception):
+    """The relay has given up its lock. This is no TransientError, so nothing retries it."""
+
+
+class Hold:
+    """One batch's use of the lock. Another thread stores the batch, so that this one can give up the lock at any time.
+
+    As `OwnTransactions`, it opens that thread's transactions. None begins or commits after the lock was given up.
+    """
+
+    def __init__(self, session: RelaySession) -> None:
+        self._session = session
+        self._lock_id = ""
+        self._is_lost = False
+        self._thread: threading.Thread | None = None
+
+    def run(self, rows: TakenRows, store: Callable[[], None]) -> None:
+        """Call `store`, and raise what it raises. Raises TransientError sooner if a server does not answer."""
+        stored: Future[None] = Future()
+        self._lock_id = rows.lock_id
+        thread = threading.Thread(
+            target=copy_context().run, args=(_complete, stored, store), name="outbox: storing rows", daemon=True
+        )
+        thread.start()
+        self._thread = thread
+        try:
+            while not wait([stored], CHECK_GAP_S).done:
+                self._check(rows)
+        except BaseException:
+            self._is_lost = True
+            raise
+        stored.result()
+
+    def _check(self, rows: TakenRows) -> None:
+        """A slow batch may be waiting for the transaction of a relay that has died."""
+        rows.renew()  # First, because only the lock's holder may end the others' transactions.
+        try:
+            self._session.end_others(rows.lock_id, ANSWER_S)
+        except TransientError as error:
+            raise UnreachableError(f"MongoDB does not answer, so the rows are left to another try: {error}") from error
+
+    def join(self) -> None:
+        """Wait until the session is free. Call this after releasing the lock."""
+        if self._thread is not None:
+            self._thread.join()
+
+    @contextmanager
+    def begin(self) -> Iterator[Transaction]:
+        """Open a transaction in the relay's session. Raises LockLostError."""
+        self._require_lock()
+        with self._session.begin(self._lock_id) as transaction:
+            yield _HeldTransaction(transaction, self._require_lock)
+
+    def _require_lock(self) -> None:
+        if self._is_lost:
+            raise LockLostError
+
+
+class _HeldTransaction:
+    """A Transaction that calls `check` before its commit."""
+
+    def __init__(self, transaction: Transaction, check: Callable[[], None]) -> None:
+        self.session: Any = transaction.session
+        self.database: Any = transaction.database
+        self._transaction = transaction
+        self._check = check
+
+    def commit(self) -> None:
+        self._check()
+        self._transaction.commit()
+
+
+def _complete(future: Future[None], work: Callable[[], None]) -> None:
+    try:
+        work()
+    except BaseException as error:  # noqa: BLE001 - the waiting thread raises it
+        future.set_exception(error)
+    else:
+        future.set_result(None)
