@@ -27,6 +27,7 @@ from outbox_core.errors import (
     UnreachableError,
 )
 from outbox_core.stores.postgres import driver
+from outbox_core.stores.postgres.deadlines import shut_down_after
 from outbox_core.stores.postgres.driver import DriverConnection, Status, errors
 
 if TYPE_CHECKING:
@@ -40,6 +41,9 @@ Login: TypeAlias = "Callable[[], Mapping[str, object]]"
 """Returns the options that replace those of the URL for one new connection."""
 
 _MAX_IDLE = 4
+_ANSWER_FACTOR = 1.25
+"""The client waits this multiple of OP_TIMEOUT, so that a server that runs reports its own timeout first."""
+
 _MS = timedelta(milliseconds=1)
 _CONFLICTS = (errors.SerializationFailure, errors.DeadlockDetected, errors.LockNotAvailable)
 _SERVER_FAULTS = ("08", "25", "26", "28", "40", "53", "55", "57", "58", "72", "F0", "XX")
@@ -95,13 +99,43 @@ def translated(error: driver.Error, *, user_code: bool = False) -> OutboxError:
 class OwnConnection(DriverConnection):
     """A connection that remembers its initial settings, which a failover, an observer or a pooler can change."""
 
-    def set_up(self) -> None:
-        """Apply the session's settings and record them."""
+    def set_up(self, answer_s: float) -> None:
+        """Apply the session's settings and record them. The server gets `answer_s` for each of its responses."""
+        self._answer_s = answer_s
         (settings,) = self.rows(_SET_UP)
         self.opened_writable: bool = settings.pop("read_only") == "off"
         self.statement_timeout_ms: int = round(settings.pop("timeout_s") * 1_000)
         self._initial = self._reported()
         self._unreported = settings
+
+    def rows(self, statements: str, values: Mapping[str, object] | None = None) -> list[Row]:
+        """Run statements in one round trip, and return the rows of the last. No answer in time ends the connection."""
+        with self._deadline():
+            return super().rows(statements, values)
+
+    @contextmanager
+    def bounded_transaction(self) -> Iterator[Any]:
+        """Like `transaction`, with a deadline for its start and another for its end."""
+        with ExitStack() as ending, ExitStack() as stack:
+            with self._deadline():
+                block = stack.enter_context(self.transaction())
+            try:
+                yield block
+            finally:
+                ending.enter_context(self._deadline())
+
+    @contextmanager
+    def _deadline(self) -> Iterator[None]:
+        if self.closed:
+            yield
+            return
+        with shut_down_after(self.fileno(), self._answer_s) as wait:
+            try:
+                yield
+            except driver.Error as error:
+                if wait.has_expired:
+                    raise driver.Error(f"the server has not answered for {self._answer_s:g} s") from error
+                raise
 
     def close_if_altered(self) -> None:
         """Close the connection if its role or search path has changed, or cannot be read."""
@@ -133,8 +167,8 @@ class Database:
         self.limits = limits
         self._quoted_schema = quoted(schema)
         timeout_ms = limits.op_timeout // _MS
+        self._answer_s = _ANSWER_FACTOR * limits.op_timeout.total_seconds()
         self._options: dict[str, Any] = {
-            "connect_timeout": math.ceil(timeout_ms / 1_000),
             "tcp_user_timeout": timeout_ms,
             "keepalives_idle": 10,
             "keepalives_interval": 5,
@@ -147,6 +181,8 @@ class Database:
             raise ConfigurationError(
                 "OUTBOX_POSTGRES_URL is invalid; use postgresql://user@host:5432/database"
             ) from None
+        hosts = len(self._options.get("host", "").split(","))  # The timeout applies to each.
+        self._options.setdefault("connect_timeout", math.ceil(timeout_ms / 1_000 / hosts))
         # The idle timeout frees the row locks of a frozen process.
         self.preamble = (
             "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
@@ -191,7 +227,7 @@ class Database:
     def _open(self, options: dict[str, Any]) -> OwnConnection:
         try:
             connection = OwnConnection.open(options)
-            connection.set_up()
+            connection.set_up(self._answer_s)
         except driver.Error as error:
             raise UnreachableError(f"{translated(error)}; check OUTBOX_POSTGRES_URL") from error
         return connection
@@ -276,7 +312,7 @@ class Queries:
         with self.database.connection() as connection:
             try:
                 with ExitStack() as stack:
-                    block = stack.enter_context(connection.transaction())
+                    block = stack.enter_context(connection.bounded_transaction())
                     transaction = PostgresTransaction(connection, stack.close)
                     self("SELECT", transaction)  # An observer's statements need the settings too.
                     try:

@@ -1,0 +1,103 @@
+"""The outbox's own connections stop waiting for a PostgreSQL that is frozen, with either driver."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import closing, contextmanager
+from datetime import timedelta
+
+import pytest
+
+from outbox_core.common.ids import ALL_TENANTS
+from outbox_core.common.limits import Limits
+from outbox_core.errors import TransientError, UnclearCommitError
+from outbox_core.stores.postgres.database import Database, Queries
+
+pytestmark = pytest.mark.long
+
+TIMEOUT_S = 2
+
+
+@contextmanager
+def queries(url):
+    with closing(Database(url, "outbox", Limits(op_timeout=timedelta(seconds=TIMEOUT_S)))) as database:
+        yield Queries(database, ALL_TENANTS)
+
+
+@contextmanager
+def failing_in_time(query, error, text="has not answered"):
+    """Yield a function that freezes the backend of the only connection."""
+    (backend,) = query("SELECT pg_backend_pid() AS pid")
+    started = time.monotonic()
+    try:
+        with pytest.raises(error, match=text):
+            yield lambda: os.kill(backend["pid"], signal.SIGSTOP)
+        assert time.monotonic() - started < 2 * TIMEOUT_S
+    finally:
+        os.kill(backend["pid"], signal.SIGCONT)
+    assert query("SELECT 1 AS one") == [{"one": 1}]
+
+
+def statement(query):
+    with failing_in_time(query, TransientError) as freeze:
+        freeze()
+        query("SELECT")
+
+
+def begin(query):
+    with failing_in_time(query, TransientError) as freeze:
+        freeze()
+        with query.atomic():
+            pass
+
+
+def in_transaction(query):
+    with failing_in_time(query, TransientError) as freeze, query.begin() as transaction:
+        freeze()
+        query("SELECT", transaction)
+
+
+def commit(query):
+    with failing_in_time(query, UnclearCommitError) as freeze, query.atomic():
+        freeze()
+
+
+def rollback(query):
+    with failing_in_time(query, KeyError, "the block's own") as freeze, query.begin():
+        freeze()
+        raise KeyError("the block's own")
+
+
+WAITS = [statement, begin, in_transaction, commit, rollback]
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_wait_for_a_frozen_server_ends_within_twice_the_timeout(server, wait):
+    with queries(server.url) as query:
+        wait(query)
+
+
+ON_PSYCOPG2 = """
+import sys
+sys.modules["psycopg"] = None
+from tests.sql.test_silent_server import WAITS, queries
+with queries(sys.argv[1]) as query:
+    for wait in WAITS:
+        wait(query)
+"""
+
+
+def test_the_same_holds_without_psycopg_3(server):
+    subprocess.run([sys.executable, "-c", ON_PSYCOPG2, server.url], check=True, timeout=90)
+
+
+def test_a_slow_statement_and_a_long_transaction_keep_their_connection(server):
+    with queries(server.url) as query:
+        backend = query("SELECT pg_backend_pid()")
+        with pytest.raises(TransientError, match="statement timeout"):
+            query("SELECT pg_sleep(60)")
+        with query.atomic():
+            time.sleep(2 * TIMEOUT_S)
+        assert query("SELECT pg_backend_pid()") == backend
