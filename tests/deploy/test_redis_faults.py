@@ -64,6 +64,11 @@ class Relay:
     def silence(self):
         self._silent.update(self._sockets)
 
+    def disconnect(self):
+        for one in list(self._sockets):
+            with suppress(OSError):
+                one.shutdown(socket.SHUT_RDWR)
+
     def close(self):
         for one in (self._listener, *self._sockets):
             with suppress(OSError):

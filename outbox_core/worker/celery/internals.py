@@ -1,4 +1,4 @@
-"""Every patch and private name of Celery, kombu and billiard that a worker needs.
+"""Every patch and private name of Celery, kombu, billiard and redis-py that a worker needs.
 
 Each applies to all supported versions unless it names some. Check them when a new version is released.
 """
@@ -11,12 +11,13 @@ import time
 from contextlib import contextmanager
 from functools import partial
 from inspect import isgenerator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import billiard.pool
 import kombu.utils.functional
 from billiard.pool import ACK, READY
 from celery import bootsteps
+from celery.worker.consumer import Control
 from celery.worker.control import Panel
 from celery.worker.request import Request
 from kombu.transport import TRANSPORT_ALIASES
@@ -25,6 +26,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
 _logger = logging.getLogger("outbox.dispatcher")
+
+_REDIS_TIMEOUT_S = 3
+_RESULT_GAP_S = 0.5
+"""How long a process may pause while it writes a result that is larger than its pipe."""
 
 
 class PreforkPool:
@@ -48,6 +53,31 @@ class PreforkPool:
         handlers[READY] = partial(self._on_finished, handlers[READY])
         hub.reset = partial(self._keep_partial_reads, hub.reset)
         pool.register_with_event_loop = partial(self._keep_partial_reads, pool.register_with_event_loop)
+        pool._on_soft_timeout = partial(self._read_before_limit, pool._on_soft_timeout)
+        pool._on_hard_timeout = partial(self._read_before_limit, pool._on_hard_timeout)
+
+    def _read_before_limit(self, apply_limit: Callable[..., None], job: int, *rest: Any) -> None:
+        """The event loop fires its timers before it reads, so after a delay it would end a job that has finished."""
+        for process in list(self._pool._pool):
+            while self._job_by_pid.get(process.pid) == job and self._read_from(process):
+                pass
+        apply_limit(job, *rest)
+
+    def _read_from(self, process: Any) -> bool:
+        """Read what a process has written, as the event loop would. Returns False if there was nothing."""
+        read, args = self._hub.readers.get(process.outqR_fd) or (None, ())
+        is_partly_read = isgenerator(read)
+        try:
+            if read is None or not process.outq._reader.poll(_RESULT_GAP_S if is_partly_read else 0):
+                return False
+            if is_partly_read:
+                next(read, None)
+            else:
+                read(*args)
+        except (OSError, EOFError):  # The process has exited.
+            self._hub.remove_reader(process.outqR_fd)
+            return False
+        return True
 
     def _on_accepted(self, handle: Callable[..., None], job: int, part: Any, at: float, pid: int, *rest: Any) -> None:
         self._job_by_pid[pid] = job
@@ -334,6 +364,163 @@ def hide_own_tasks(worker: Any) -> None:
 def django_fixup(app: Any) -> Any:
     """Return the Django fixup that Celery has installed for an app, or None."""
     return next(filter(None, app._fixups), None)
+
+
+# A silent Redis
+
+
+class Silence(Protocol):
+    """Decides which calls to Redis are made. `BrokerSilence` describes the members."""
+
+    is_silent: bool
+    count: int
+
+    def must_not_wait(self) -> bool:
+        """Return whether this thread must leave the broker alone."""
+
+    def watch(self, call: Callable[[], Any], ping: Callable[[], object]) -> Any:
+        """Make a call, and notice if it times out."""
+
+    def call_or_skip(self, call: Callable[..., object], *args: Any, **options: Any) -> bool:
+        """Make a call unless the broker is silent."""
+
+    def call_or_defer(self, call: Callable[[], object]) -> None:
+        """Make a call now, or when the broker answers again."""
+
+
+def wrap_connecting(consumer: Any, wrap: Callable[..., Any]) -> None:
+    """Replace the method that opens each connection of a consumer by `wrap`, whose first argument is the original."""
+    consumer.ensure_connected = partial(wrap, consumer.ensure_connected)
+
+
+def guard_connection(connection: Any, silence: Silence) -> None:
+    """Give an unopened connection to Redis default timeouts, and make its calls through `silence`.
+
+    Publishing is not retried on it, because Celery retries heartbeats and replies without a limit, in the event loop.
+    """
+    connection.create_transport = partial(_guarded_transport, connection.create_transport, silence)
+    connection.ensure = lambda _owner, function, *_args, **_policy: function
+
+
+def guard_replies(consumer: Any, silence: Silence) -> None:
+    """Reply to remote control on the connection that received the command. The app's pool has no timeouts."""
+    for step in consumer.steps:
+        if isinstance(step, Control):
+            step.box.node.reply = partial(silence.call_or_skip, _reply, step.box.node)
+
+
+def _reply(node: Any, data: Any, exchange: str, routing_key: str, ticket: str, **_options: Any) -> None:
+    mailbox = node.mailbox
+    producer = node.channel.Producer(auto_declare=False)
+    mailbox._publish_reply(data, exchange, routing_key, ticket, node.channel, producer, serializer=mailbox.serializer)
+
+
+def _guarded_transport(create: Callable[[], Any], silence: Silence) -> Any:
+    transport = create()
+    base = transport.Channel
+    qos = type("QoS", (_GuardedQoS, base.QoS), {})
+    transport.Channel = type(base.__name__, (_GuardedChannel, base), {"silence": silence, "QoS": qos})
+    poller = transport.cycle
+    poller._channels = _PolledChannels(silence)
+    poller.on_poll_start = partial(silence.call_or_skip, poller.on_poll_start)  # Its error would end the connection.
+    return transport
+
+
+class _PolledChannels(set[Any]):
+    """Kombu's poller asks these for messages and runs its timers on them. It sees none during a silence."""
+
+    def __init__(self, silence: Silence) -> None:
+        super().__init__()
+        self._silence = silence
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(()) if self._silence.is_silent else super().__iter__()
+
+
+class _GuardedQoS:
+    """Mixed into kombu's record of unacknowledged messages, which it keeps in Redis."""
+
+    channel: Any
+
+    def append(self, *args: Any, **options: Any) -> None:
+        self.channel.silence.call_or_defer(partial(super().append, *args, **options))  # type: ignore[misc]
+
+    def ack(self, *args: Any, **options: Any) -> None:
+        self.channel.silence.call_or_defer(partial(super().ack, *args, **options))  # type: ignore[misc]
+
+    def reject(self, *args: Any, **options: Any) -> None:
+        self.channel.silence.call_or_defer(partial(super().reject, *args, **options))  # type: ignore[misc]
+
+
+class _GuardedChannel:
+    """Mixed into kombu's Redis channel."""
+
+    silence: Silence
+    connection: Any
+    _create_client: Callable[[], Any]
+    _last_params: dict[str, Any]
+
+    def _put_fanout(self, *args: Any, **options: Any) -> None:
+        """Drop an event during a silence. Celery would keep every event that fails in memory."""
+        self.silence.call_or_skip(super()._put_fanout, *args, **options)  # type: ignore[misc]
+
+    def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002 - kombu's signature
+        """Return the options of redis-py's connections. Those that are `asynchronous` wait for messages."""
+        if self.connection is None and not asynchronous:  # Deferred acknowledgements outlive the channel.
+            return self._last_params
+        params: dict[str, Any] = super()._connparams(asynchronous)  # type: ignore[misc]
+        held_s = getattr(self, "brpop_timeout", 1) if asynchronous else 0  # Redis holds a request for a message.
+        defaults = {"socket_timeout": _REDIS_TIMEOUT_S + (held_s or 0), "socket_connect_timeout": _REDIS_TIMEOUT_S}
+        if params.get("socket_timeout"):  # It is also redis-py's default for connecting.
+            defaults["socket_connect_timeout"] = params["socket_timeout"]
+        for name, seconds in defaults.items():
+            if name in params and params[name] is None:
+                params[name] = seconds
+        base = params["connection_class"]
+        members = {"guarded_channel": self, "is_polled": asynchronous}
+        params["connection_class"] = type(base.__name__, (_GuardedSocket, base), members)
+        if not asynchronous:
+            self._last_params = params
+        return params
+
+    def ping(self) -> None:
+        self._create_client().ping()
+
+
+class _GuardedSocket:
+    """Mixed into redis-py's connection. These are its methods that wait."""
+
+    guarded_channel: _GuardedChannel
+    is_polled: bool
+    disconnect: Callable[[], None]
+    _sock: Any
+    _silences_seen = 0
+
+    def connect(self, *args: Any, **options: Any) -> Any:
+        """The pool calls this whenever it lends the connection. Each dead socket in it would cost another timeout."""
+        self._refuse_if_silent()
+        count = self.guarded_channel.silence.count
+        if self._sock is not None and self._silences_seen != count and not self.is_polled:
+            self.disconnect()
+        self._silences_seen = count
+        return self._watch(partial(super().connect, *args, **options))  # type: ignore[misc]
+
+    def send_packed_command(self, *args: Any, **options: Any) -> Any:
+        self._refuse_if_silent()
+        return self._watch(partial(super().send_packed_command, *args, **options))  # type: ignore[misc]
+
+    def read_response(self, *args: Any, **options: Any) -> Any:
+        return self._watch(partial(super().read_response, *args, **options))  # type: ignore[misc]
+
+    def _watch(self, call: Callable[[], Any]) -> Any:
+        return self.guarded_channel.silence.watch(call, self.guarded_channel.ping)
+
+    def _refuse_if_silent(self) -> None:
+        """An open polled socket is exempt, because kombu records a request on it before it sends that."""
+        if self.guarded_channel.silence.must_not_wait() and not (self.is_polled and self._sock is not None):
+            from redis import exceptions  # noqa: PLC0415 - another broker does not need it
+
+            raise exceptions.ConnectionError("the broker does not answer")
 
 
 # The ready-made app's transport

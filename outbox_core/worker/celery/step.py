@@ -22,6 +22,7 @@ from outbox_core.worker.celery.internals import (
 )
 from outbox_core.worker.celery.mailbox import BrokerMailbox
 from outbox_core.worker.celery.outage import connect_while_serving
+from outbox_core.worker.celery.silence import BrokerSilence
 from outbox_core.worker.loop import IDLE, Loop
 from outbox_core.worker.service import WorkerService
 from outbox_core.worker.upkeep.scheduler import computed_in_pool
@@ -44,6 +45,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         self._installation: Installation = consumer.app.outbox_installation
         self._feeder = PoolFeeder(consumer, self._installation)
         self._mailbox = BrokerMailbox(consumer.app)
+        self._silence = BrokerSilence(consumer)
         self._service: WorkerService | None = None
         self._trimmer = Loop("trimming the hint queues of earlier releases", self._trim, on_demand=True)
         consumer.outbox_service = None

@@ -1,0 +1,158 @@
+"""Keep a worker from waiting for a Redis broker that neither answers nor closes its connections.
+
+After one call has timed out, the worker leaves the broker alone until a thread gets an answer from it. Celery sees no
+lost connection: reconnecting would leave the prefetched messages in Redis until their visibility timeout.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.worker.celery.broker import is_redis
+from outbox_core.worker.celery.internals import guard_connection, guard_replies, wrap_connecting
+from outbox_core.worker.loop import IDLE, Loop
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_logger = logging.getLogger("outbox.dispatcher")
+
+_SLOW_S = 2.0
+"""A connection error after this long counts as a timeout. Sentinel's client reports its timeouts in that way."""
+
+_PROBE_S = 0.5
+_ATTEMPTS = 3
+"""A call can fail with any error when another thread closes its channel. The next attempt opens a new socket."""
+
+
+class _ThreadState(threading.local):
+    may_wait = False
+    """Whether the thread connects or probes, so that no work depends on it."""
+
+
+class BrokerSilence:
+    """Guards the connections that a worker's consumer opens, for tasks, events and remote control.
+
+    `count` is the number of silences so far. A socket that is older than the last one may never answer again.
+    """
+
+    def __init__(self, consumer: Any) -> None:
+        self.is_silent = False
+        self.count = 0
+        self._consumer = consumer
+        self._errors: tuple[type[Exception], ...] = ()
+        self._timeouts: tuple[type[Exception], ...] = ()
+        self._ping: Callable[[], object] = lambda: None
+        self._probe_at = 0.0
+        self._unsent: deque[Callable[[], object]] = deque()
+        self._thread = _ThreadState()
+        self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
+        self._prober = Loop("probing the broker", self._probe, on_demand=True)
+        wrap_connecting(consumer, self._connect)
+
+    def _connect(self, connect: Callable[[Any], Any], connection: Any) -> Any:
+        if not is_redis(connection) or _has_alternatives(connection):
+            return connect(connection)
+        from redis import exceptions  # noqa: PLC0415 - another broker does not need it
+
+        self._timeouts = (exceptions.TimeoutError,)
+        self._errors = (exceptions.ConnectionError, exceptions.TimeoutError)
+        guard_connection(connection, self)
+        guard_replies(self._consumer, self)
+        self._prober.start()
+        self._thread.may_wait = True
+        try:
+            return connect(connection)
+        finally:
+            self._thread.may_wait = False
+
+    def must_not_wait(self) -> bool:
+        """Return whether this thread must leave the broker alone."""
+        return self.is_silent and not self._thread.may_wait
+
+    def watch(self, call: Callable[[], Any], ping: Callable[[], object]) -> Any:
+        """Make a call that may wait for the broker. If it times out, the broker is silent until `ping` returns."""
+        started_at = time.monotonic()
+        try:
+            return call()
+        except self._errors as error:
+            timed_out = isinstance(error, self._timeouts) or time.monotonic() - started_at > _SLOW_S
+            if timed_out and not self._thread.may_wait:
+                self._begin(ping)
+            raise
+
+    def call_or_skip(self, call: Callable[..., object], *args: Any, **options: Any) -> bool:
+        """Make a call unless the broker is silent, or proves to be. Returns whether it was completed."""
+        count = self.count
+        if self.must_not_wait():
+            return False
+        try:
+            call(*args, **options)
+        except self._errors:
+            if self.count == count:
+                raise
+            return False
+        return True
+
+    def call_or_defer(self, call: Callable[[], object]) -> None:
+        """Make a call now or, in the same order, when the broker answers again. It must be safe to repeat."""
+        while not self.call_or_skip(call):
+            with self._lock:
+                if self.is_silent:
+                    self._unsent.append(call)
+                    return
+
+    def _begin(self, ping: Callable[[], object]) -> None:
+        with self._lock:
+            if self.is_silent:
+                return
+            self._ping = ping
+            self._probe_at = time.monotonic() + _PROBE_S  # The event loop gets this long, even if Redis is only slow.
+            self.count += 1
+            self.is_silent = True
+        _logger.warning("the broker does not answer; durable tasks continue, and Celery's events are dropped")
+        self._prober.wake()
+
+    def _probe(self) -> float:
+        if not self.is_silent:
+            return IDLE
+        time.sleep(max(self._probe_at - time.monotonic(), 0))
+        self._thread.may_wait = True
+        try:
+            self._ask(self._ping)
+            while not self._end():
+                self._ask(self._unsent[0])
+                self._unsent.popleft()
+        except self._errors as error:
+            _logger.debug("the broker still does not answer: %r", error)
+            return _PROBE_S
+        _logger.warning("the broker answers again")
+        return IDLE
+
+    def _ask(self, call: Callable[[], object]) -> None:
+        """Raises only if the broker is unreachable. Celery does not repeat a refused acknowledgement either."""
+        for attempt in range(1, _ATTEMPTS + 1):
+            try:
+                call()
+            except self._errors:
+                raise
+            except Exception as error:  # noqa: BLE001 - the silence must end
+                if attempt == _ATTEMPTS:
+                    _logger.warning("a call to the broker failed after its silence: %r", error)
+            else:
+                return
+
+    def _end(self) -> bool:
+        """End the silence, unless calls are still deferred."""
+        with self._lock:
+            self.is_silent = bool(self._unsent)
+            return not self.is_silent
+
+
+def _has_alternatives(connection: Any) -> bool:
+    """With several URLs, Celery must see the timeout to try the next one. Sentinel's client does that by itself."""
+    return len(connection.alt) > 1 and connection.transport_cls != "sentinel"

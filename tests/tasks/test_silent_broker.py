@@ -1,0 +1,188 @@
+"""Workers with Celery's default settings, judged while their Redis neither answers nor closes its connections."""
+
+import os
+import signal
+import time
+from collections import Counter
+from contextlib import closing
+
+import pytest
+import redis
+
+from tests.acceptance.test_broker_faults import stopped
+from tests.deploy.test_redis_faults import Relay
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.promise("C03")]
+
+SILENT_S = float(os.environ.get("OUTBOX_TEST_SILENT_S", "15"))
+LATE_S = 10
+SILENT = "the broker does not answer"
+POOLS = ["prefork", "threads", "gevent"]
+ORDINARY = """
+import time
+from celery import Task
+
+def ordinary(self, number, seconds=0):
+    shop.note(self, f"ordinary {number}")
+    time.sleep(seconds)
+
+app.task(ordinary, name="early", base=Task, bind=True)
+app.task(ordinary, name="late", base=Task, bind=True, acks_late=True)
+"""
+
+
+@pytest.fixture
+def prepare(deploy):
+    def prepare(**conf):
+        shop = deploy(backend=None, task_ignore_result=True, **conf)
+        shop.use_default_limits()
+        append(shop, ORDINARY)
+        return shop
+
+    return prepare
+
+
+def append(shop, code):
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write(code)
+
+
+def send_ordinary(shop, numbers, seconds=0):
+    for number in numbers:
+        shop.app.send_task("late" if number % 2 else "early", [number, seconds])
+
+
+def ordinary_runs(shop):
+    return Counter(int(note.split()[1]) for note in shop.notes() if str(note).startswith("ordinary"))
+
+
+def assert_ordinary_ran_once(shop, count):
+    wait_until(lambda: len(ordinary_runs(shop)) == count, 60, "the ordinary tasks")
+    with redis.Redis.from_url(shop.redis.url) as client:
+        wait_until(lambda: not client.hlen("unacked"), 10, "their acknowledgements")
+    assert ordinary_runs(shop) == Counter(range(count))
+
+
+def run_durable(shop, seconds):
+    """Make one call after another, each of which must start in time and be stored as done."""
+    results = []
+    longest_s = 0
+    end = time.monotonic() + seconds
+    while (sent_at := time.monotonic()) < end:
+        results.append(shop.add.delay(1, 2))
+        wait_until(lambda: "task_prerun" in shop.notes(results[-1]), LATE_S, "a durable task starts")
+        longest_s = max(longest_s, time.monotonic() - sent_at)
+        time.sleep(0.2)
+    wait_until(lambda: all(shop.row(one)["state"] == "done" for one in results), LATE_S, "the outcomes are stored")
+    assert {shop.notes(one).count("task_prerun") for one in results} == {1}
+    print(f"longest delay: {longest_s:.1f} s")  # noqa: T201 - shown with -rP
+
+
+@pytest.mark.parametrize("events", [[], ["-E"]], ids=["quiet", "events"])
+@pytest.mark.parametrize("pool", POOLS)
+def test_durable_tasks_continue_while_redis_is_frozen_and_ordinary_ones_run_once(prepare, pool, events):
+    shop = prepare()
+    worker = shop.worker("-P", pool, *events)
+    send_ordinary(shop, range(24), 0.3)
+    wait_until(lambda: len(ordinary_runs(shop)) > 2, 15, "ordinary tasks run")
+    with stopped(shop.redis.pid):
+        run_durable(shop, SILENT_S)
+    send_ordinary(shop, range(24, 30))
+    assert_ordinary_ran_once(shop, 30)
+    assert shop.app.control.ping(timeout=10, limit=1)
+    assert worker.log.read_text().count(SILENT) == 1
+    assert "Connection to broker lost" not in worker.log.read_text()
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_sigterm_ends_a_worker_while_redis_is_frozen(prepare, pool):
+    shop = prepare()
+    worker = shop.worker("-P", pool, "-E")
+    shop.app.send_task("early", [0], countdown=3000)  # The worker holds it unacknowledged.
+    result = shop.sleep.delay(5)
+    wait_until(lambda: "task_prerun" in shop.notes(result), 15, "the task starts")
+    with stopped(shop.redis.pid):
+        os.kill(worker.pid, signal.SIGTERM)
+        sent_at = time.monotonic()
+        wait_until(lambda: worker.poll() is not None, 30, "the worker exits")
+        print(f"exit after: {time.monotonic() - sent_at:.1f} s")  # noqa: T201 - shown with -rP
+    assert worker.poll() == 0, worker.log.read_text()
+    assert shop.row(result)["state"] == "done"
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_a_worker_recovers_although_its_old_connections_never_answer_again(prepare, pool):
+    shop = prepare()
+    with closing(Relay(shop.redis.port)) as relay:
+        append(shop, f"app.conf.broker_url = {relay.url!r}\n")
+        worker = shop.worker("-P", pool, "-E")
+        assert shop.app.control.ping(timeout=10, limit=1)
+        relay.silence()
+        with stopped(shop.redis.pid):
+            run_durable(shop, SILENT_S)
+        run_durable(shop, 3)  # Redis ends the request for a message that it still holds for a dead connection.
+        send_ordinary(shop, range(6))
+        assert_ordinary_ran_once(shop, 6)
+        assert worker.poll() is None
+
+
+def test_acknowledgements_are_sent_although_the_connections_were_closed_during_the_silence(prepare):
+    shop = prepare()
+    with closing(Relay(shop.redis.port)) as relay:
+        append(shop, f"app.conf.broker_url = {relay.url!r}\n")
+        worker = shop.worker()
+        send_ordinary(shop, range(2), 3)
+        wait_until(lambda: len(ordinary_runs(shop)) == 2, 15, "ordinary tasks run")
+        with stopped(shop.redis.pid):
+            run_durable(shop, 8)
+            relay.disconnect()
+            run_durable(shop, 8)
+        send_ordinary(shop, range(2, 6))
+        assert_ordinary_ran_once(shop, 6)
+        assert worker.poll() is None
+
+
+@pytest.mark.parametrize(("pause_s", "options"), [(2, {}), (7, {"socket_timeout": 20})], ids=["default", "own"])
+def test_a_pause_within_the_timeout_disturbs_nothing(prepare, pause_s, options):
+    shop = prepare(broker_transport_options=options)
+    worker = shop.worker("-E")
+    send_ordinary(shop, range(40), 0.05)
+    wait_until(lambda: ordinary_runs(shop), 15, "ordinary tasks run")
+    with stopped(shop.redis.pid):
+        time.sleep(pause_s)
+    assert_ordinary_ran_once(shop, 40)
+    assert SILENT not in worker.log.read_text()
+    assert "Connection to broker lost" not in worker.log.read_text()
+
+
+DELAYED_LOOP = """
+from celery.worker.control import control_command
+
+@control_command()
+def delay_loop(state):
+    time.sleep(5)
+
+@app.task(name="brief", bind=True)
+def brief(self, size):
+    shop.note(self, "started")
+    time.sleep(1.5)
+    return "x" * size
+"""
+
+
+@pytest.mark.parametrize("size", [1, 500_000])
+@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
+def test_a_result_that_has_arrived_is_read_before_its_time_limit_is_applied(deploy, limit, size):
+    shop = deploy(**{f"task_{limit}": 3})
+    shop.use_default_limits()
+    append(shop, ORDINARY + DELAYED_LOOP + "app.task(brief.run.__func__, name='plain', base=Task, bind=True)\n")
+    worker = shop.worker()
+    results = [shop.app.send_task(name, [size]) for name in ("brief", "plain")]
+    wait_until(lambda: shop.notes().count("started") == 2, 15, "the tasks start")
+    shop.app.control.broadcast("delay_loop")
+    time.sleep(6)
+    assert shop.app.control.ping(timeout=10, limit=1)
+    assert "time limit" not in worker.log.read_text()
+    assert [len(one.get(timeout=10)) for one in results] == [size, size]
+    assert shop.notes().count("started") == 2
