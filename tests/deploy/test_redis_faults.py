@@ -43,7 +43,8 @@ class Relay:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._sockets = []
         self._silent = set()
-        self.url = f"redis://127.0.0.1:{self._listener.getsockname()[1]}/0"
+        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        self.url = f"redis://{self.address}/0"
         threading.Thread(target=self._accept, daemon=True).start()
 
     def _accept(self):
@@ -64,8 +65,13 @@ class Relay:
     def silence(self):
         self._silent.update(self._sockets)
 
-    def disconnect(self):
-        for one in list(self._sockets):
+    def disconnect(self, *, only_clients=False):
+        for one in self._sockets[:: 2 if only_clients else 1]:
+            with suppress(OSError):
+                one.shutdown(socket.SHUT_RDWR)
+
+    def disconnect_silenced(self):
+        for one in self._silent:
             with suppress(OSError):
                 one.shutdown(socket.SHUT_RDWR)
 

@@ -1,10 +1,11 @@
-"""Workers with Celery's default settings, judged while their Redis neither answers nor closes its connections."""
+"""Workers with Celery's default settings, judged while their broker neither answers nor closes its connections."""
 
 import os
 import signal
 import time
 from collections import Counter
 from contextlib import closing
+from urllib.parse import urlsplit
 
 import pytest
 import redis
@@ -186,3 +187,26 @@ def test_a_result_that_has_arrived_is_read_before_its_time_limit_is_applied(depl
     assert "time limit" not in worker.log.read_text()
     assert [len(one.get(timeout=10)) for one in results] == [size, size]
     assert shop.notes().count("started") == 2
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_worker_continues_while_rabbitmq_holds_its_previous_connections(prepare, pool):
+    shop = prepare(rabbit=True, control_queue_exclusive=True)
+    with closing(Relay(urlsplit(shop.app.conf.broker_url).port)) as relay:
+        append(shop, f"app.conf.broker_url = 'amqp://{relay.address}//'\n")
+        worker = shop.worker("-P", pool)
+        wait_until(lambda: shop.app.control.ping(timeout=2, limit=1), 20, "remote control")
+        run_durable(shop, 2)
+        relay.silence()
+        relay.disconnect(only_clients=True)
+        wait_until(lambda: "RabbitMQ still holds" in worker.log.read_text(), 30, "the locked queue")
+        send_ordinary(shop, range(20))
+        run_durable(shop, 7)
+        assert len(ordinary_runs(shop)) >= 12  # RabbitMQ gives the previous connection up to its prefetch count of 8.
+        refusals = "".join(log.read_text() for log in (shop.folder / "rabbit").rglob("*.log"))
+        assert "locked queue 'outbox.workers" not in refusals
+        assert "locked queue 'celery@" in refusals
+        relay.disconnect_silenced()
+        wait_until(lambda: ordinary_runs(shop) == Counter(range(20)), 20, "each ordinary task has run once")
+        wait_until(lambda: shop.app.control.ping(timeout=2, limit=1), 20, "remote control")
+        assert worker.poll() is None

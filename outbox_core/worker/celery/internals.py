@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("outbox.dispatcher")
 
+_RESOURCE_LOCKED = 405
+_LOCKED_RETRY_S = 5
 _REDIS_TIMEOUT_S = 3
 _RESULT_GAP_S = 0.5
 """How long a process may pause while it writes a result that is larger than its pipe."""
@@ -285,6 +287,33 @@ def survive_outages(consumer: Any, flush: Callable[[Any], None], reconnect: Call
         if isinstance(step, bootsteps.ConsumerStep):
             step.stop = partial(_stop_consuming, step.stop)
             step.shutdown = partial(_stop_consuming, step.shutdown)
+        elif isinstance(step, Control) and step.is_green:
+            step.box.loop = partial(_listen_when_unlocked, step, step.box.loop)
+        elif isinstance(step, Control):
+            step.start = partial(_listen_when_unlocked, step, step.start)
+
+
+def _listen_when_unlocked(control: Any, listen: Callable[[Any], None], consumer: Any) -> None:
+    """Call `listen`, which declares the worker's exclusive queue for remote control, and again later if that is locked.
+
+    After a partition, RabbitMQ holds it for the previous connection until that times out, and Celery would exit. At
+    the first connection, the lock means that another worker has the same name.
+    """
+    try:
+        listen(consumer)
+    except consumer.channel_errors as error:
+        codes = {getattr(one, "code", None) for one in (error, error.__cause__)}
+        if _RESOURCE_LOCKED not in codes or not consumer.restart_count:
+            raise
+        _logger.warning("RabbitMQ still holds this worker's previous queue for remote control; trying again shortly")
+        again = (_listen_again, control, consumer, consumer.connection)
+        consumer.timer.call_after(_LOCKED_RETRY_S, consumer.call_soon, again)
+
+
+def _listen_again(control: Any, consumer: Any, connection: Any) -> None:
+    if consumer.connection is connection and consumer.blueprint.state == bootsteps.RUN:
+        control.stop(consumer)
+        control.start(consumer)
 
 
 def _close_lost_connection(consumer: Any, handle: Callable[[Exception], None], error: Exception) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import secrets
 from collections import deque
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
@@ -98,8 +99,11 @@ class BrokerMailbox:
     @contextmanager
     def _subscription(self) -> Iterator[Any]:
         key = _routing_key(self._worker_id)
+        name = f"{_EXCHANGE}.{key}"
+        if self._exchange.type == "direct":  # RabbitMQ may still hold the queue of a connection that was lost.
+            name += f".{secrets.token_hex(4)}"
         queue = Queue(  # type: ignore[no-untyped-call]
-            f"{_EXCHANGE}.{key}", self._exchange, key, durable=False, exclusive=True, message_ttl=_MESSAGE_TTL_S
+            name, self._exchange, key, durable=False, exclusive=True, message_ttl=_MESSAGE_TTL_S
         )
         with self._connection() as connection:
             connection.Consumer([queue], no_ack=True, on_message=self._deliver).consume()
