@@ -81,6 +81,7 @@ NAMED_EDGES = {
     "outbox_core/worker/celery/pool_process.py",
     "outbox_core/worker/celery/receiving.py",
     "outbox_core/worker/celery/request.py",
+    "outbox_core/worker/celery/silence.py",
     "outbox_core/worker/celery/step.py",
     "outbox_core/worker/lifecycle_consumer.py",
     "outbox_core/worker/loop.py",

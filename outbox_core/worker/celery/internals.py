@@ -422,6 +422,11 @@ def wrap_connecting(consumer: Any, wrap: Callable[..., Any]) -> None:
     consumer.ensure_connected = partial(wrap, consumer.ensure_connected)
 
 
+def redis_error(errors: Sequence[type[Exception]], name: str) -> type[Exception]:
+    """Return one of redis-py's classes among a transport's connection errors. Only kombu imports that package."""
+    return next(error for error in errors if error.__name__ == name and error.__module__ == "redis.exceptions")
+
+
 def guard_connection(connection: Any, silence: Silence) -> None:
     """Give an unopened connection to Redis default timeouts, and make its calls through `silence`.
 
@@ -448,7 +453,8 @@ def _guarded_transport(create: Callable[[], Any], silence: Silence) -> Any:
     transport = create()
     base = transport.Channel
     qos = type("QoS", (_GuardedQoS, base.QoS), {})
-    transport.Channel = type(base.__name__, (_GuardedChannel, base), {"silence": silence, "QoS": qos})
+    members = {"silence": silence, "QoS": qos, "connection_errors": transport.connection_errors}
+    transport.Channel = type(base.__name__, (_GuardedChannel, base), members)
     poller = transport.cycle
     poller._channels = _PolledChannels(silence)
     poller.on_poll_start = partial(silence.call_or_skip, poller.on_poll_start)  # Its error would end the connection.
@@ -486,6 +492,7 @@ class _GuardedChannel:
 
     silence: Silence
     connection: Any
+    connection_errors: Sequence[type[Exception]]
     _create_client: Callable[[], Any]
     _last_params: dict[str, Any]
 
@@ -547,9 +554,8 @@ class _GuardedSocket:
     def _refuse_if_silent(self) -> None:
         """An open polled socket is exempt, because kombu records a request on it before it sends that."""
         if self.guarded_channel.silence.must_not_wait() and not (self.is_polled and self._sock is not None):
-            from redis import exceptions  # noqa: PLC0415 - another broker does not need it
-
-            raise exceptions.ConnectionError("the broker does not answer")
+            error = redis_error(self.guarded_channel.connection_errors, "ConnectionError")
+            raise error("the broker does not answer")
 
 
 # The ready-made app's transport

@@ -13,7 +13,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.worker.celery.broker import is_redis
-from outbox_core.worker.celery.internals import guard_connection, guard_replies, wrap_connecting
+from outbox_core.worker.celery.internals import guard_connection, guard_replies, redis_error, wrap_connecting
 from outbox_core.worker.loop import IDLE, Loop
 
 if TYPE_CHECKING:
@@ -57,10 +57,9 @@ class BrokerSilence:
     def _connect(self, connect: Callable[[Any], Any], connection: Any) -> Any:
         if not is_redis(connection) or _has_alternatives(connection):
             return connect(connection)
-        from redis import exceptions  # noqa: PLC0415 - another broker does not need it
-
-        self._timeouts = (exceptions.TimeoutError,)
-        self._errors = (exceptions.ConnectionError, exceptions.TimeoutError)
+        errors = connection.get_transport_cls().connection_errors
+        self._timeouts = (redis_error(errors, "TimeoutError"),)
+        self._errors = (redis_error(errors, "ConnectionError"), *self._timeouts)
         guard_connection(connection, self)
         guard_replies(self._consumer, self)
         self._prober.start()
