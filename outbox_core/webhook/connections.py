@@ -48,19 +48,34 @@ class Proxy:
         url = httpcore.URL(scheme=given.raw_scheme, host=given.raw_host, port=given.port, target=b"/")
         return cls(url, headers, settings.webhook_address_check == "proxy")
 
-    def pool(self, backend: httpcore.NetworkBackend) -> httpcore.ConnectionPool:
-        """Return a pool that passes each request's host name to the proxy."""
-        return httpcore.HTTPProxy(
+    def pool(self, scheme: str, backend: httpcore.NetworkBackend) -> httpcore.ConnectionPool:
+        """Return a pool that passes each request's host to the proxy, unresolved."""
+        if scheme == "https":
+            return httpcore.ConnectionPool(ssl_context=ssl_context(), network_backend=TunnelBackend(self, backend))
+        return _ForwardingPool(
             self.url,
             proxy_headers=self.headers,
-            ssl_context=ssl_context(),
             proxy_ssl_context=ssl_context() if self.url.scheme == b"https" else None,
             network_backend=backend,
         )
 
 
+class _ForwardingPool(httpcore.HTTPProxy):
+    """Sends plain HTTP requests to the proxy. httpcore omits the brackets of an IPv6 address in their URLs."""
+
+    def handle_request(self, request: httpcore.Request) -> httpcore.Response:
+        url = request.url
+        host = _bracketed(url.host.decode())
+        request.url = httpcore.URL(scheme=url.scheme, host=host, port=url.port, target=url.target)
+        return super().handle_request(request)
+
+
+def _bracketed(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
+
+
 class TunnelBackend(httpcore.NetworkBackend):
-    """Asks the proxy for a tunnel to an IP address, so that a second lookup cannot lead to another one."""
+    """Asks the proxy for a tunnel. Given an IP address, a second lookup cannot lead to another one."""
 
     def __init__(self, proxy: Proxy, inner: httpcore.NetworkBackend) -> None:
         self._proxy = proxy
@@ -69,7 +84,7 @@ class TunnelBackend(httpcore.NetworkBackend):
     def connect_tcp(self, host: str, port: int, *_args: object, **_options: object) -> httpcore.NetworkStream:
         """Return the tunnel. Raises ConnectError if the proxy refuses it."""
         proxy_url = self._proxy.url
-        destination = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        destination = f"{_bracketed(host)}:{port}"
         url = httpcore.URL(scheme=proxy_url.scheme, host=proxy_url.host, port=proxy_url.port, target=destination)
         request = httpcore.Request("CONNECT", url, headers=[(b"host", destination.encode()), *self._proxy.headers])
         connection = httpcore.HTTPConnection(url.origin, ssl_context(), network_backend=self._inner)

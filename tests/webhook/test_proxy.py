@@ -58,6 +58,13 @@ def test_a_proxy_that_checks_addresses_is_given_the_name(deliver, endpoints, pro
     assert "hooks.test" not in lookups
 
 
+@pytest.mark.parametrize(("scheme", "line"), [("http", "POST http://[::1]:{}/shop"), ("https", "CONNECT [::1]:{}")])
+def test_a_proxy_is_given_an_ipv6_address_in_brackets(deliver, endpoints, proxy, scheme, line):
+    without_login = proxy.url.replace(f"{PROXY_LOGIN}@", "")
+    assert "407" in deliver(endpoints.vars("shop", f"{scheme}://[::1]"), "proxy", without_login).error
+    assert proxy.requests == [line.format(endpoints.server_port)]
+
+
 @pytest.mark.parametrize(("check", "host"), [("worker", "hooks.test"), ("worker", "127.0.0.1"), ("proxy", "127.0.0.1")])
 def test_a_private_address_is_refused_before_the_proxy_is_asked(deliver, endpoints, proxy, monkeypatch, check, host):
     monkeypatch.setenv("OUTBOX_WEBHOOK_ALLOW_PRIVATE", "off")
