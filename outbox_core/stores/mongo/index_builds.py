@@ -8,6 +8,7 @@ collection, and all later writes wait behind it. In MongoDB 6.0 to 8.0 it cannot
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
@@ -17,6 +18,7 @@ from bson import Binary
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.write_concern import WriteConcern
 
+from outbox_core.common.system import SystemClock
 from outbox_core.stores.mongo.client import LOCAL, is_stand_in
 
 if TYPE_CHECKING:
@@ -27,6 +29,12 @@ if TYPE_CHECKING:
 STALL_S = 0.7
 """How long writes wait behind a build before the transactions ahead of it are aborted."""
 
+IDLE_S = 0.1
+"""A transaction is aborted only after it has run no command for this long.
+
+A running command would fail with Interrupted, which `with_transaction` does not retry.
+"""
+
 QUORUM = "majority"
 """The members that must finish a build. MongoDB's default is all of them, so one that is down would stop it."""
 
@@ -34,6 +42,8 @@ _WAITING = "waiting for its lock or for a majority of the members to finish"
 _NO_SUCH_COLLECTION = 26
 _EXCLUDING_WRITES = frozenset({"S", "X"})
 _SESSION_ID = re.compile(r"lsid: .*?([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})")
+
+_clock = SystemClock()
 
 
 class Indexes(NamedTuple):
@@ -95,7 +105,7 @@ def are_writes_stalled(database: Database[dict[str, Any]], collection: str) -> b
 
 
 def abort_blockers(database: Database[dict[str, Any]], collection: str) -> list[Aborted]:
-    """Abort the transactions that have held the collection's lock for STALL_S while a request for it waits.
+    """Abort the idle transactions that have held the collection's lock for STALL_S while a request for it waits.
 
     Only `lockInfo` says which collection a transaction has locked, so nothing is aborted without it. Raises
     OperationFailure if the user or the server does not allow one of the commands.
@@ -103,14 +113,32 @@ def abort_blockers(database: Database[dict[str, Any]], collection: str) -> list[
     sessions = list(_blocking_sessions(database, collection))
     if not sessions:
         return []
-    old = {"lsid.id": {"$in": sessions}, "transaction.timeOpenMicros": {"$gte": STALL_S * 1e6}}
-    aborted = []
-    for operation in _operations(database, old):
-        session = {"id": operation["lsid"]["id"], "uid": operation["lsid"]["uid"]}
-        database.client.admin.command("killAllSessionsByPattern", [{"lsid": session}])
-        client = f"{operation.get('client') or operation.get('client_s', '')} {operation.get('appName', '')}"
-        aborted.append(Aborted(client.strip(), operation["transaction"]["timeOpenMicros"] / 1e6))
-    return aborted
+    earlier = _idle_transactions(database, sessions)
+    if not earlier:
+        return []
+    _clock.sleep(IDLE_S)
+    idle = [one for key, one in _idle_transactions(database, sessions).items() if key in earlier]
+    old = [one for one in idle if one["transaction"]["timeOpenMicros"] >= STALL_S * 1e6]
+    if old:
+        patterns = [{"lsid": {"id": one["lsid"]["id"], "uid": one["lsid"]["uid"]}} for one in old]
+        database.client.admin.command("killAllSessionsByPattern", patterns)
+    return [Aborted(_client_of(one), one["transaction"]["timeOpenMicros"] / 1e6) for one in old]
+
+
+def _idle_transactions(database: Database[dict[str, Any]], sessions: Sequence[Binary]) -> dict[str, dict[str, Any]]:
+    """Return the sessions' transactions that run no command. Each command that one runs changes its key."""
+    by_session = defaultdict(list)  # A router lists a transaction once for each shard.
+    for operation in _operations(database, {"lsid.id": {"$in": list(sessions)}, "transaction": {"$exists": True}}):
+        by_session[str(operation["lsid"]["id"])].append(operation)
+    return {
+        f"{session} {sum(one['transaction'].get('timeActiveMicros', 0) for one in parts)}": parts[0]
+        for session, parts in by_session.items()
+        if not any(one.get("active") for one in parts)
+    }
+
+
+def _client_of(operation: Mapping[str, Any]) -> str:
+    return f"{operation.get('client') or operation.get('client_s', '')} {operation.get('appName', '')}".strip()
 
 
 def _blocking_sessions(database: Database[dict[str, Any]], collection: str) -> Iterator[Binary]:

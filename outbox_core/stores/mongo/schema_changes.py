@@ -2,6 +2,9 @@
 
 A change needs its collection's exclusive lock. The request waits for every open transaction on the collection, and all
 later writes wait behind it. So it is withdrawn after LOCK_WAIT_S, and repeated after a pause.
+
+While longer transactions overlap, no such request succeeds. So after PATIENCE_S, the requests overlap too: MongoDB then
+refuses every new transaction, but other writes pass whenever the oldest request is withdrawn.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import logging
 import math
 import threading
 from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +26,7 @@ from outbox_core.stores.mongo.errors import REFUSALS
 from outbox_core.stores.mongo.schema_lease import SchemaLease
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
+    from collections.abc import Callable, Container, Iterator, Sequence
 
     from pymongo import IndexModel
     from pymongo.database import Database
@@ -34,6 +38,10 @@ LOCK_WAIT_S = 1.0
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 8.0
 """MongoDB aborts a transaction that meets a waiting request for the lock, so the pauses grow."""
+
+PATIENCE_S = 10.0
+INSIST_S = 15.0
+"""The longest time for which new transactions are refused. `with_transaction` retries for 120 s."""
 
 REPORT_INTERVAL_S = 10.0
 _CHECK_INTERVAL_S = 0.2
@@ -63,6 +71,7 @@ class SchemaChanges:
         self.database = database
         self.lease = SchemaLease(database)
         self._reported_at: dict[str, float] = {}
+        self._insists = False
 
     def create(self, collection: str, options: dict[str, Any]) -> None:
         """Create a collection, or give an existing one the options."""
@@ -161,25 +170,26 @@ class SchemaChanges:
         if not index_builds.are_writes_stalled(self.database, collection):
             return False
         try:
-            aborted = index_builds.abort_blockers(self.database, collection)
+            self._abort_blockers(collection)
         except OperationFailure as error:
             if self.is_report_due("stall"):
                 _log.warning(
                     "writes to %s wait behind an index build, which waits for an open transaction; it cannot be "
-                    "aborted (%s), so run `outbox schema` as a user who also has clusterMonitor and hostManager",
+                    "aborted (%s), so run `outbox schema` as a user who also has clusterMonitor and hostManager, "
+                    "or the actions inprog, serverStatus and killAnySession",
                     collection,
                     (error.details or {}).get("codeName", error.code),
                 )
-            return True
-        for transaction in aborted:
+        return True
+
+    def _abort_blockers(self, collection: str) -> None:
+        for transaction in index_builds.abort_blockers(self.database, collection):
             _log.warning(
-                "aborted a transaction of %s that was open for %.0f s, because writes to %s waited for it behind an "
-                "index build",
+                "aborted a transaction of %s that was open for %.0f s, because it held up a schema change on %s",
                 transaction.client,
                 transaction.open_s,
                 collection,
             )
-        return True
 
     def is_report_due(self, subject: str) -> bool:
         """Return True at most once in each REPORT_INTERVAL_S."""
@@ -204,7 +214,9 @@ class SchemaChanges:
         """
         wait_s = _FIRST_LOCK_WAIT_S
         pause_s = FIRST_PAUSE_S
-        while not _has_run(command, harmless, wait_s):
+        has_retried = False
+        insist_at = _clock.monotonic() + PATIENCE_S
+        while not self._try(collection, command, harmless, wait_s):
             self.database.command("ping")  # The time may have run out because no server answers.
             suspects = index_builds.open_transactions(self.database, wait_s)
             self._pause(pause_s)
@@ -215,6 +227,42 @@ class SchemaChanges:
                 self._report_wait(collection)
             wait_s = min(4 * wait_s, LOCK_WAIT_S)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            self._insists = self._insists or (has_retried and _clock.monotonic() >= insist_at)
+            has_retried = True
+
+    def _try(self, collection: str, command: Callable[[], object], harmless: Container[int], wait_s: float) -> bool:
+        """Once one change has had to insist, the later ones do so at once."""
+        if self._insists:
+            return self._insist(collection, command, harmless)
+        return _has_run(command, harmless, wait_s)
+
+    def _insist(self, collection: str, command: Callable[[], object], harmless: Container[int]) -> bool:
+        """Repeat a command for INSIST_S while no transaction can begin. Open ones are aborted if the user may."""
+        until = _clock.monotonic() + INSIST_S
+        with self._refusing_transactions(collection):
+            while not _has_run(command, harmless, _CLEARING_WAIT_S):
+                if _clock.monotonic() >= until:
+                    return False
+                self.lease.renew()
+                with suppress(OperationFailure):
+                    self._abort_blockers(collection)
+        return True
+
+    @contextmanager
+    def _refusing_transactions(self, collection: str) -> Iterator[None]:
+        """Keep overlapping requests for the lock waiting. The block's own commands report any error."""
+        try_lock = partial(_has_run, self._lock_check(collection), _LOCK_CHECK_RESULTS, _CLEARING_WAIT_S)
+        has_ended = threading.Event()
+
+        def keep_asking() -> None:
+            while not has_ended.wait(_CHECK_INTERVAL_S):
+                _in_thread(try_lock)
+
+        _in_thread(keep_asking)
+        try:
+            yield
+        finally:
+            has_ended.set()
 
     def _report_wait(self, collection: str) -> None:
         if self.is_report_due("lock"):
@@ -244,7 +292,7 @@ def _has_run(command: Callable[[], object], harmless: Container[int], wait_s: fl
     return True
 
 
-def _in_thread(work: Callable[[], None]) -> Future[None]:
+def _in_thread(work: Callable[[], object]) -> Future[None]:
     """Unlike an executor's thread, this one does not delay the exit of an interrupted process."""
     result: Future[None] = Future()
 
@@ -256,5 +304,5 @@ def _in_thread(work: Callable[[], None]) -> Future[None]:
         else:
             result.set_result(None)
 
-    threading.Thread(target=run, name="outbox: building indexes", daemon=True).start()
+    threading.Thread(target=run, name="outbox: changing the schema", daemon=True).start()
     return result

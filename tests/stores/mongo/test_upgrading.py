@@ -174,6 +174,61 @@ def test_it_finishes_under_overlapping_short_transactions_and_aborts_none(databa
     assert "aborted" not in caplog.text
 
 
+@contextmanager
+def steady_transactions(database, length_s):
+    """Keep three overlapping transactions open. An error that `with_transaction` does not retry fails the block."""
+    stop = threading.Event()
+
+    def transact(session):
+        write(database, session=session)
+        stop.wait(length_s)
+
+    def serve(number):
+        stop.wait(number * length_s / 3)
+        while not stop.is_set():
+            with database.client.start_session() as session:
+                session.with_transaction(transact)
+
+    with ExitStack() as stack:
+        loads = [stack.enter_context(in_background(serve, number)) for number in range(3)]
+        stack.callback(stop.set)
+        time.sleep(length_s / 3)
+        yield
+    for load in loads:
+        load.result()
+
+
+@pytest.mark.long
+def test_it_finishes_under_overlapping_long_transactions(database, said, monkeypatch):
+    monkeypatch.setattr(schema_changes, "PATIENCE_S", 1)
+    with ExitStack() as stack, steady_transactions(database, 6), timed_writes(database) as durations:
+        assert stack.enter_context(in_background(apply_steps, database)).result(60) == LATEST
+    assert max(durations) < MOMENT_S
+    said("aborted a transaction")
+
+
+@pytest.mark.long
+def test_a_user_who_may_not_abort_them_finishes_under_overlapping_transactions(admin, said, monkeypatch):  # noqa: F811, ARG001
+    monkeypatch.setattr(schema_changes, "PATIENCE_S", 1)
+    with closing(Outbox.from_settings()) as outbox:
+        outbox.ensure_schema()
+        write(admin.outbox)
+        forget_steps(admin.outbox)
+        with ExitStack() as stack, steady_transactions(admin.outbox, 3):
+            assert stack.enter_context(in_background(outbox.ensure_schema)).result(60) == LATEST
+
+
+@pytest.mark.long
+def test_a_transaction_is_aborted_only_between_its_commands(database):
+    building = transactions_opened_during_a_build(database, database.client, lambda: apply_steps(database), EFFECTS)
+    with building as (applied, (blocking,)):
+        assert database[EFFECTS].find_one({"$where": "sleep(4000) || true"}, session=blocking)
+        assert applied.result(20) == LATEST
+        with pytest.raises(OperationFailure) as aborted:
+            blocking.commit_transaction()
+    assert aborted.value.has_error_label("TransientTransactionError")
+
+
 @pytest.mark.long
 def test_one_process_asks_for_locks_and_another_takes_over_when_it_dies(database, said):
     dead = SchemaLease(database)
@@ -246,8 +301,12 @@ def test_a_user_who_may_not_see_transactions_gets_a_message_about_the_wait(admin
 
 
 @pytest.mark.long
-def test_the_named_roles_may_abort_another_users_transaction(admin, said):  # noqa: F811
-    roles = [{"role": role, "db": "admin"} for role in ("clusterMonitor", "hostManager")]
+@pytest.mark.parametrize("names", [["clusterMonitor", "hostManager"], ["aborter"]])
+def test_the_named_roles_or_actions_may_abort_another_users_transaction(admin, said, names):  # noqa: F811
+    actions = {"resource": {"cluster": True}, "actions": ["inprog", "serverStatus", "killAnySession"]}
+    if "aborter" in names:
+        admin.admin.command("createRole", "aborter", privileges=[actions], roles=[])
+    roles = [{"role": role, "db": "admin"} for role in names]
     admin.outbox.command("grantRolesToUser", "app", roles=roles)
     with closing(Outbox.from_settings()) as outbox:
         outbox.ensure_schema()
