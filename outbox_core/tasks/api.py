@@ -56,10 +56,14 @@ class TaskMethods(OutboxBase):
         """Return a context manager in which task calls join the session's transaction.
 
         ```python
-        with client.start_session() as session, session.start_transaction():
+        def place_order(session):
             orders.insert_one({"_id": 18}, session=session)
             with outbox.using(session):
-                result = send_receipt.delay(18)
+                return send_receipt.delay(18)
+
+
+        with client.start_session() as session:
+            result = session.with_transaction(place_order)
         ```
 
         Here, `client` is a PyMongo client and `orders` is one of its collections. The task runs only if the transaction
