@@ -89,7 +89,7 @@ def allocate_after_staged(store: TenantStore, runtime: Runtime, count: int) -> A
 def relay_tenant(store: TenantStore, runtime: Runtime) -> None:
     """Move all of a tenant's staged events to its log. Raises TransientError if that takes longer than GAP_GRACE."""
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    if not store.staged.exist():
+    if not store.staged.exist(to_move=True):
         return
     while EventRelay(store.staged, lambda _: store, runtime).move(may_exist=True):
         if runtime.clock.monotonic() >= deadline:

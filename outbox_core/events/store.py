@@ -79,8 +79,8 @@ class StagedEventStore(Protocol):
         Their positions are allocated outside the transaction, so it conflicts with no other.
         """
 
-    def exist(self) -> bool:
-        """Return whether a committed event is staged."""
+    def exist(self, *, to_move: bool = False) -> bool:
+        """Return whether a committed event is staged. With `to_move`, wait until `waiting` can see all of those."""
 
     def waiting(self, limit: int) -> tuple[Sequence[StagedEvent], Sequence[str]]:
         """Return about `limit` events, the first of each tenant in order, and the tenants that may have more."""

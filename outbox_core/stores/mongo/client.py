@@ -36,6 +36,11 @@ if TYPE_CHECKING:
 
 MAJORITY = ReadConcern("majority")
 LOCAL = ReadConcern("local")
+"""For a read that must see every acknowledged write. A new primary's majority snapshot may be older than those."""
+
+LINEARIZABLE = ReadConcern("linearizable")
+"""Reads the latest data of one document, and waits until a majority has everything that the primary has written."""
+
 DURABLE = WriteConcern(w="majority", j=True)
 CODEC = CodecOptions[dict[str, Any]](
     document_class=dict, tz_aware=True, tzinfo=UTC, datetime_conversion=DatetimeConversion.DATETIME_AUTO

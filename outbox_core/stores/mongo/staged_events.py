@@ -21,7 +21,7 @@ from outbox_core.stores.codec.effects import EFFECTS, task_document
 from outbox_core.stores.codec.events import decode_allocation, encode_event
 from outbox_core.stores.codec.staged import first_batch, next_positions, relayed_update, unstage_update
 from outbox_core.stores.codec.transitions import NOW, edge_filter
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT
+from outbox_core.stores.mongo.client import LINEARIZABLE, LOCAL, TOLERANT
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.events import allocating, update_counter
 from outbox_core.stores.mongo.features import lacks_index
@@ -82,7 +82,17 @@ class MongoStagedEvents:
             if rejection.code != DUPLICATE_KEY:
                 raise InvalidInputError(f"an event cannot be stored: {rejection.reason}")
 
-    def exist(self) -> bool:
+    def exist(self, *, to_move: bool = False) -> bool:
+        found = self._latest_sample()
+        if found and to_move:  # The snapshot that `waiting` reads has only what a majority is known to have.
+            query = {"_id": found[0]["_id"], "tenant_id": self._tenants}
+            with translated():
+                self._effects.with_options(read_concern=LINEARIZABLE).find_one(query, ["_id"])
+        return bool(found)
+
+    def _latest_sample(self) -> list[dict[str, Any]]:
+        """Return the ids of some staged events, if there are any."""
+        effects = self._effects.with_options(read_concern=LOCAL)
         pipeline: list[dict[str, Any]] = [
             {"$match": self._blocked()},
             {"$limit": 1},
@@ -91,12 +101,12 @@ class MongoStagedEvents:
         ]
         try:
             with translated():
-                return bool(list(self._effects.aggregate(pipeline, hint="ordered")))
+                return list(effects.aggregate(pipeline, hint="ordered"))
         except TransientError as error:
             if not lacks_index(error):
                 raise
         with translated():  # A sender may be upgraded before the schema is.
-            return bool(list(self._effects.aggregate(pipeline)))
+            return list(effects.aggregate(pipeline))
 
     def waiting(self, limit: int) -> tuple[Sequence[StagedEvent], Sequence[str]]:
         pipeline: list[dict[str, Any]] = [

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import bson
 import pymongo
 from bson.raw_bson import RawBSONDocument
-from pymongo.read_concern import ReadConcern
 
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
 from outbox_core.effects import states
@@ -23,7 +22,7 @@ from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_effect
 from outbox_core.stores.codec.tasks import one_queue
 from outbox_core.stores.codec.transitions import DUE, MALFORMED, NOW, edge_filter, edge_update, own_entry
-from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.client import LINEARIZABLE, TOLERANT
 from outbox_core.stores.mongo.documents import decode, decode_leniently, ids_of, raw
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.effects.pausing import unrunnable_filter
@@ -47,7 +46,6 @@ _DUE_MS = {"$convert": {"input": "$not_before", "to": "long", "onError": None}}
 _CANDIDATE = {"runs_alone": 1, "now": NOW, "due_ms": _DUE_MS}
 _SEARCHED = 2_000
 _READ_BACK_DELAY = 0.25
-_LINEARIZABLE = ReadConcern("linearizable")
 
 
 def _split_at_tie(chosen: Sequence[Any], candidates: Sequence[Mapping[str, Any]]) -> list[Sequence[Any]]:
@@ -234,7 +232,7 @@ class Claiming(EffectCollections):
         wait for the lease to expire.
         """
         with translated():
-            self._effects.with_options(read_concern=_LINEARIZABLE).find_one({"_id": chosen[0]}, {"_id": 1})
+            self._effects.with_options(read_concern=LINEARIZABLE).find_one({"_id": chosen[0]}, {"_id": 1})
 
     def _read_back(self, claim_id: str, chosen: Sequence[Any]) -> list[RawBSONDocument]:
         query = {

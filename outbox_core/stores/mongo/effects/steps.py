@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import DONE_TTL
@@ -26,6 +27,7 @@ from outbox_core.stores.codec.steps import (
     step_update,
 )
 from outbox_core.stores.codec.transitions import edge_filter
+from outbox_core.stores.mongo.client import LINEARIZABLE
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
@@ -146,9 +148,10 @@ class StepWrites(EffectCollections):
 
     def count_in_key(self, key: str) -> int:
         own = {"tenant_id": self._tenant, "ordering_key": key}
+        find = partial(self._find, EFFECTS, fields=["_id"], latest=True)
         # In the order in which an effect passes through them.
-        blocked = self._find(EFFECTS, {**own, "state": State.BLOCKED.value}, ["_id"], hint="ordered", limit=MAX_SIGNALS)
-        holders = self._find(EFFECTS, {**own, "key_held": True}, ["_id"], hint="key_held", limit=1)
+        blocked = find({**own, "state": State.BLOCKED.value}, hint="ordered", limit=MAX_SIGNALS)
+        holders = find({**own, "key_held": True}, hint="key_held", limit=1)
         return len({effect["_id"] for effect in (*blocked, *holders)})
 
     def _continued(
@@ -177,5 +180,10 @@ class StepWrites(EffectCollections):
             "signal_bytes": {"$sum": {"$map": {"input": signals, "in": size}}},
             "signal_names": {"$map": {"input": with_id, "in": "$$this.v.name"}},
         }
+        effects = self._in(transaction, EFFECTS)
         with translated():
-            return self._in(transaction, EFFECTS).find_one(query, fields, hint=BY_ID, session=session_of(transaction))
+            task = effects.find_one(query, fields, hint=BY_ID, session=session_of(transaction))
+            if task is None and transaction is None and self._find(EFFECTS, query, ["_id"], latest=True, hint=BY_ID):
+                # A new primary's majority snapshot may be older than the task.
+                return effects.with_options(read_concern=LINEARIZABLE).find_one(query, fields, hint=BY_ID)
+        return task

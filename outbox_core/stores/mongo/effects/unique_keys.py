@@ -14,7 +14,7 @@ from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.transitions import own_entry
 from outbox_core.stores.codec.unique import STARTED
-from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.effects.base import first_of_tenant
 from outbox_core.stores.mongo.effects.relatives import RelativeWrites
 from outbox_core.stores.mongo.errors import translated
@@ -103,7 +103,7 @@ class UniqueKeys(RelativeWrites):
             {"$set": {"unmerged": own_entry(names)}},
             first_of_tenant(EFFECTS, "staged", ("unmerged", "unique_key"), [is_staged], ["event_id"]),
         ]
-        documents = self._in(transaction, UNIQUE_KEYS).with_options(codec_options=TOLERANT)
+        documents = self._in(transaction, UNIQUE_KEYS).with_options(codec_options=TOLERANT, read_concern=LOCAL)
         with translated():
             options: dict[str, Any] = {"hint": "_id_", "batchSize": len(by_id) + 1}
             found = list(documents.aggregate(pipeline, session=session_of(transaction), **options))
