@@ -48,13 +48,14 @@ class Proxy:
         url = httpcore.URL(scheme=given.raw_scheme, host=given.raw_host, port=given.port, target=b"/")
         return cls(url, headers, settings.webhook_address_check == "proxy")
 
-    def pool(self, scheme: str, backend: httpcore.NetworkBackend) -> httpcore.ConnectionPool:
+    def pool(self, backend: httpcore.NetworkBackend, *, scheme: str = "http") -> httpcore.ConnectionPool:
         """Return a pool that passes each request's host to the proxy, unresolved."""
         if scheme == "https":
             return httpcore.ConnectionPool(ssl_context=ssl_context(), network_backend=TunnelBackend(self, backend))
         return _ForwardingPool(
             self.url,
             proxy_headers=self.headers,
+            ssl_context=ssl_context(),
             proxy_ssl_context=ssl_context() if self.url.scheme == b"https" else None,
             network_backend=backend,
         )

@@ -290,7 +290,7 @@ def _pool(target: Target, proxy: Proxy | None, connect_s: float, deadline: float
     if proxy is not None and proxy.checks_addresses:
         with contextlib.suppress(ValueError):  # Only the proxy resolves a name.
             addresses_of(str(ipaddress.ip_address(target.host)), target.port, target.allowed)
-        return proxy.pool(target.scheme, backend)
+        return proxy.pool(backend, scheme=target.scheme)
     if proxy is not None:
         backend = TunnelBackend(proxy, backend)
     return httpcore.ConnectionPool(ssl_context=ssl_context(), network_backend=_CheckedBackend(target.allowed, backend))

@@ -35,6 +35,7 @@ FOR_PEOPLE = "for people: nothing is decided by it"
 NOT_STRUCK = {
     "maintenance.due_tenants": "only the in-process outbox reads it",
     "maintenance.revoked": "only the relay reads it, which needs PostgreSQL",
+    "transactions.relay_session": "it sends no command, and only the relay uses it, which needs PostgreSQL",
     "limiters.due_tenants": "it follows `survey` with no write between, and only orders the tenants",
     "limiters.with_live_work": "it precedes a claim with no write between, and only orders the tenants",
     "effects.is_uncommitted": "it only decides how long a revocation waits for live workers",

@@ -63,6 +63,7 @@ READS = frozenset(
         "effects.unread_signals",
         "maintenance.estimated_now",
         "maintenance.revoked_within",
+        "transactions.relay_session",
         "maintenance.tenants_to_unblock",
         "limiters.read",
         "limiters.permitted",

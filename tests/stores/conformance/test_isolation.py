@@ -613,6 +613,7 @@ ATTACKS: dict[str, Attack] = {
     "tenant_data.delete_mentions": (lambda acme, _: acme.tenant_data.delete_mentions(), None),
     "tenant_data.delete_counters": (lambda acme, _: _in_transaction(acme, acme.tenant_data.delete_counters), None),
     "transactions.begin": (lambda acme, _: _in_transaction(acme, lambda _: acme.cards.standing(["c1"])), frozenset()),
+    "transactions.relay_session": (lambda acme, _: bool(acme.transactions.relay_session()), True),
     "transactions.adopt": (lambda acme, _: _raises(InvalidInputError, lambda: _adopt(acme, object())), True),
 }
 
