@@ -377,7 +377,7 @@ class OutboxTest:
         for task in self._stored_effects():
             wait = task.open_wait
             if task.is_suspended and wait and wait.held_at:
-                raise AssertionError(f"{task.name} is held: it came to {wait.held_at} before its wait {wait.label!r}")
+                raise AssertionError(f"{task.name} is held: it reached {wait.held_at} before its wait {wait.label!r}")
 
     def _assert_count(self, target: str | NamedTask, what: str, found: Sequence[Ran], times: int) -> None:
         name = _name_of(target)

@@ -19,6 +19,7 @@ from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
 from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.paths import split_label
 from outbox_core.effects.steps import StepKind
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
@@ -61,7 +62,7 @@ def signal(ctx: click.Context, /, *, every: bool, **given: Any) -> None:  # noqa
     2 for one that has finished or failed. The signal is recorded in the audit log if you give --why.
 
     With a filter instead of TASK_ID, it is sent to each unfinished task that matches. --tenant alone is not a filter.
-    The command counts the tasks and asks first. Each task gets the signal once for each --why, so the same command
+    The command counts the tasks and asks first. Each task gets one signal for each VALUE and --why, so the same command
     continues after Ctrl-C. Exits with 1 if it was stopped, or if a task refused the signal.
 
     \b
@@ -118,7 +119,7 @@ def _signal_many(filters: TaskFilter, name: str, value: object, options: _Option
     if not options.dry_run:
         require_why(options.why)
     if filters.step and not options.yes:
-        _check_name(name, filters.step.partition(" #")[0])
+        _check_name(name, split_label(filters.step)[0])
     request: dict[str, Any] = {"by": options.by, "why": options.why or "count", "rate": parse_rate(options.rate)}
     with opened() as outbox:
         send = partial(filters.query(outbox).signal, name, value, signal_id=options.signal_id, **request)

@@ -154,7 +154,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
 
 def _confirm(action: TaskAction, count: int, *, accept_changes: bool) -> None:
     if accept_changes:
-        say("warning: if the new code does not come to a task's wait, the task continues without it")
+        say("warning: if the new code does not reach a task's wait, the task continues without it")
     confirm("repeat" if action is TaskAction.AGAIN else action, counted(count, "task"), _DONE[action])
 
 

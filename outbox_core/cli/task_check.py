@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.bulk import ctrl_c, progress_bar
+from outbox_core.cli.bulk import confirm, ctrl_c, progress_bar
 from outbox_core.cli.opening import celery_app, load_handlers, opened
 from outbox_core.cli.options import json_option
 from outbox_core.cli.output import counted, echo, print_json, print_table
 from outbox_core.cli.task_filter import TaskFilter, filter_options
 from outbox_core.common.terminal import Exit, say
-from outbox_core.errors import ConfigurationError, InvalidInputError
+from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from outbox_core.operations.tasks.checking import CheckReport
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 @json_option
 @click.pass_context
 def check(ctx: click.Context, /, *, task_ids: tuple[str, ...], yes: bool, as_json: bool, **terms: Any) -> None:  # noqa: ANN401
-    """Replay the tasks that have an open wait with this code, and list those that would not return to it.
+    """Replay the waiting tasks with this code, and list those that would not return to the step in which they wait.
 
     Run it as `celery -A APP outbox tasks check`, with the new release's code. No step's function runs, and the calls,
     events and signals of a replay are discarded. All other code outside the steps does run, as at each resumption.
 
-    Exits with 1 if a task leaves its path, or if the command was stopped.
+    Exits with 1 if it lists a task, if it was stopped, or if a task that you name belongs to another service.
 
     \b
     JSON: {"checked": N, "departures": [{"name", "wait", "place", "count",
@@ -51,21 +51,15 @@ def check(ctx: click.Context, /, *, task_ids: tuple[str, ...], yes: bool, as_jso
         if not total:
             filters.report_unknown(outbox)
         elif not yes:
-            _confirm(total)
+            confirm("run", f"the code outside the steps of {counted(total, 'task')}", "run")
         # What the tasks print must not be taken for the report.
         with contextlib.redirect_stdout(sys.stderr):
             load_handlers(outbox)
             with progress_bar("check", lambda: total, hidden=as_json) as progress, ctrl_c() as stopping:
                 report = TaskChecker(outbox).check(query.with_open_waits(), progress, stopping)
     _print_report(report, as_json=as_json)
-    ctx.exit(Exit.REFUSED if report.departures or not report.ended else Exit.OK)
-
-
-def _confirm(total: int) -> None:
-    what = f"the code outside the steps of {counted(total, 'task')}"
-    if not sys.stdin.isatty():
-        raise InvalidInputError(f"{what} would run; add --yes to go ahead")
-    click.confirm(f"Run {what}?", abort=True, err=True)
+    is_incomplete = not report.ended or (report.other_services and (task_ids or filters.name))
+    ctx.exit(Exit.REFUSED if report.departures or is_incomplete else Exit.OK)
 
 
 def _print_report(report: CheckReport, *, as_json: bool) -> None:

@@ -252,6 +252,15 @@ class Check(Enum):
         "If a release has renamed that step, or lacks the patch that led to it, its work has been done twice.",
         "Keep the old name for waiting calls with `self.step.patched`. Read the items of a loop in a step.",
     )
+    RESULT_OF_OTHER_ARGUMENTS = (
+        "result-of-other-arguments",
+        Stage.REPORT,
+        "If the arguments are an item of a loop, that item got the result of an earlier one, and was skipped.",
+        (
+            "Read the list of items in an earlier step, and put each item's id in the name. If only a token differs, "
+            "or a release has changed the arguments, allow this check."
+        ),
+    )
     PATTERN_MATCHES_NO_TASK = (
         "pattern-matches-no-task",
         Stage.REPORT,

@@ -38,7 +38,7 @@ class OpenWait:
     worker: str = ""
     """The id of the run's worker, if the run had taken the new path of a patch."""
     unrecorded: tuple[str, ...] = ()
-    """The places at which the run left no record, such as a cancelled step. The next run may come to them again."""
+    """The places at which the run left no record, such as a cancelled step. The next run may reach them again."""
     held_at: str = ""
     """Where the latest run was stopped, because it had left its path, such as "step 'pay'" or END."""
     held_since: datetime | None = None
@@ -84,7 +84,7 @@ def split_label(label: str) -> tuple[str, int]:
 
 
 def place_of_step(name: str, number: int) -> str:
-    """Describe a step as a place that a run comes to."""
+    """Describe a step as a place that a run reaches."""
     return f"step {step_label(name, number)!r}"
 
 

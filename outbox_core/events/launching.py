@@ -71,6 +71,7 @@ from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
 from outbox_core.events.webhooks import check_delivery, pause_gone_endpoint, postpone_delivery, refused_delivery
+from outbox_core.tasks.sql.uses import failing_if_refused
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -445,6 +446,7 @@ class Launch:
             acting_for(run.tenant),
             assigned(current_cause, caused_by(self.effect)),
             assigned(current_launch, self.effect),
+            failing_if_refused(self.effect),
         ):
             result = self.bot.function(run, **launch_arguments(self.subscription, self.event))
             awaited = transaction is None and inspect.iscoroutine(result)

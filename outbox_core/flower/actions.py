@@ -45,7 +45,7 @@ _PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
 _TASKS_DONE = {
     "retry": "retried",
     "run": "made due",
-    "accept": "made due with the changes accepted",
+    "accept": "resumed, and allowed to skip the wait",
     "cancel": "cancelled",
     "terminate": "terminated",
     "again": "called again",

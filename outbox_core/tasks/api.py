@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     contextmanager,
@@ -42,7 +43,7 @@ from outbox_core.tasks.sql.rows import (
 from outbox_core.tasks.steps.outside import should_send
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Sequence
 
     from outbox_core.common.ids import Id
     from outbox_core.effects.model import Revoked
@@ -191,7 +192,7 @@ class TaskMethods(OutboxBase):
             )
         if not should_send("a revocation", has_id=True):
             return []
-        valid = valid_task_ids(task_ids)
+        valid = valid_task_ids(_require_ids(task_ids))
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         revoked = revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)
         if tenant_id is None and len(revoked) < len(valid):
@@ -201,6 +202,13 @@ class TaskMethods(OutboxBase):
     async def arevoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
         """Like `revoke`, without blocking the event loop."""
         return await self._in_thread(lambda _: self.revoke(*task_ids, tenant=tenant, terminate=terminate), None)
+
+
+def _require_ids(task_ids: Sequence[Id]) -> Sequence[Id]:
+    for task_id in task_ids:
+        if isinstance(task_id, list | tuple | set | frozenset | Iterator):
+            raise InvalidInputError("revoke takes each id as an argument of its own, as in `outbox.revoke(*task_ids)`")
+    return task_ids
 
 
 def _name_of(work: Work) -> str:

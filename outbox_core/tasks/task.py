@@ -46,6 +46,7 @@ from outbox_core.tasks.internals import (
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
+from outbox_core.tasks.sql.uses import failing_if_refused, uses_of
 from outbox_core.tasks.threads import call_as_run, value_in_run
 from outbox_core.telemetry.context import bound
 
@@ -509,6 +510,9 @@ def _wrap_call(cls: Any) -> None:
             _task, run_body = claimed
             around_body.set(None)
             return run_body(body)
+        if self.request.is_eager:
+            uses_of(self.request)  # Celery may give the function a copy of the request, which must share them.
+            body = failing_if_refused(self.request)(body)
         if self.transactional and not isinstance(current_transaction.get(), OutboxTransaction):
             outbox = outbox_of(self)
             with bound(bot=self.name):

@@ -94,7 +94,7 @@ def test_an_operator_accepts_the_changes_of_a_held_task(page, documents):
     expect(page.get_by_label("Reasons")).to_contain_text(reasons)
     page.get_by_role("link", name="Accept changes").click()
     look(page, "accept")
-    confirm(page, "1 made due with the changes accepted.")
+    confirm(page, "1 resumed, and allowed to skip the wait.")
     documents.kit.drain_and_run_all()
     page.get_by_role("link", name="Continue").click()
     look(page, "accepted")

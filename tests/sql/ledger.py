@@ -23,7 +23,7 @@ class Ledger:
         return self.admin.execute("SELECT FROM bookings").rowcount
 
     def results(self):
-        """Leave out the blanks that encode the hash of the task's arguments."""
+        """Leave out the blanks that encode the hashes of arguments."""
         rows = self.admin.execute("SELECT result FROM outbox.receipts ORDER BY created_at")
         return [result and result.rstrip() for (result,) in rows]
 

@@ -137,6 +137,33 @@ def test_a_caught_refusal_fails_the_task(flows, ledger, then, in_step):
     assert flows.row(result).get("retries", 0) == 0
 
 
+def test_a_step_that_catches_a_refusal_is_not_finished(flows, ledger):
+    names = ["book", "book"]
+
+    def book_two():
+        for line, name in enumerate(names):
+            with suppress(Exception), ledger.connection.transaction():
+                ledger.outbox.run_once(name, ledger.book, line, session=ledger.connection)
+
+    result = flows.flow(lambda task: task.step.run("book", book_two)).delay()
+    flows.work()
+    names[1] = "book another"
+    ledger.outbox.find_tasks(result.id).change("retry", by="ops", why="fixed")
+    flows.work()
+    assert (flows.result(result), ledger.count()) == (None, 2)
+
+
+def test_a_later_run_that_gets_the_receipt_for_another_item_is_reported(flows, ledger):
+    def pay(task):
+        ledger.book_once(task.request.retries)
+        return task.request.retries or task.retry(countdown=0)
+
+    install(flows.app, strict=True)
+    with pytest.warns(OutboxWarning, match="run_once 'book' for other arguments.*result-of-other-arguments"):
+        outcome(flows, pay)
+    assert ledger.count() == 1
+
+
 def test_threads_share_the_names_of_their_run(flows, ledger):
     def pay(_task):
         with ThreadPoolExecutor(1) as threads:
@@ -174,7 +201,7 @@ def test_only_the_refused_call_of_a_batch_fails(flows, ledger):
         assert [result.state for result in results] == ["SUCCESS", "FAILURE", "SUCCESS"]
 
 
-def test_a_bot_is_refused_within_a_run_only(app, ledger, caplog):
+def test_a_bot_is_refused_within_a_run_only(app, ledger):
     lines = count()
 
     def pay(_run):
@@ -189,7 +216,8 @@ def test_a_bot_is_refused_within_a_run_only(app, ledger, caplog):
         app.outbox.subscribe("acme", "payments", "pay", types=["order"])
         app.outbox.publish("order", tenant="acme")
         kit.run_to_the_end()
-    assert (next(lines), caplog.text.count(REFUSED)) == (2, 1)
+        kit.assert_dead("pay", says="give each write its own name")
+    assert next(lines) == 2
 
 
 def test_an_eager_call_and_an_item_of_a_map_are_refused(flows, ledger):
@@ -204,6 +232,17 @@ def test_an_eager_call_and_an_item_of_a_map_are_refused(flows, ledger):
     with pytest.raises(InvalidInputError, match=REFUSED):
         flows.result(result)
     assert ledger.count() == 4
+
+
+def test_an_eager_call_that_catches_a_refusal_fails(flows, ledger):
+    @flows.app.task(shared=False)
+    def pay():
+        for line in range(2):
+            with suppress(Exception):
+                ledger.book_once(line)
+
+    with pytest.raises(InvalidInputError, match=REFUSED):
+        pay.apply(throw=True)
 
 
 def paging(flows, ledger, **options):
@@ -297,7 +336,10 @@ def test_receipts_are_compatible_with_release_0_5(flows, ledger):
             return booked
         (stored,) = ledger.admin.execute("SELECT result FROM outbox.receipts").fetchone()
         assert json.loads(stored) == 1
-        assert stored.replace(" ", "0").replace("\t", "1") == "111110000000000111101010000011110"
+        assert stored.replace(" ", "0").replace("\t", "1").split() == [
+            "111110000000000111101010000011110",
+            "01101111010010011100110110111101",
+        ]
         ledger.admin.execute("UPDATE outbox.receipts SET result = '1'")
         return task.retry([1], countdown=0)
 

@@ -72,7 +72,7 @@ def test_accepting_changes_continues_a_held_task_and_is_recorded(service):
     assert (service.state, service.done, detail.task.held_at) == ("succeeded", ["ask", "pay"], "")
     assert [step.is_unreached for step in detail.explanation.steps] == [True, False]
     for actions in (detail.explanation.asked, detail.explanation.row.asked):
-        assert sorted(action.what for action in actions) == ["made due", "made due with its changes accepted"]
+        assert sorted(action.what for action in actions) == ["made due", "resumed, and allowed to skip its wait"]
 
 
 def test_after_accepting_changes_a_task_that_comes_to_its_wait_waits_again(service):
@@ -231,12 +231,12 @@ def test_the_commands_say_why_a_task_is_held_and_how_to_continue_it(service, cli
     ways_out = ("roll back", "self.step.patched", "outbox tasks run one --accept-changes", "put the test in a step")
     for command in (["tasks", "show", "one"], ["explain", "task", "one"]):
         text = printed(cli, *command)
-        assert "came to step 'pay' before its wait 'review'" in text
+        assert "reached step 'pay' before its wait 'review'" in text
         assert [way for way in ("tried again", *ways_out) if way not in text] == []
-    assert "signal 'review', but its run came to step 'pay'" in printed(cli, "tasks", "list")
+    assert "signal 'review', but its run reached step 'pay'" in printed(cli, "tasks", "list")
     assert "1 task made due" in cli("tasks", "run", "--step", "review", "--accept-changes", "--why", "a test", "--yes")
     service.flows.work()
-    assert "made due with its changes accepted" in printed(cli, "tasks", "show", "one")
+    assert "resumed, and allowed to skip its wait" in printed(cli, "tasks", "show", "one")
 
 
 def test_show_has_the_skipped_wait_the_unreached_steps_and_the_patches(flows, cli):

@@ -11,6 +11,7 @@ from pymongo import AsyncMongoClient, MongoClient
 
 from outbox_core.effects.pauses import PAUSE_COPY_AGE
 from outbox_core.effects.steps import Signal
+from outbox_core.errors import InvalidInputError
 from outbox_core.stores.mongo.effects.revocations import Revocations
 from outbox_core.tasks.running.stopping import end_lately_revoked
 from outbox_core.tasks.sending.after_commit import PendingRows
@@ -87,6 +88,11 @@ def test_a_transactional_task_can_revoke_its_own_call(flows):
     flows.flow(lambda _: flows.value.delay("revoked").revoke(), transactional=True).delay()
     flows.work()
     assert (flows.ran("value"), flows.unfinished()) == ([], {})
+
+
+def test_a_list_of_ids_is_refused(flows):
+    with pytest.raises(InvalidInputError, match="each id as an argument of its own"):
+        flows.app.outbox.revoke(["one"])
 
 
 def test_a_revocation_spares_later_calls_and_other_tenants(shop, begin):

@@ -193,6 +193,6 @@ def test_many_tasks_are_checked_a_page_at_a_time(service, cli):
 
 def test_the_command_asks_first_and_needs_the_app(service, cli):
     service.release(lambda _: service.flows.do("outside"))
-    assert "the code outside the steps of 1 task would run; add --yes" in cli("tasks", "check", code=2)
+    assert "the code outside the steps of 1 task would be run; add --yes" in cli("tasks", "check", code=2)
     assert "celery -A APP outbox tasks check" in CliRunner().invoke(commands, ["tasks", "check", "--yes"]).output
     assert service.done == ["ask"]

@@ -373,7 +373,7 @@ def test_the_kit_names_a_held_task(timed, kit):
     service = Service(timed)
     service.start(lambda step: step.sleep("later", 1))
     service.release(partial(pays, service))
-    with pytest.raises(AssertionError, match="process is held: it came to step 'pay' before its wait 'later'"):
+    with pytest.raises(AssertionError, match="process is held: it reached step 'pay' before its wait 'later'"):
         kit.run_to_the_end()
 
 

@@ -175,6 +175,25 @@ def test_step_arguments_changed_passes_for_an_argument_that_is_new_in_each_run(s
     assert (service.state, service.done) == ("succeeded", ["a", "b", "c"])
 
 
+def charge_and_pause(service, step):
+    for order in [one for one in "ab" if one not in service.done]:
+        step.run("charge", service.flows.do, order)
+        step.sleep("pause", 1)
+
+
+def test_result_of_other_arguments_fires_for_a_loop_with_one_item_left(service, kit):
+    service.start(partial(charge_and_pause, service))
+    with pytest.warns(OutboxWarning, match="step 'charge' for other arguments.*result-of-other-arguments:process"):
+        kit.run_to_the_end()
+    assert (service.state, service.done) == ("succeeded", ["a"])
+
+
+def test_result_of_other_arguments_passes_for_a_time(service, kit, recwarn):
+    service.start(lambda step: (step.run("note", max, datetime.now(UTC), datetime.now(UTC)), step.sleep("pause", 1)))
+    kit.run_to_the_end()
+    assert (service.state, list(recwarn)) == ("succeeded", [])
+
+
 def test_step_arguments_changed_fires_if_the_first_use_of_a_name_is_removed(service):
     def code(step):
         step.wait_for("go")

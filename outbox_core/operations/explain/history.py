@@ -84,7 +84,7 @@ _ENDS = {
     "drop": "dropped",
 }
 
-ACCEPTED = "made due with its changes accepted"
+ACCEPTED = "resumed, and allowed to skip its wait"
 STAGED_WAIT = "its transaction has committed, and it waits for any worker to relay it"
 
 
@@ -226,8 +226,8 @@ def wait_text(wait: WaitSummary) -> str:
 
 
 def held_text(wait: WaitSummary) -> str:
-    """Name both the wait of a held task and the place that its run came to."""
-    return f"held, because its run came to {wait.held_at} before its wait {wait.name!r}"
+    """Name both the wait of a held task and the place that its run reached."""
+    return f"held, because its run reached {wait.held_at} before its wait {wait.name!r}"
 
 
 def _retry_reason(error: str, error_class: str) -> str:

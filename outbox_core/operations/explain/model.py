@@ -255,7 +255,7 @@ class StepSummary:
 
     `value` is redacted JSON, which may be cut. It is "" if the step has none, if it is not stored as JSON, or if the
     call has `argsrepr` or `kwargsrepr`. Steps that an earlier release stored have no `duration`.
-    A step `is_unreached` if the task's last complete run did not come to it.
+    A step `is_unreached` if the task's last complete run did not reach it.
     """
 
     label: str
@@ -290,7 +290,7 @@ class WaitSummary:
     """The step in which a task is suspended. `kind` is sleep, wait_for or call, and `children` are a call's tasks.
 
     `until` is when the task resumes at the latest, or None if the wait has no timeout.
-    If a run has left its path, `held_at` is the place that it came to, and `next_try` is when the task runs again.
+    If a run has left its path, `held_at` is the place that it reached, and `next_try` is when the task runs again.
     """
 
     kind: str

@@ -9,6 +9,7 @@ from itertools import dropwhile
 from typing import TYPE_CHECKING
 
 from outbox_core.common.redaction import redact_value, without_values
+from outbox_core.effects.paths import step_label
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import SignalSummary, StepSummary, WaitSummary
 from outbox_core.tasks.display import (
@@ -66,9 +67,7 @@ def positions_from(task: StoredEffect, label: str) -> tuple[int, ...]:
 
 
 def _label(step: StepEntry) -> str:
-    name = step.name
-    number = step.number
-    return one_line(f"{name} #{number}" if number > 1 else name)
+    return one_line(step_label(step.name, step.number))
 
 
 def describe_signals(task: StoredEffect) -> tuple[SignalSummary, ...]:

@@ -28,7 +28,7 @@ _OTHER_PLACES = "other places"
 
 @dataclass
 class Departure:
-    """The tasks of one name that come to a `place` before their `wait`. `task_ids` are the first of them."""
+    """The tasks of one name that reach a `place` before their `wait`. `task_ids` are the first of them."""
 
     name: str
     wait: str

@@ -282,9 +282,9 @@ class TaskQuery:
     ) -> SettleReport:
         """Send a signal to each matching task that is unfinished, and audit that. It needs ids or a filter.
 
-        The default `signal_id` is computed from `name` and `why`, so repeating the call signals no task twice. Tasks
-        that already have the signal are `taken`, and `failures` names those that refuse it. The other arguments are as
-        in `change`.
+        The default `signal_id` is computed from `name`, `value` and `why`, so repeating the call signals no task twice.
+        Tasks that already have the signal are `taken`, and `failures` names those that refuse it. The other arguments
+        are as in `change`.
         """
         request = operator_request(by, why, self._runtime.entropy.token())
         signal = operator_signal(self._runtime, name, value, signal_id, why)

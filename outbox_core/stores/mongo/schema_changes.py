@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import pymongo
 from pymongo.errors import OperationFailure, PyMongoError
 
+from outbox_core.common.background import in_background
 from outbox_core.common.system import SystemClock
 from outbox_core.stores.mongo import index_builds
 from outbox_core.stores.mongo.errors import REFUSALS
@@ -112,7 +113,7 @@ class SchemaChanges:
                 "building %s on %s, which has about %s documents", ", ".join(missing), collection, f"{documents:,}"
             )
         self._await_lock(collection)
-        built = _in_thread(partial(self._create_indexes, collection, models))
+        built = in_background("changing the schema", partial(self._create_indexes, collection, models))
         self._watch_build(collection, lambda: bool(wait([built], _CHECK_INTERVAL_S).done))
         built.result()
 
@@ -256,9 +257,9 @@ class SchemaChanges:
 
         def keep_asking() -> None:
             while not has_ended.wait(_CHECK_INTERVAL_S):
-                _in_thread(try_lock)
+                in_background("changing the schema", try_lock)
 
-        _in_thread(keep_asking)
+        in_background("changing the schema", keep_asking)
         try:
             yield
         finally:
@@ -290,19 +291,3 @@ def _has_run(command: Callable[[], object], harmless: Container[int], wait_s: fl
         if code not in harmless:
             raise
     return True
-
-
-def _in_thread(work: Callable[[], object]) -> Future[None]:
-    """Unlike an executor's thread, this one does not delay the exit of an interrupted process."""
-    result: Future[None] = Future()
-
-    def run() -> None:
-        try:
-            work()
-        except Exception as error:  # noqa: BLE001 - the waiting thread raises it
-            result.set_exception(error)
-        else:
-            result.set_result(None)
-
-    threading.Thread(target=run, name="outbox: changing the schema", daemon=True).start()
-    return result

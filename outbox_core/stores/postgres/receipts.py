@@ -43,7 +43,7 @@ SELECT %s::text, %s::text, %s::text, %s::text::timestamptz, %s::text::interval W
 ON CONFLICT (mongo_db, effect_id, key) DO UPDATE SET result = %s RETURNING result IS NOT NULL"""
 
 _BLANKS = " \t"
-"""The digits of the hash that follows a result. JSON ignores them, so release 0.5.0 can read the result."""
+"""The digits of the hashes that follow a result. JSON ignores them, so release 0.5.0 can read the result."""
 
 _ERASE = """UPDATE OUTBOX.receipts SET result = NULL
 WHERE mongo_db = %(mongo_db)s AND effect_id = ANY(%(ids)s) AND result IS NOT NULL"""
@@ -81,9 +81,9 @@ class PostgresReceipts:
             if transaction is None:
                 return _found(receipt, fetch(session, _READ, ()))
             result = write()
-            completed = fetch(session, _COMPLETE, [*row, transaction[0], _with_hash(result, receipt)])
+            completed = fetch(session, _COMPLETE, [*row, transaction[0], _with_hashes(result, receipt)])
             _require_completed(receipt, completed)
-        return Written(result, receipt.task_arguments, is_new=True)
+        return Written(result, receipt.task_arguments, receipt.own_arguments, is_new=True)
 
     async def arun(self, session: object, receipt: Receipt, write: Callable[[], Awaitable[str]]) -> Written:
         fetch = self._connections.afetch
@@ -93,9 +93,9 @@ class PostgresReceipts:
             if transaction is None:
                 return _found(receipt, await fetch(session, _READ, ()))
             result = await write()
-            completed = await fetch(session, _COMPLETE, [*row, transaction[0], _with_hash(result, receipt)])
+            completed = await fetch(session, _COMPLETE, [*row, transaction[0], _with_hashes(result, receipt)])
             _require_completed(receipt, completed)
-        return Written(result, receipt.task_arguments, is_new=True)
+        return Written(result, receipt.task_arguments, receipt.own_arguments, is_new=True)
 
     def _row(self, receipt: Receipt) -> list[str]:
         id_window = f"{receipt.id_window.total_seconds()} seconds"
@@ -141,11 +141,16 @@ def has_receipts(query: Queries) -> bool:
     return table is not None and table.used
 
 
-def _with_hash(result: str, receipt: Receipt) -> str:
-    if receipt.task_arguments is None:
-        return result
-    bits = f"{receipt.task_arguments:0{HASH_BITS}b}"
-    return result + bits.translate(str.maketrans("01", _BLANKS))
+def _with_hashes(result: str, receipt: Receipt) -> str:
+    return f"{result}{_as_blanks(receipt.task_arguments)}\n{_as_blanks(receipt.own_arguments)}"
+
+
+def _as_blanks(number: int | None) -> str:
+    return "" if number is None else f"{number:0{HASH_BITS}b}".translate(str.maketrans("01", _BLANKS))
+
+
+def _from_blanks(blanks: str) -> int | None:
+    return int(blanks.translate(str.maketrans(_BLANKS, "01")), 2) if len(blanks) == HASH_BITS else None
 
 
 def _found(receipt: Receipt, row: Sequence[Any]) -> Written:
@@ -155,9 +160,9 @@ def _found(receipt: Receipt, row: Sequence[Any]) -> Written:
             f"run_once {receipt.name!r} has already run, but has no result: it was erased or has expired, "
             "or the function committed the transaction or used its own name again"
         )
-    result = stored.rstrip(_BLANKS)
-    bits = stored[len(result) :].translate(str.maketrans(_BLANKS, "01"))
-    return Written(result, int(bits, 2) if len(bits) == HASH_BITS else None, is_new=False)
+    result = stored.rstrip()
+    of_task, _, own = stored[len(result) :].partition("\n")
+    return Written(result, _from_blanks(of_task), _from_blanks(own), is_new=False)
 
 
 def _require_completed(receipt: Receipt, row: Sequence[Any] | None) -> None:

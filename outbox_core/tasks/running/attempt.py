@@ -77,7 +77,7 @@ from outbox_core.tasks.sending.calls import RANK, ChordResults
 from outbox_core.tasks.sending.joining import django_transaction
 from outbox_core.tasks.sending.selection import warn_once
 from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.sql.uses import forget_uses, refusal_of
+from outbox_core.tasks.sql.uses import failing_if_refused, forget_uses, raise_refusal, refusal_of
 from outbox_core.tasks.steps.checked import CheckedStepLog
 from outbox_core.tasks.steps.log import Suspension
 from outbox_core.tasks.task import around_body, outbox_of
@@ -162,7 +162,7 @@ class Attempt:
             if self._steps is None:
                 self._steps = self._steps_class(self.task, self.run, self._worker.is_leaving, self._transaction)
                 self.run.note_steps()
-                self.stop_steps()
+                self._steps.refusal = refusal_of(self.run.effect)
                 for what in self._early_writes:
                     self._steps.path.note_unrecorded(what)
         return self._steps
@@ -179,16 +179,10 @@ class Attempt:
         elif not self._body_ended:
             self._steps.check_write(what)
 
-    def stop_steps(self) -> None:
-        """Let no further step begin if a `run_once` of this run was refused."""
-        steps = self._steps
-        if steps is not None and steps.refusal is None:
-            steps.refusal = refusal_of(self.run.effect)
-
-    def _raise_refusal(self) -> None:
-        """Fail the task if a `run_once` was refused. After a retry, the skipped write could get the receipt."""
-        if refusal := refusal_of(self.run.effect):
-            raise refusal
+    def stop_steps(self, refusal: InvalidInputError) -> None:
+        """Note that a `run_once` of this run was refused."""
+        if self._steps is not None:
+            self._steps.refuse(refusal)
 
     def stored_arguments(self) -> tuple[Any, Any] | None:
         """Return the call's arguments as they were before the body could change them. Large ones are not read again."""
@@ -215,7 +209,7 @@ class Attempt:
 
     def retry(self, request: Any, call_retry: Callable[[], Any]) -> Any:
         """Call Celery's `retry`, which sees only the retries since the last finished step."""
-        self._raise_refusal()
+        raise_refusal(self.run.effect)
         progress = self._steps or self.run.call.workflow
         if self._steps is not None:
             self._steps.refuse_retry()
@@ -287,7 +281,7 @@ class Attempt:
 
     def replace(self, replacement: Any, call_replace: Callable[[], Any]) -> Any:
         """Call Celery's `replace`, which sends the replacement and raises Ignore."""
-        self._raise_refusal()
+        raise_refusal(self.run.effect)
         if self._steps is not None:
             self._steps.before_replacing()
         inherit_scheduled_for(self.task.app, replacement, self._request.get("scheduled_for"))
@@ -601,7 +595,8 @@ class Attempt:
         if self._has_open_wait and not (self.task.transactional or self.is_batched):
             self.steps()
         try:
-            self._result = self._call_body(body)
+            with failing_if_refused(self.run.effect):
+                self._result = self._check.call(body)
         except BaseException as error:  # The body may raise anything after a step has ended its run.
             reraise_shutdown(error)
             if self._steps is None:
@@ -617,15 +612,6 @@ class Attempt:
             self._steps.finish(None, is_retry=self._retry is not None)
         self._lost = self._steps.lost
         return self._steps.stopped
-
-    def _call_body(self, body: Callable[[], Any]) -> object:
-        try:
-            result = self._check.call(body)
-        except Exception:
-            self._raise_refusal()
-            raise
-        self._raise_refusal()
-        return result
 
     def _success(self) -> Outcome:
         run = self.run

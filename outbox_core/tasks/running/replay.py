@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 TIME_LIMIT = timedelta(seconds=30)
 _BRANCH_WAIT_S = 2.0
-"""How long a branch that has come to a new step waits for another one to come to the open wait."""
+"""How long a branch that has reached a new step waits for another one to reach the open wait."""
 
 
 class _ReplayedSteps(CheckedStepLog):
@@ -58,7 +58,7 @@ class _ReplayedSteps(CheckedStepLog):
 
     def before_work(self) -> None:
         """End the replay at a step that may precede the wait, because its function must not run."""
-        self._end_branch("a step that must run first")
+        self._end_branch("a step that is not stored, in a branch beside the wait")
 
     def check_call(self, what: str, *, has_id: bool) -> None:
         """The replay's own end is no suspension."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.background import in_background
 from outbox_core.errors import TransientError, UnreachableError
 
 if TYPE_CHECKING:
@@ -37,17 +38,12 @@ class Hold:
         self._session = session
         self._lock_id = ""
         self._is_lost = False
-        self._thread: threading.Thread | None = None
+        self._stored: Future[None] | None = None
 
     def run(self, rows: TakenRows, store: Callable[[], None]) -> None:
         """Call `store`, and raise what it raises. Raises TransientError sooner if a server does not answer."""
-        stored: Future[None] = Future()
         self._lock_id = rows.lock_id
-        thread = threading.Thread(
-            target=copy_context().run, args=(_complete, stored, store), name="outbox: storing rows", daemon=True
-        )
-        thread.start()
-        self._thread = thread
+        stored = self._stored = in_background("storing rows", partial(copy_context().run, store))
         try:
             while not wait([stored], CHECK_GAP_S).done:
                 self._check(rows)
@@ -66,8 +62,8 @@ class Hold:
 
     def join(self) -> None:
         """Wait until the session is free. Call this after releasing the lock."""
-        if self._thread is not None:
-            self._thread.join()
+        if self._stored is not None:
+            wait([self._stored])
 
     @contextmanager
     def begin(self) -> Iterator[Transaction]:
@@ -93,12 +89,3 @@ class _HeldTransaction:
     def commit(self) -> None:
         self._check()
         self._transaction.commit()
-
-
-def _complete(future: Future[None], work: Callable[[], None]) -> None:
-    try:
-        work()
-    except BaseException as error:  # noqa: BLE001 - the waiting thread raises it
-        future.set_exception(error)
-    else:
-        future.set_result(None)

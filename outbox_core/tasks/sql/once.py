@@ -22,6 +22,7 @@ from outbox_core.tasks.sql.receipts import HASH_BITS, Receipt
 from outbox_core.tasks.sql.rows import is_sql_session
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 from outbox_core.tasks.sql.uses import Use, uses_of
+from outbox_core.tasks.steps.arguments import hash_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -54,14 +55,15 @@ def use_for(
     effect = _running_effect(calls)
     eager_task = _eager_task()
     call = (function, args, kwargs)
+    own_arguments = _short_hash(hash_arguments(function, args, kwargs))
     if effect and eager_task:
         raise InvalidInputError("run_once: `apply()` has a new id in each run of its caller; use `delay()` instead")
     if effect:
-        receipt = _stored_receipt(runtime, name, session, effect, calls)
+        receipt = _stored_receipt(runtime, name, session, effect, calls, own_arguments)
         return Use(receipt, uses_of(effect), runtime.checks, _name_of(runtime, effect), effect.task_id, call)
     if eager_task:
         request = eager_task.request
-        receipt = _eager_receipt(name, session, eager_task)
+        receipt = _eager_receipt(name, session, eager_task, own_arguments)
         return Use(receipt, uses_of(request), runtime.checks, eager_task.name, request.id, call)
     raise InvalidInputError(
         "run_once works only in a running durable task or bot; call the task with `delay()`, "
@@ -70,20 +72,21 @@ def use_for(
 
 
 def _stored_receipt(
-    runtime: Runtime, name: str, session: object, effect: Effect, calls: Sequence[BatchCall]
+    runtime: Runtime, name: str, session: object, effect: Effect, calls: Sequence[BatchCall], own_arguments: int
 ) -> Receipt:
     task_arguments = _task_hash(effect, lambda: _task_arguments(effect, calls)) if effect.call else None
     workflow = effect.call.workflow if effect.call else None
     key = _key(name, session, workflow.replacement if workflow else "")
     called_at = effect.first_created_at or effect.created_at
-    return Receipt(name, effect.effect_id, key, called_at, _id_window(runtime, effect), task_arguments)
+    return Receipt(name, effect.effect_id, key, called_at, _id_window(runtime, effect), task_arguments, own_arguments)
 
 
-def _eager_receipt(name: str, session: object, task: Any) -> Receipt:
+def _eager_receipt(name: str, session: object, task: Any, own_arguments: int) -> Receipt:
     request = task.request
     task_arguments = _task_hash(request, lambda: (request.args or (), request.kwargs or {}))
     effect_id = task_key(current_tenant.get(), request.id)
-    return Receipt(name, effect_id, _key(name, session, task.name), datetime.now(UTC), DONE_TTL, task_arguments)
+    key = _key(name, session, task.name)
+    return Receipt(name, effect_id, key, datetime.now(UTC), DONE_TTL, task_arguments, own_arguments)
 
 
 def _name_of(runtime: Runtime, effect: Effect) -> str:

@@ -22,6 +22,8 @@ class Receipt(NamedTuple):
     """The id is free again this long after the task was done. A task that is stored sooner is the same task."""
     task_arguments: int | None
     """A hash of the task's arguments, in HASH_BITS bits. A bot or an inline call has none."""
+    own_arguments: int
+    """A hash of the function's arguments, without those that differ between runs, such as times."""
 
 
 class Written(NamedTuple):
@@ -29,7 +31,8 @@ class Written(NamedTuple):
 
     result: str
     task_arguments: int | None
-    """None if its writer had none, as in release 0.5.0."""
+    own_arguments: int | None
+    """A hash is None if its writer had none, as in release 0.5.0."""
     is_new: bool
 
 

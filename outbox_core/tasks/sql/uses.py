@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import logging
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -12,11 +12,12 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sql.fingerprints import Fingerprint
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from outbox_core.common.checks import Checks
     from outbox_core.tasks.sql.receipts import Receipt, Written
 
 _ATTRIBUTE = "_outbox_uses"
-_log = logging.getLogger("outbox.run")
 
 
 @dataclass
@@ -30,7 +31,7 @@ class Uses:
     task_arguments: int | None = None
     """The hash of the task's arguments, once it has been computed."""
     refusal: InvalidInputError | None = None
-    """The first refusal. It fails a task even if the task catches it."""
+    """The first refusal. It fails the run even if the run catches it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Leave the state behind if the effect is sent to another process."""
@@ -47,6 +48,23 @@ def refusal_of(run: object) -> InvalidInputError | None:
     """Return the error with which a `run_once` of this run was refused."""
     uses = vars(run).get(_ATTRIBUTE)
     return None if uses is None else uses.refusal
+
+
+def raise_refusal(run: object) -> None:
+    """Fail the run if a `run_once` was refused. After a retry, the skipped write could get the receipt."""
+    if refusal := refusal_of(run):
+        raise refusal
+
+
+@contextmanager
+def failing_if_refused(run: object) -> Iterator[None]:
+    """Call a task's or a bot's function in the block, which raises a refusal that the function has caught."""
+    try:
+        yield
+    except Exception:
+        raise_refusal(run)
+        raise
+    raise_refusal(run)
 
 
 def forget_uses(run: object) -> None:
@@ -84,6 +102,9 @@ class Use:
         if key in self.uses.written:
             detail = f"task {self.task_name}: run_once {self.receipt.name!r} is repeated after its write in one run"
             self.checks.report(Check.RUN_ONCE_REPEATED, self.task_name, detail, example=self.task_id)
+        elif written.own_arguments not in {None, self.receipt.own_arguments}:
+            detail = f"task {self.task_name} got the result of run_once {self.receipt.name!r} for other arguments"
+            self.checks.report(Check.RESULT_OF_OTHER_ARGUMENTS, self.task_name, detail, example=self.task_id)
 
     def _fingerprints(self) -> tuple[Fingerprint, ...]:
         """A repeated transaction may pass an ORM's object that the function, or the session's flush, has changed."""
@@ -110,6 +131,4 @@ class Use:
     def _keep(self, error: InvalidInputError) -> None:
         self.uses.refusal = self.uses.refusal or error
         if attempt := current_attempt.get():
-            attempt.stop_steps()
-        else:
-            _log.error("%s", error)  # A bot or an eager call can catch the error and succeed.
+            attempt.stop_steps(error)

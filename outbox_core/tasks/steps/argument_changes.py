@@ -52,3 +52,7 @@ class ArgumentChanges:
                 uses.changed.clear()
                 return name
         return ""
+
+    def single_uses(self) -> list[str]:
+        """Return the names that were used once, with other arguments. Each may be a loop with one item left."""
+        return [name for name, uses in self._changed.items() if uses.changed and uses.count == 1]

@@ -13,6 +13,7 @@ from outbox_core.effects.outcomes import Suspended
 from outbox_core.effects.paths import END, REPLACEMENT, PathChange, place_of_step
 from outbox_core.effects.steps import MAX_STEPS, StepKind
 from outbox_core.errors import AccessDeniedError, InvalidInputError, StrictModeError
+from outbox_core.tasks.current import current_step
 from outbox_core.tasks.steps.argument_changes import ArgumentChanges
 from outbox_core.tasks.steps.log import WAITS, Suspension, is_same_kind
 from outbox_core.tasks.steps.numbers import OverlapError
@@ -36,6 +37,7 @@ class CheckedStepLog(StoredStepLog):
         self._arguments = ArgumentChanges(self._workflow)
         self._repeatable: set[StepKey] = set()
         """The steps that could run again before the open wait, because they are in a branch beside it."""
+        self._refused: dict[StepKey, InvalidInputError] = {}
 
     # The path
 
@@ -54,7 +56,7 @@ class CheckedStepLog(StoredStepLog):
                 self.leave_path(place if stored is None or stored.kind is kind else f"{place} as a {kind} step")
         elif self.path.is_expected(name, number):
             self._leave_to_patched_worker()
-        if self.path.expected and self.path.may_begin_new_step(self._numbers.branch(with_others=False)):
+        if self.path.expected and self._may_begin_new_step():
             self._repeatable.add((name, number))
         is_moved = stored is not None and self.path.is_before_passed(self._positions.get(stored.key, MAX_STEPS))
         if self._arguments.is_shifted(name, arguments, stored, is_moved=is_moved):
@@ -68,7 +70,10 @@ class CheckedStepLog(StoredStepLog):
             return True
         if stored is not None and (self.path.is_expected(*stored.key) or stored.has_result or kind is StepKind.SLEEP):
             return False
-        return not self.path.may_begin_new_step(self._numbers.branch(with_others=kind in WAITS))
+        return not self._may_begin_new_step(is_wait=kind in WAITS)
+
+    def _may_begin_new_step(self, *, is_wait: bool = False) -> bool:
+        return self.path.may_begin_new_step(self._numbers.branch(with_others=is_wait))
 
     def leave_path(self, place: str) -> None:
         """Note that the run cannot return to its open wait after this place. Under `strict`, raises Suspension."""
@@ -105,8 +110,7 @@ class CheckedStepLog(StoredStepLog):
         self.leave_path(REPLACEMENT)
 
     def _report_departure(self, place: str, wait: str) -> None:
-        detail = f"task {self.task.name} came to {place} before its wait {wait!r}"
-        self._checks.report(Check.WORKFLOW_CHANGED, self.task.name, detail, example=self.run.effect.task_id)
+        self._report(Check.WORKFLOW_CHANGED, f"reached {place} before its wait {wait!r}")
 
     def suspend(self, step: StoredStep) -> None:
         """Also check that this is the open wait, or follows it."""
@@ -114,6 +118,18 @@ class CheckedStepLog(StoredStepLog):
         super().suspend(step)
 
     # Steps
+
+    def refuse(self, error: InvalidInputError) -> None:
+        """Let no further step begin, and keep the running one from storing a value, because it has skipped a write."""
+        self.refusal = self.refusal or error
+        if running := current_step.get():
+            self._refused[running[1].key] = error
+
+    def with_value(self, step: StoredStep, value: object) -> StoredStep:
+        """Also raise a refusal that the step's function has caught."""
+        if refusal := self._refused.get(step.key):
+            raise refusal
+        return super().with_value(step, value)
 
     def _fail_arguments(self, name: str) -> None:
         if name:
@@ -129,15 +145,13 @@ class CheckedStepLog(StoredStepLog):
         """Check a call, event or signal that the task makes outside its steps. One with an id is not repeated."""
         if self.stopped is not None:
             self._fail(Check.CALL_WHILE_SUSPENDING, f"{what} is made while the run ends in order to wait")
-        elif not has_id and not self.path.may_begin_new_step(self._numbers.branch(with_others=False)):
+        elif not has_id and not self._may_begin_new_step():
             self._fail(Check.CALL_OUTSIDE_STEP, f"{what} is made outside a step, before the wait from which it resumes")
 
     def check_write(self, what: str) -> None:
         """Check a write that no earlier run has made, as a step that is not stored is checked."""
         self.check_call(what, has_id=True)
-        is_expected = self.path.may_repeat(what) or self.path.may_begin_new_step(
-            self._numbers.branch(with_others=False)
-        )
+        is_expected = self.path.may_repeat(what) or self._may_begin_new_step()
         if self._is_strict and not is_expected:
             self.leave_path(what)
         self.path.note_unrecorded(what)
@@ -181,5 +195,10 @@ class CheckedStepLog(StoredStepLog):
         if self.refusal is not None:
             raise self.refusal
         if is_complete and (left := self.path.left_behind()):
-            detail = f"task {self.task.name} has run a new step, and did not reach step {left[0].label!r}"
-            self._checks.report(Check.STEP_NOT_REACHED, self.task.name, detail, example=self.run.effect.task_id)
+            self._report(Check.STEP_NOT_REACHED, f"has run a new step, and did not reach step {left[0].label!r}")
+        if has_succeeded and (names := self._arguments.single_uses()):
+            self._report(Check.RESULT_OF_OTHER_ARGUMENTS, f"got the result of step {names[0]!r} for other arguments")
+
+    def _report(self, check: Check, what: str) -> None:
+        name = self.task.name
+        self._checks.report(check, name, f"task {name} {what}", example=self.run.effect.task_id)

@@ -21,7 +21,7 @@ class OverlapError(InvalidInputError):
 
 
 class Branch(NamedTuple):
-    """The asyncio task or thread that has come to a step. `has_others` is known only for asyncio tasks."""
+    """The asyncio task or thread that has reached a step. `has_others` is known only for asyncio tasks."""
 
     runner: object
     is_body: bool

@@ -50,7 +50,7 @@ class RunPath:
     def may_begin_new_step(self, branch: Branch) -> bool:
         """Return whether a step that is not stored keeps the run on its path.
 
-        A branch that was in progress at the suspension may come to its next step before the run comes to the wait.
+        A branch that was in progress at the suspension may reach its next step before the run reaches the wait.
         """
         wait = self.expected
         if wait is None:
@@ -58,7 +58,7 @@ class RunPath:
         return wait.beside_branches and (not branch.is_body or (wait.in_branch and branch.has_others))
 
     def may_repeat(self, place: str) -> bool:
-        """Return whether the suspended run had come to a place too, without leaving a record."""
+        """Return whether the suspended run had reached a place too, without leaving a record."""
         return self.expected is not None and place in self.expected.unrecorded
 
     def note_unrecorded(self, place: str) -> None:
@@ -83,7 +83,7 @@ class RunPath:
         return not self._asked.keys() >= set(applied)
 
     def note_begun(self, step: StoredStep) -> None:
-        """Note that the run has come to a step."""
+        """Note that the run has reached a step."""
         has_returned = self._workflow.open_wait is not None and self.expected is None
         if self._unreached.pop(step.key, None) is None and self._unreached and (not has_returned or self._lacks_patch):
             self._is_out_of_order = True
@@ -96,7 +96,7 @@ class RunPath:
         self._has_other_branches = beside_steps or branch.has_others
 
     def note_branch(self, branch: Branch) -> None:
-        """Note that a branch has come to a step, even if the run has stopped."""
+        """Note that a branch has reached a step, even if the run has stopped."""
         if self._waiting is not None and branch.runner is not self._waiting[1].runner:
             self._has_other_branches = True
 
@@ -119,7 +119,8 @@ class RunPath:
         if name not in self._asked:
             if name not in self._stored_patches and len({*self._asked, *self._stored_patches}) >= MAX_STEPS:
                 raise InvalidInputError(f"a task has at most {MAX_STEPS} patches; give `patched` a constant name")
-            self._asked[name] = self._stored_patches.get(name, self._has_caught_up())
+            stored = self._stored_patches.get(name)
+            self._asked[name] = self._has_caught_up() if stored is None else stored
         return self._asked[name]
 
     def _has_caught_up(self) -> bool:
@@ -137,7 +138,7 @@ class RunPath:
 
     @property
     def _is_unreached_known(self) -> bool:
-        """A branch that the suspension has interrupted might have come to more of its steps."""
+        """A branch that the suspension has interrupted might have reached more of its steps."""
         return self._waiting is None or not self._has_other_branches
 
     def _unreached_positions(self) -> tuple[int, ...]:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
-from concurrent.futures import Future
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cache, partial
@@ -13,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
+from outbox_core.common.background import in_background
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.quotas import is_no_rate
@@ -53,7 +52,7 @@ def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
         worker_state.revoked.update(task_ids)
         return None
     if (service := getattr(state.consumer, "outbox_service", None)) and service.dispatcher:
-        _in_thread(partial(_store_revocation, service.outbox, task_ids))
+        in_background("remote control", partial(_store_revocation, service.outbox, task_ids))
     return original(state, **options)
 
 
@@ -71,7 +70,7 @@ def _rate_limit(original: Callable[..., Any], state: Any, **options: Any) -> Any
     if service is None or service.outbox.finder is None or not is_durable(state.app.tasks.get(name)):
         return original(state, **options)
     rate = None if is_no_rate(options.get("rate_limit")) else options["rate_limit"]
-    stored = _in_thread(partial(_store_rate_limit, service.outbox, state.app.tasks[name], rate))
+    stored = in_background("remote control", partial(_store_rate_limit, service.outbox, state.app.tasks[name], rate))
     try:
         return stored.result(_REPLY_WAIT_S)
     except TimeoutError:
@@ -98,7 +97,7 @@ def _scheduled(original: Callable[..., Any], state: Any, **options: Any) -> Any:
     consumer = state.consumer
     queues = service.pool.duties().queues
     try:
-        tasks = _in_thread(partial(_read_scheduled, service.outbox, queues)).result(_REPLY_WAIT_S)
+        tasks = in_background("remote control", partial(_read_scheduled, service.outbox, queues)).result(_REPLY_WAIT_S)
     except (TimeoutError, OutboxError) as error:
         _logger.warning("the scheduled durable tasks could not be listed: %r", error)
         return scheduled
@@ -140,16 +139,3 @@ def _eta(call: Mapping[str, Any], due: datetime) -> str:
         if abs(datetime.fromisoformat(call["eta"]) - due) < timedelta(milliseconds=1):
             return str(call["eta"])
     return due.isoformat()
-
-
-def _in_thread(function: Callable[[], Any]) -> Future[Any]:
-    future: Future[Any] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(function())
-        except Exception as error:  # noqa: BLE001 - it is raised by `result`
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="outbox: remote control", daemon=True).start()
-    return future

@@ -6,11 +6,11 @@ Celery stops the loop meanwhile, and with it the prefork pool's results and time
 from __future__ import annotations
 
 import logging
-import threading
-from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
 from celery.worker import state
+
+from outbox_core.common.background import in_background
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,17 +24,9 @@ _CHECK_S = 0.1
 
 def connect_while_serving(feeder: PoolFeeder, connect: Callable[[], Any]) -> Any:
     """Call Celery's `connect`, with its own retries and errors, in a thread. Run the event loop until it returns."""
-    connected: Future[Any] = Future()
-
-    def run() -> None:
-        try:
-            connected.set_result(connect())
-        except BaseException as error:  # noqa: BLE001 - it is raised in the worker's thread
-            connected.set_exception(error)
-
     consumer = feeder.consumer
     hub = feeder.consumer.hub
-    threading.Thread(target=run, name="outbox: connecting to the broker", daemon=True).start()
+    connected = in_background("connecting to the broker", connect)
     earlier = _timers(hub)
     consumer.controller.register_with_event_loop(hub)
     feeder.register(hub)

@@ -104,7 +104,7 @@ class Ticker:
     def _sweep(self) -> None:
         self._outbox.sweep_tick()
         if self._has_recent_revocation:
-            end_lately_revoked(self._outbox.store, self._outbox.runtime)
+            self._outbox._effects_tick("the check for revoked calls", end_lately_revoked)  # noqa: SLF001 - not public
 
     def _consumers_tick(self) -> None:
         # The tick reserves the consumers for this worker.
