@@ -9,6 +9,7 @@ from outbox_core.common.ids import Id, as_id
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
+    from contextlib import AbstractContextManager
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
@@ -57,6 +58,10 @@ class OutboxBase(ABC):
     @abstractmethod
     def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
         """Add rows to the table of calls and return True, unless a write in this transaction belongs in the store."""
+
+    @abstractmethod
+    def _limited_waits(self) -> AbstractContextManager[None]:
+        """Return the wait budget of one call."""
 
     @abstractmethod
     def _rows_wait(self, texts: Sequence[str]) -> bool | None:

@@ -408,17 +408,20 @@ class StoredValue(NamedTuple):
 class ResultStore(Protocol):
     """As in Celery, a task's id is enough to find its result. Every call may raise TransientError."""
 
-    def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[StoredEffect]:
+    def tasks(
+        self, task_ids: Sequence[str], tenant_id: str | None = None, *, latest: bool = False
+    ) -> Sequence[StoredEffect]:
         """Return the state and result of the durable tasks with these ids, in one tenant or in all.
 
-        A match that has failed or was cancelled stands for its task.
+        A match that has failed or was cancelled stands for its task. `latest` includes the writes that a new primary
+        has not yet confirmed on a majority, which may have been acknowledged.
         """
 
     def forget(self, tenant_id: str, task_id: str) -> None:
         """Replace the result of a task that has ended by ""."""
 
-    def values(self, keys: Sequence[str]) -> Mapping[str, StoredValue]:
-        """Return the values that exist."""
+    def values(self, keys: Sequence[str], *, latest: bool = False) -> Mapping[str, StoredValue]:
+        """Return the values that exist. For `latest`, see `tasks`."""
 
     def put(self, key: str, text: str, keep: timedelta | None, run: str = "") -> None:
         """Store a value, for ever if `keep` is None."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, TypeVar
@@ -15,6 +15,7 @@ from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import register_secrets
 from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy, writer_id
 from outbox_core.common.user_code import require_callbacks
+from outbox_core.common.wait_budget import wait_budget
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import observers, projectors, registry
 from outbox_core.lifecycle.listeners import ProcessListeners
@@ -29,6 +30,7 @@ from outbox_core.telemetry.context import Spans
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
     from outbox_core.effects.hints import Hints
     from outbox_core.events.following.followers import EventFollowers
@@ -106,6 +108,8 @@ class Wiring(OutboxBase):
         """Whether calls outside a transaction never pass through PostgreSQL, as in a worker."""
         self.dispatches = False
         """Whether this is a dispatcher's. Its change streams must leave connections for the renewal of leases."""
+        self.worker_pid: int | None = None
+        """The id of the worker's main process, if this is the outbox of its tasks."""
         self.test_calls: TestCalls | None = None
         self._hints = hints
         self._offers = offers
@@ -229,6 +233,11 @@ class Wiring(OutboxBase):
             return test_calls.receipts
         postgres = self._process.postgres
         return None if postgres is None else postgres.receipts(self._settings.mongo_db)
+
+    def _limited_waits(self) -> AbstractContextManager[None]:
+        """A worker's calls have no budget, because a failure would cost an attempt."""
+        own = self._substitute or self
+        return nullcontext() if own.stores_directly else wait_budget(self.runtime.limits.op_timeout)
 
     def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
         """Store the payloads as SQL rows, unless they belong in MongoDB. Returns whether they were handled here."""
@@ -420,7 +429,17 @@ class Wiring(OutboxBase):
             Check.UNVERIFIED_SESSION, "", "a session's client cannot be compared with the outbox's"
         )
 
+    def _reporting_pid(self) -> int | None:
+        """Return the process whose reports show that this client's transactions are in use, if there is one.
+
+        A task in the main process can stop the reports by blocking it, so its transaction must not depend on them.
+        """
+        if self.dispatches:
+            return os.getpid()
+        return None if self.worker_pid == os.getpid() else self.worker_pid
+
     def _open(self) -> ProcessResources:
+        from outbox_core.stores.mongo.abandoned import driver_info
         from outbox_core.stores.mongo.client import POOL_SIZE, connect, may_interrupt
         from outbox_core.stores.mongo.finding import WorkFinder
         from outbox_core.stores.mongo.lifecycle.listening import CardListener
@@ -439,7 +458,11 @@ class Wiring(OutboxBase):
             url = settings.mongo_url.get_secret_value()
             least_pool = POOL_SIZE if self.dispatches else 2  # A change stream occupies one connection.
             is_default = not settings.has_mongo_url
-            database = connect(url, settings.mongo_db, settings.limits, is_default=is_default, least_pool=least_pool)
+            pid = self._reporting_pid()
+            driver = None if pid is None else driver_info(settings.mongo_db, _process_name(pid))
+            database = connect(
+                url, settings.mongo_db, settings.limits, is_default=is_default, least_pool=least_pool, driver=driver
+            )
             callers = CallersSessions(database, clock, on_unverified=self._check_unverified_session)
             store = MongoStore(database, settings.limits, clock, entropy, callers)
             disconnect = database.client.close
@@ -460,13 +483,17 @@ class Wiring(OutboxBase):
             limits=settings.limits,
             meters=meters,
             spans=spans,
-            worker=f"{socket.gethostname()}:{os.getpid()}:{entropy.token()[:8]}",
+            worker=f"{_process_name(os.getpid())}:{entropy.token()[:8]}",
             writer=writer_id(),
             stopping=self._stopping,
             scope=self._scope,
             tasks=self.tasks,
         )
         return ProcessResources(store, runtime, meters, disconnect, postgres, finder, card_listener)
+
+
+def _process_name(pid: int) -> str:
+    return f"{socket.gethostname()}:{pid}"
 
 
 def open_postgres(settings: Settings) -> PostgresStore | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
@@ -24,3 +24,17 @@ def in_background(purpose: str, function: Callable[[], _T]) -> Future[_T]:
 
     threading.Thread(target=run, name=f"outbox: {purpose}", daemon=True).start()
     return future
+
+
+def result_within(
+    seconds: float, purpose: str, function: Callable[[], _T], discard: Callable[[_T], object] = lambda _: None
+) -> _T:
+    """Call a function that has no timeout of its own. Raises TimeoutError, and passes a late result to `discard`."""
+    try:
+        future = in_background(purpose, function)
+    except RuntimeError:  # The process is exiting, or has too many threads.
+        return function()
+    if wait([future], seconds).done:
+        return future.result()
+    future.add_done_callback(lambda late: late.exception() or discard(late.result()))
+    raise TimeoutError(f"{purpose} took more than {seconds:.3g} s")

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias, TypeVar
 
 from outbox_core.common.process import PerProcess
+from outbox_core.common.wait_budget import reserve_pause
 from outbox_core.errors import AccessDeniedError, BotOverstayedError, NoDefaultServerError, TransientError
 
 if TYPE_CHECKING:
@@ -184,7 +185,7 @@ _OWN_CODE = frozenset({_AlarmBlock.__enter__.__code__, _AlarmBlock.__exit__.__co
 
 
 def retry_transient(clock: Clock, deadline: float, call: Callable[[], _T], *, retry_denied: bool = False) -> _T:
-    """Retry `call` on TransientError with exponential backoff, and raise the last error at `deadline`.
+    """Retry `call` on TransientError with exponential backoff, until `deadline` or the end of the wait budget.
 
     `deadline` is in monotonic time, and `call` must be safe to repeat. AccessDeniedError and NoDefaultServerError are
     raised immediately unless `retry_denied` is set, which is for writes whose loss would repeat finished work.
@@ -195,7 +196,7 @@ def retry_transient(clock: Clock, deadline: float, call: Callable[[], _T], *, re
             return call()
         except TransientError as error:
             denied = isinstance(error, AccessDeniedError | NoDefaultServerError) and not retry_denied
-            if clock.monotonic() + backoff >= deadline or denied:
+            if clock.monotonic() + backoff >= deadline or denied or not reserve_pause(backoff):
                 raise
         clock.sleep(backoff)
         backoff = min(2 * backoff, _MAX_BACKOFF_S)

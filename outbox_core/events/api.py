@@ -136,9 +136,10 @@ class EventMethods(TaskMethods):
         new_events = [one if isinstance(one, NewEvent) else event_of_fields(entropy, one, "events") for one in events]
         if not should_send("an append", has_id=True):
             return [Appended(event.event_id, 0) for event in new_events]
-        if session is None:
-            return append_events(self.tenant(tenant), self.runtime, new_events)
-        return append_in_session(self.tenant(tenant), self.runtime, new_events, session)
+        with self._limited_waits():
+            if session is None:
+                return append_events(self.tenant(tenant), self.runtime, new_events)
+            return append_in_session(self.tenant(tenant), self.runtime, new_events, session)
 
     async def aappend(self, tenant: Id, *, session: object = None, **event: Unpack[AppendKeywords]) -> Appended:
         """Like `append`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
@@ -162,7 +163,8 @@ class EventMethods(TaskMethods):
         Write through `transaction.database` with `session=transaction.session`, and append with
         `transaction.append(type=…)`. The body is retried after a conflict, so it must have no other side effects.
         """
-        return run_in_transaction(self.tenant(tenant), self.runtime, body)
+        with self._limited_waits():
+            return run_in_transaction(self.tenant(tenant), self.runtime, body)
 
     def subscribe(  # noqa: PLR0913 - one keyword per subscription field
         self,

@@ -12,6 +12,7 @@ from outbox_core.common.reused_ids import failing_last
 from outbox_core.common.system import retry_transient
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
+from outbox_core.common.wait_budget import reserve_pause
 from outbox_core.effects.batch_writes import note_batch_write
 from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES
@@ -256,7 +257,7 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
 
     The body is retried after a conflict, so it must write only through the transaction. Aborts and raises on any error
     from the body (driver errors included), with TransientError if the store is unavailable, and with ContentionError
-    after GAP_GRACE of conflicts.
+    after GAP_GRACE of conflicts, or at the end of the wait budget.
 
     UnclearCommitError means that the commit may have succeeded. Retrying with the same event ids appends nothing twice,
     but repeats the body's other writes.
@@ -276,7 +277,10 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
         except (ContentionError, EventConflictError) as error:
             if runtime.clock.monotonic() >= deadline:
                 raise ContentionError(f"transaction conflicts lasted longer than OUTBOX_GAP_GRACE: {error}") from error
-        runtime.clock.sleep(backoff * runtime.entropy.jitter())
+            pause_s = backoff * runtime.entropy.jitter()
+            if not reserve_pause(pause_s):
+                raise ContentionError(f"no commit succeeded within twice OUTBOX_OP_TIMEOUT: {error}") from error
+        runtime.clock.sleep(pause_s)
         backoff = min(2 * backoff, _MAX_BACKOFF_S)
 
 

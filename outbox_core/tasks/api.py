@@ -105,6 +105,10 @@ class TaskMethods(OutboxBase):
         return self._store_work(work, within)
 
     def _store_work(self, work: Sequence[Work], within: object) -> frozenset[str] | None:
+        with self._limited_waits():
+            return self._store_tasks_and_events(work, within)
+
+    def _store_tasks_and_events(self, work: Sequence[Work], within: object) -> frozenset[str] | None:
         tasks = [one for one in work if isinstance(one, NewTask)]
         duplicates = self._store_tasks(tasks, within) if tasks else None
         events = [one for one in work if isinstance(one, TenantEvent)]
@@ -194,9 +198,10 @@ class TaskMethods(OutboxBase):
             return []
         valid = valid_task_ids(_require_ids(task_ids))
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
-        revoked = revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)
-        if tenant_id is None and len(revoked) < len(valid):
-            await_polls_if_unknown(self.store, self.runtime, valid)
+        with self._limited_waits():
+            revoked = revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)
+            if tenant_id is None and len(revoked) < len(valid):
+                await_polls_if_unknown(self.store, self.runtime, valid)
         return revoked
 
     async def arevoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import functools
+import ipaddress
 import time
 from base64 import b64encode
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import httpcore
 import httpx
 
+from outbox_core.common.background import result_within
+
 if TYPE_CHECKING:
     import ssl
+    from collections.abc import Callable
 
     from outbox_core.settings import Settings
+
+_T = TypeVar("_T")
 
 _WRITE_BYTES = 16 * 1024
 
@@ -110,7 +116,25 @@ class TimedBackend(httpcore.NetworkBackend):
     def connect_tcp(self, host: str, port: int, *_args: object, **_options: object) -> httpcore.NetworkStream:
         """Connect within `connect_s`."""
         remaining = min(self._connect_s, _remaining(self._deadline, httpcore.ConnectTimeout))
-        return _TimedStream(httpcore.SyncBackend().connect_tcp(host, port, remaining), self._deadline)
+        connect = functools.partial(httpcore.SyncBackend().connect_tcp, host, port, remaining)
+        stream = connect() if _is_address(host) else resolved_by(self._deadline, connect, lambda late: late.close())
+        return _TimedStream(stream, self._deadline)
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def resolved_by(deadline: float, resolve: Callable[[], _T], discard: Callable[[_T], object] = lambda _: None) -> _T:
+    """Call a function that resolves a host name, which no socket timeout limits. Raises ConnectTimeout."""
+    try:
+        return result_within(_remaining(deadline, httpcore.ConnectTimeout), "name resolution", resolve, discard)
+    except TimeoutError as error:
+        raise httpcore.ConnectTimeout(str(error)) from None
 
 
 class _TimedStream(httpcore.NetworkStream):

@@ -13,6 +13,7 @@ import socket
 import time
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
@@ -24,7 +25,7 @@ from standardwebhooks import Webhook
 from outbox_core.common.limits import http_date
 from outbox_core.effects.endpoints import EndpointGoneError
 from outbox_core.errors import DefinitiveError, OutboxError, RetryLater
-from outbox_core.webhook.connections import Proxy, TimedBackend, TunnelBackend, ssl_context
+from outbox_core.webhook.connections import Proxy, TimedBackend, TunnelBackend, resolved_by, ssl_context
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -293,7 +294,9 @@ def _pool(target: Target, proxy: Proxy | None, connect_s: float, deadline: float
         return proxy.pool(backend, scheme=target.scheme)
     if proxy is not None:
         backend = TunnelBackend(proxy, backend)
-    return httpcore.ConnectionPool(ssl_context=ssl_context(), network_backend=_CheckedBackend(target.allowed, backend))
+    return httpcore.ConnectionPool(
+        ssl_context=ssl_context(), network_backend=_CheckedBackend(target.allowed, backend, deadline)
+    )
 
 
 def _excerpt(response: httpcore.Response, target: Target) -> str:
@@ -315,13 +318,14 @@ def _excerpt(response: httpcore.Response, target: Target) -> str:
 class _CheckedBackend(httpcore.NetworkBackend):
     """Connects only to permitted addresses."""
 
-    def __init__(self, allowed: Allowed, inner: httpcore.NetworkBackend) -> None:
+    def __init__(self, allowed: Allowed, inner: httpcore.NetworkBackend, deadline: float) -> None:
         self._allowed = allowed
         self._inner = inner
+        self._deadline = deadline
 
     def connect_tcp(self, host: str, port: int, *_args: object, **_options: object) -> httpcore.NetworkStream:
         """Connect to the first permitted address that is reachable."""
-        *others, last = addresses_of(host, port, self._allowed)
+        *others, last = resolved_by(self._deadline, partial(addresses_of, host, port, self._allowed))
         for address in others:
             with contextlib.suppress(httpcore.ConnectError, httpcore.ConnectTimeout):
                 return self._inner.connect_tcp(address, port)

@@ -29,6 +29,7 @@ from outbox_core.worker.dispatch.staged import StagedRelay
 from outbox_core.worker.dispatch.standby import Standby
 from outbox_core.worker.dispatch.unblocker import Unblocker
 from outbox_core.worker.dispatch.wakeups import Wakeups
+from outbox_core.worker.upkeep.abandoned import AbandonedTransactions
 from outbox_core.worker.upkeep.leases import Leases
 from outbox_core.worker.upkeep.oversight import Oversight
 from outbox_core.worker.upkeep.postponed import PostponedWork
@@ -124,6 +125,7 @@ class Dispatcher:
             self.relay.loop,
             self.drainer.loop,
             self.oversight.loop,
+            AbandonedTransactions(finder, peers).loop,
             postponed.loop,
             listener.distributor.loop,
             listener.watcher,

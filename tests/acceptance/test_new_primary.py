@@ -13,6 +13,7 @@ from pymongo.write_concern import WriteConcern
 from outbox_core.common.limits import Limits
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.steps import Signal
+from outbox_core.errors import TransientError
 from outbox_core.stores.mongo.client import connect
 from outbox_core.tasks.steps.signalling import send_signal, undelivered_signals
 from tests.events.test_staged_events import append, log_of, publish, relay_all, stage
@@ -58,9 +59,10 @@ def test_an_event_follows_one_whose_transaction_has_committed(replica_set, harne
     assert log_of(harness) == ["first", "second"]
 
 
-def test_a_signal_finds_a_task_that_has_been_stored(replica_set, harness):
+@pytest.mark.parametrize("tenant_id", ["acme", None])
+def test_a_signal_finds_a_task_that_has_been_stored(replica_set, harness, tenant_id):
     def send():
-        send_signal(harness.store, harness.runtime(), "acme", "first", Signal("one", "approved", "1"))
+        send_signal(harness.store, harness.runtime(), tenant_id, "first", Signal("one", "approved", "1"))
 
     with replica_set.unreplicated():
         enqueue(harness, CALL)
@@ -95,3 +97,22 @@ def test_a_unique_call_is_not_merged_ahead_of_one_whose_transaction_has_committe
     with replica_set.unreplicated():
         enqueue(harness, replace(CALL, task_id="third", unique=replace(unique, is_staged=True)))
         assert harness.acme.effects.merge_at_once(replace(CALL, task_id="fourth", unique=unique)) is None
+
+
+def test_a_unique_call_whose_response_is_lost_is_merged_once(replica_set, harness, monkeypatch):
+    unique = Unique(key="key", debounce=timedelta(minutes=1))
+    enqueue(harness, replace(CALL, unique=unique))
+    replica_set.await_all_healthy()
+    effects = harness.acme.effects
+    update = type(effects)._update
+
+    def lose_response(*args):
+        update(*args)
+        raise TransientError("the response was lost")
+
+    monkeypatch.setattr(type(effects), "_update", lose_response)
+    with replica_set.unreplicated():
+        second = replace(CALL, task_id="second", unique=unique)
+        send_before_replication(replica_set, lambda: effects.merge_at_once(second))
+    replica_set.await_all_healthy()
+    assert [task["merged_ids"] for task in harness.raw("trigger_effects")] == [["second"]]

@@ -23,8 +23,8 @@ def crash_after_storing(flows):
 
     class Crashing:
         @contextmanager
-        def taken(self, limit):
-            with outbox.postgres.calls.taken(limit) as rows:
+        def taken(self, limit, without):
+            with outbox.postgres.calls.taken(limit, without) as rows:
                 assert rows
                 yield rows
                 raise CrashError

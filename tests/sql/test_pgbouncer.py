@@ -15,7 +15,13 @@ import psycopg2
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
+from outbox_core import Outbox
+from outbox_core.common.limits import RELAY_LEASE
+from outbox_core.errors import TransientError
+from outbox_core.settings import Settings
+from outbox_core.tasks.sql.relay import Relay
 from tests.sql.sessions import sender, stored
+from tests.sql.test_takeover import left_open, send
 from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until
 
@@ -47,6 +53,21 @@ def pgbouncer(server, mode):
                 yield url, log.read_text
             finally:
                 process.terminate()
+
+
+def test_one_relay_takes_over_from_another(flows, connection, server, mongo_server, mongo_harness):
+    with pgbouncer(server, "transaction") as (url, _):
+        settings = Settings(mongo_url=mongo_server.url, mongo_db=mongo_harness.database.name, postgres_url=url)
+        with closing(Outbox.from_settings(settings)) as outbox:
+            flows.relay = Relay(outbox.postgres.calls, outbox.store, outbox.runtime)
+            send(flows, connection, 3)
+            with (
+                left_open(flows),
+                pytest.raises(TransientError, match="PostgreSQL"),
+                outbox.postgres.calls.taken(1),
+            ):
+                wait_until(lambda: flows.work() or flows.ran("value"), 6 * RELAY_LEASE.total_seconds())
+    assert flows.ran("value") == [0, 1, 2]
 
 
 @pytest.mark.usefixtures("admin")

@@ -105,8 +105,8 @@ def test_a_frozen_relay_that_wakes_without_its_lock_changes_nothing(flows, conne
 
     class Frozen:
         @contextmanager
-        def taken(self, limit):
-            with outbox.postgres.calls.taken(limit) as rows:
+        def taken(self, limit, without):
+            with outbox.postgres.calls.taken(limit, without) as rows:
                 assert flows.relay.move() == 0
                 admin.execute("SELECT pg_terminate_backend(pid, 5000) FROM pg_locks WHERE locktype = 'advisory'")
                 with committed(flows, connection):

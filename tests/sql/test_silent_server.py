@@ -2,8 +2,10 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
 from contextlib import closing, contextmanager
 from datetime import timedelta
@@ -12,7 +14,7 @@ import pytest
 
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import Limits
-from outbox_core.errors import TransientError, UnclearCommitError
+from outbox_core.errors import TransientError, UnclearCommitError, UnreachableError
 from outbox_core.stores.postgres.database import Database, Queries
 
 pytestmark = pytest.mark.long
@@ -59,6 +61,12 @@ def in_transaction(query):
         query("SELECT", transaction)
 
 
+def observers_statement(query):
+    with failing_in_time(query, TransientError) as freeze, query.begin() as transaction:
+        freeze()
+        transaction.session.cursor().execute("SELECT")
+
+
 def commit(query):
     with failing_in_time(query, UnclearCommitError) as freeze, query.atomic():
         freeze()
@@ -70,7 +78,7 @@ def rollback(query):
         raise KeyError("the block's own")
 
 
-WAITS = [statement, begin, in_transaction, commit, rollback]
+WAITS = [statement, begin, in_transaction, observers_statement, commit, rollback]
 
 
 @pytest.mark.parametrize("wait", WAITS)
@@ -89,8 +97,26 @@ with queries(sys.argv[1]) as query:
 """
 
 
-def test_the_same_holds_without_psycopg_3(server):
-    subprocess.run([sys.executable, "-c", ON_PSYCOPG2, server.url], check=True, timeout=90)
+UNDER_GEVENT = "from gevent import monkey; monkey.patch_all()"
+
+
+@pytest.mark.parametrize("first", ["", UNDER_GEVENT], ids=["threads", "gevent"])
+def test_the_same_holds_without_psycopg_3(server, first):
+    subprocess.run([sys.executable, "-c", first + ON_PSYCOPG2, server.url], check=True, timeout=90)
+
+
+def test_slow_name_resolution_ends_within_twice_the_timeout(server, monkeypatch):
+    resolved = threading.Event()
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda _, *args, **options: resolved.wait(30) and resolve("127.0.0.1", *args, **options)
+    )
+    with queries(server.url.replace("127.0.0.1", "database.test")) as query:
+        started = time.monotonic()
+        with pytest.raises(UnreachableError, match="has not answered"):
+            query("SELECT")
+        assert time.monotonic() - started < 2 * TIMEOUT_S
+        resolved.set()
 
 
 def test_a_slow_statement_and_a_long_transaction_keep_their_connection(server):

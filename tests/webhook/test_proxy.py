@@ -2,12 +2,15 @@
 
 import socket
 import ssl
+import threading
 
+import httpcore
 import pytest
 
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import load_settings
-from outbox_core.webhook.connections import ssl_context
+from outbox_core.webhook.connections import Proxy, ssl_context
+from outbox_core.webhook.sending import NotDeliveredError, Target, send
 from tests.webhook.servers import PROXY_LOGIN, Endpoints
 from tests.webhook.test_webhook import certified  # noqa: F401 - a fixture
 
@@ -105,3 +108,27 @@ def test_an_invalid_proxy_is_refused_without_being_repeated(monkeypatch, url):
     with pytest.raises(ConfigurationError, match=r"OUTBOX_WEBHOOK_PROXY.*http or https URL") as raised:
         load_settings()
     assert "hidden" not in str(raised.value)
+
+
+@pytest.mark.parametrize("proxy_url", [None, "http://proxy.test:1"], ids=["endpoint", "proxy"])
+def test_name_resolution_ends_at_the_deadline(monkeypatch, proxy_url):
+    ended = threading.Event()
+
+    def never_resolve(*_args, **_options):
+        ended.wait(30)
+        raise socket.gaierror
+
+    monkeypatch.setattr(socket, "getaddrinfo", never_resolve)
+    proxy = proxy_url and Proxy(httpcore.URL(proxy_url), [], checks_addresses=True)
+    with pytest.raises(NotDeliveredError, match="name resolution took more than"):
+        send(Target.of("https://hooks.test", []), {}, b"", connect_s=0.2, total_s=0.2, proxy=proxy)
+    ended.set()
+
+
+@pytest.mark.parametrize("is_proxy", [False, True], ids=["tls", "connect"])
+def test_a_handshake_with_a_silent_server_ends_at_the_deadline(is_proxy):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        proxy = Proxy(httpcore.URL(f"http://{address}"), [], checks_addresses=False) if is_proxy else None
+        with pytest.raises(NotDeliveredError, match="Timeout"):
+            send(Target.of(f"https://{address}", ["127.0.0.1"]), {}, b"", connect_s=0.2, total_s=0.2, proxy=proxy)

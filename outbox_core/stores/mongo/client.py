@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from types import FrameType
 
     from pymongo.database import Database
+    from pymongo.driver_info import DriverInfo
 
     from outbox_core.common.limits import Limits
 
@@ -89,7 +90,13 @@ def _require_listener(address: tuple[str, int]) -> None:
 
 
 def connect(
-    url: str, db_name: str, limits: Limits, *, is_default: bool = False, least_pool: int = 0
+    url: str,
+    db_name: str,
+    limits: Limits,
+    *,
+    is_default: bool = False,
+    least_pool: int = 0,
+    driver: DriverInfo | None = None,
 ) -> Database[dict[str, Any]]:
     """Return the database handle without sending a command.
 
@@ -98,7 +105,7 @@ def connect(
     ConfigurationError for an invalid URL.
 
     `is_default` means that nobody chose the URL. Until a server has answered there, operations then fail quickly.
-    The pool may hold `least_pool` connections, even if the URL allows fewer.
+    The pool may hold `least_pool` connections, even if the URL allows fewer. `driver` extends the client's metadata.
     """
     timeout_ms = int(limits.op_timeout.total_seconds() * 1000)
     try:
@@ -110,6 +117,7 @@ def connect(
                 timeoutMS=timeout_ms,
                 retryWrites=True,
                 retryReads=True,
+                driver=driver,
                 **_defaults(given, timeout_ms, least_pool),
             )
     except (ValueError, OSError, ConfigurationError) as error:  # An invalid port, option or TLS file.

@@ -12,6 +12,7 @@ from outbox_core.effects.states import PAUSE_DUE, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import DUE, LAST_DATE, edge_update
+from outbox_core.stores.mongo.abandoned import abort_abandoned
 from outbox_core.stores.mongo.announcing import Announcing
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.effects.pausing import unrunnable_filter
@@ -45,6 +46,10 @@ class WorkFinder:
     def now(self) -> datetime:
         """Estimate the server time, usually without a command. The estimate is never ahead."""
         return estimated_now(self._database)
+
+    def abort_abandoned(self) -> int:
+        """Abort the idle transactions of the workers whose reports are overdue, and return their number."""
+        return abort_abandoned(self._database)
 
     def queues(self) -> Sequence[str]:
         """Return the stored queues that have pending effects, apart from the default one."""

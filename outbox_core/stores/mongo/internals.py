@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import pymongo
 from pymongo import MongoClient, UpdateMany, UpdateOne
 from pymongo.errors import AutoReconnect
+
+from outbox_core.common.wait_budget import allowed_wait, counted_wait, has_budget
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -39,6 +43,15 @@ class Client(MongoClient[dict[str, Any]]):
         if self.before_selecting is not None:
             self.before_selecting()
         return super()._get_topology()
+
+    def _retry_internal(self, *args: Any, **kwargs: Any) -> Any:
+        """Every read, write, commit and abort passes here, so this applies the wait budget of an application's call."""
+        if not has_budget():
+            return super()._retry_internal(*args, **kwargs)
+        is_abort = kwargs.get("operation") == "abortTransaction"
+        seconds = allowed_wait(self.options.timeout or math.inf, is_abort=is_abort)
+        with counted_wait(), pymongo.timeout(seconds):
+            return super()._retry_internal(*args, **kwargs)
 
     def _retryable_write(
         self, retryable: Any, func: Any, session: Any, operation: str, *args: Any, **kwargs: Any

@@ -10,7 +10,7 @@ from outbox_core.effects.stored import StoredEffect
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.results import FORGET, RESULTS, TASK_FIELDS, forget_filter, tasks_filter, value_document
-from outbox_core.stores.mongo.client import TOLERANT, estimated_now
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.matches import MongoMatches
@@ -28,12 +28,16 @@ class MongoResults:
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
+        self._latest = self._database.with_options(read_concern=LOCAL)
         self._matches = MongoMatches(database)
 
-    def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[StoredEffect]:
+    def tasks(
+        self, task_ids: Sequence[str], tenant_id: str | None = None, *, latest: bool = False
+    ) -> Sequence[StoredEffect]:
+        database = self._latest if latest else self._database
         query = tasks_filter(task_ids, tenant_id)
         with translated():
-            found = self._database[EFFECTS].find(query, TASK_FIELDS, batch_size=len(task_ids) + 1)
+            found = database[EFFECTS].find(query, TASK_FIELDS, batch_size=len(task_ids) + 1)
             tasks = list(map(StoredEffect, found))
         missing = set(task_ids) - {task.task_id for task in tasks}
         matches = self._matches.with_ids(missing, tenant_id, is_poll=True)
@@ -43,9 +47,10 @@ class MongoResults:
         with translated():
             self._database[EFFECTS].update_many(forget_filter(tenant_id, task_id), FORGET, hint=BY_ID)
 
-    def values(self, keys: Sequence[str]) -> Mapping[str, StoredValue]:
+    def values(self, keys: Sequence[str], *, latest: bool = False) -> Mapping[str, StoredValue]:
+        database = self._latest if latest else self._database
         with translated():
-            found = self._database[RESULTS].find({"_id": {"$in": list(keys)}}, batch_size=len(keys) + 1)
+            found = database[RESULTS].find({"_id": {"$in": list(keys)}}, batch_size=len(keys) + 1)
             readable = [one for one in found if isinstance(one.get("value"), str)]
         return {one["_id"]: StoredValue(one["value"], stored_text(one, "run")) for one in readable}
 

@@ -11,6 +11,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
 
 from outbox_core.common.limits import BLOCKED_WRITE_TIME
+from outbox_core.common.wait_budget import allowed_wait, reserve_pause
 from outbox_core.effects.replaying import refuse_replayed_write
 from outbox_core.errors import (
     ContentionError,
@@ -76,9 +77,9 @@ class MongoTransaction:
                     raise as_outbox_error(error) from error
                 # After any other error, the transaction may be committed or still open. Resending the commit is safe
                 # and returns the actual result.
-                if time.monotonic() >= deadline:
+                if time.monotonic() >= deadline or not reserve_pause(_MAX_RETRY_DELAY):
                     raise UnclearCommitError("the response to a commit was lost") from error
-                time.sleep(0.05)
+                time.sleep(_MAX_RETRY_DELAY)
             else:
                 self._committed = True
                 return
@@ -154,7 +155,7 @@ class MongoTransactions:
     def adopt(self, session: object) -> Iterator[AdoptedTransaction]:
         refuse_replayed_write()
         # The caller's client may have no timeout.
-        with pymongo.timeout(self._limits.op_timeout.total_seconds()):
+        with pymongo.timeout(allowed_wait(self._limits.op_timeout.total_seconds())):
             validated = self._callers.validate(session)
             try:
                 yield AdoptedTransaction(database_of(validated.client, self._database.name), validated)

@@ -30,7 +30,7 @@ _LOCK = f"SELECT pg_try_advisory_xact_lock(hashtext(%(name)s)) AS locked, {IDENT
 
 _TAKE = """SELECT id, payload, created_at, statement_timestamp() AS now FROM (
     SELECT *, sum(octet_length(payload)) OVER (ORDER BY id) - octet_length(payload) AS before
-    FROM (SELECT * FROM OUTBOX.calls ORDER BY id LIMIT %(limit)s) first
+    FROM (SELECT * FROM OUTBOX.calls WHERE id <> ALL(%(without)s::bigint[]) ORDER BY id LIMIT %(limit)s) first
 ) sized WHERE before < %(bytes)s ORDER BY id"""
 
 _CONTAINS = """SELECT OUTBOX.has_call(ARRAY(
@@ -117,7 +117,7 @@ class PostgresCalls:
         return {str(row["row_id"]): ALL_TENANTS if row["is_wanted"] else "" for row in rows}
 
     @contextmanager
-    def taken(self, limit: int) -> Iterator[TakenRows]:
+    def taken(self, limit: int, without: Collection[int] = ()) -> Iterator[TakenRows]:
         schema = self._query.database.schema
         with self._query.atomic() as transaction:
 
@@ -130,13 +130,14 @@ class PostgresCalls:
             (lock,) = query(_LOCK, name=f"effect-outbox relay {schema}")
             if lock["locked"]:
                 read_at = time.monotonic()
-                found = query(_TAKE, limit=limit, bytes=_BATCH_BYTES)
+                found = query(_TAKE, limit=limit, without=list(without), bytes=_BATCH_BYTES)
             rows = [SqlRow(row["id"], row["payload"], _age(row), read_at) for row in found]
-            yield TakenRows(rows, f"{lock['identity']} {schema}", renew=query)
-            if found:
+            taken = TakenRows(rows, f"{lock['identity']} {schema}", renew=query)
+            yield taken
+            if moved := [row.row_id for row in rows if row.row_id not in taken.kept]:
                 # A deletion that a crash undoes only moves its row again.
                 delete = "SET LOCAL synchronous_commit = off; DELETE FROM OUTBOX.calls WHERE id = ANY(%(ids)s)"
-                query(delete, ids=[row["id"] for row in found])
+                query(delete, ids=moved)
 
     def backlog(self) -> Backlog:
         if obstacle := self.obstacle("monitor"):

@@ -12,10 +12,13 @@ import select
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from outbox_core.common.background import result_within
 from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import redact
+from outbox_core.common.wait_budget import allowed_wait, counted_wait
 from outbox_core.errors import (
     AccessDeniedError,
     ConfigurationError,
@@ -96,8 +99,14 @@ def translated(error: driver.Error, *, user_code: bool = False) -> OutboxError:
     return DefinitiveError(text) if refused or ignored_by_observer else TransientError(text)
 
 
+def _silent_for(seconds: float) -> str:
+    return f"the server has not answered for {seconds:.3g} s"
+
+
 class OwnConnection(DriverConnection):
     """A connection that remembers its initial settings, which a failover, an observer or a pooler can change."""
+
+    _answer_s: float | None = None
 
     def set_up(self, answer_s: float) -> None:
         """Apply the session's settings and record them. The server gets `answer_s` for each of its responses."""
@@ -108,33 +117,19 @@ class OwnConnection(DriverConnection):
         self._initial = self._reported()
         self._unreported = settings
 
-    def rows(self, statements: str, values: Mapping[str, object] | None = None) -> list[Row]:
-        """Run statements in one round trip, and return the rows of the last. No answer in time ends the connection."""
-        with self._deadline():
-            return super().rows(statements, values)
-
     @contextmanager
-    def bounded_transaction(self) -> Iterator[Any]:
-        """Like `transaction`, with a deadline for its start and another for its end."""
-        with ExitStack() as ending, ExitStack() as stack:
-            with self._deadline():
-                block = stack.enter_context(self.transaction())
-            try:
-                yield block
-            finally:
-                ending.enter_context(self._deadline())
-
-    @contextmanager
-    def _deadline(self) -> Iterator[None]:
-        if self.closed:
+    def awaiting_answer(self) -> Iterator[None]:
+        """End the connection if the server does not answer in time. This covers an observer's statements too."""
+        if self.closed or self._answer_s is None:
             yield
             return
-        with shut_down_after(self.fileno(), self._answer_s) as wait:
+        seconds = allowed_wait(self._answer_s)
+        with counted_wait(), shut_down_after(self.fileno(), seconds) as wait:
             try:
                 yield
             except driver.Error as error:
                 if wait.has_expired:
-                    raise driver.Error(f"the server has not answered for {self._answer_s:g} s") from error
+                    raise driver.Error(_silent_for(seconds)) from error
                 raise
 
     def close_if_altered(self) -> None:
@@ -225,9 +220,15 @@ class Database:
         return writable
 
     def _open(self, options: dict[str, Any]) -> OwnConnection:
+        """`connect_timeout` is at least 2 s, applies to each of a host's addresses, and omits name resolution."""
+        seconds = allowed_wait(self._answer_s)
         try:
-            connection = OwnConnection.open(options)
+            with counted_wait():
+                opening = partial(OwnConnection.open, options)
+                connection = result_within(seconds, "connecting to PostgreSQL", opening, OwnConnection.close)
             connection.set_up(self._answer_s)
+        except TimeoutError:
+            raise UnreachableError(f"PostgreSQL: {_silent_for(seconds)}; check OUTBOX_POSTGRES_URL") from None
         except driver.Error as error:
             raise UnreachableError(f"{translated(error)}; check OUTBOX_POSTGRES_URL") from error
         return connection
@@ -312,7 +313,7 @@ class Queries:
         with self.database.connection() as connection:
             try:
                 with ExitStack() as stack:
-                    block = stack.enter_context(connection.bounded_transaction())
+                    block = stack.enter_context(connection.transaction())
                     transaction = PostgresTransaction(connection, stack.close)
                     self("SELECT", transaction)  # An observer's statements need the settings too.
                     try:

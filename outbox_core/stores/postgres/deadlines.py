@@ -2,17 +2,19 @@
 
 `statement_timeout` needs a server that runs, and TCP's timeouts need a host that stops acknowledging. Neither driver
 has a deadline of its own, so a thread shuts down the socket, which fails the waiting call.
+
+It is a thread of the operating system even under gevent, because psycopg2 blocks every greenlet while it waits.
 """
 
 from __future__ import annotations
 
-import os
-import socket
-import threading
+import _socket
+import importlib
+import sys
 import time
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.process import PerProcess
 
@@ -24,18 +26,25 @@ _CHECK_S = 0.25
 
 @dataclass(slots=True, eq=False)
 class Wait:
-    """A wait on a socket. It owns `descriptor`, because the driver may close its own at any time."""
+    """A wait on a socket. It has a duplicate of the driver's, because the driver may close that at any time."""
 
-    descriptor: int
+    socket: _socket.socket
     until: float
     has_expired: bool = False
+
+
+def _unpatched(module: str, name: str) -> Any:  # noqa: ANN401 - any function
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey.get_original(module, name) if monkey else getattr(importlib.import_module(module), name)
 
 
 class _Watchdog:
     """Its thread ends when a check finds no wait."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = _unpatched("_thread", "allocate_lock")()
+        self._start_thread = _unpatched("_thread", "start_new_thread")
+        self._sleep = _unpatched("time", "sleep")
         self._waits: set[Wait] = set()
         self._is_running = False
 
@@ -44,7 +53,7 @@ class _Watchdog:
             self._waits.add(wait)
             if not self._is_running:
                 with suppress(RuntimeError):  # The process is exiting, or has too many threads.
-                    threading.Thread(target=self._run, name="outbox: deadlines", daemon=True).start()
+                    self._start_thread(self._run, ())
                     self._is_running = True
 
     def remove(self, wait: Wait) -> None:
@@ -52,21 +61,25 @@ class _Watchdog:
             self._waits.discard(wait)
 
     def _run(self) -> None:
+        pause_s = _CHECK_S
         while True:
-            time.sleep(_CHECK_S)
+            self._sleep(pause_s)
             with self._lock:
                 if not self._waits:
                     self._is_running = False
                     return
-                for wait in self._waits:
-                    if time.monotonic() >= wait.until:
-                        wait.has_expired = True
-                        _shut_down(wait.descriptor)
+                pause_s = min(map(_check, self._waits))
 
 
-def _shut_down(descriptor: int) -> None:
-    with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as duplicate:
-        duplicate.shutdown(socket.SHUT_RDWR)
+def _check(wait: Wait) -> float:
+    """End a wait that has expired. Returns the seconds until its next check."""
+    left_s = wait.until - time.monotonic()
+    if left_s > 0:
+        return min(left_s, _CHECK_S)
+    wait.has_expired = True
+    with suppress(OSError):
+        wait.socket.shutdown(_socket.SHUT_RDWR)
+    return _CHECK_S
 
 
 _watchdog = PerProcess(_Watchdog)
@@ -76,10 +89,10 @@ _watchdog = PerProcess(_Watchdog)
 def shut_down_after(descriptor: int, seconds: float) -> Iterator[Wait]:
     """Shut down a socket if the block takes longer than this."""
     watchdog = _watchdog.get()
-    wait = Wait(os.dup(descriptor), time.monotonic() + seconds)
-    try:
-        watchdog.add(wait)
-        yield wait
-    finally:
-        watchdog.remove(wait)
-        os.close(wait.descriptor)
+    with closing(_socket.socket(fileno=_socket.dup(descriptor))) as duplicate:
+        wait = Wait(duplicate, time.monotonic() + seconds)
+        try:
+            watchdog.add(wait)
+            yield wait
+        finally:
+            watchdog.remove(wait)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import select
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Self
 
 import psycopg
@@ -11,6 +13,7 @@ from psycopg.rows import dict_row
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from contextlib import AbstractContextManager
 
 __all__ = ["DATA_ERRORS", "DriverConnection", "Error", "Rollback", "errors", "parse_url"]
 
@@ -24,6 +27,15 @@ class DriverConnection(psycopg.Connection[Any]):
     def open(cls, options: Mapping[str, Any]) -> Self:
         """Connect with libpq's options."""
         return cls.connect(autocommit=True, prepare_threshold=None, **options)
+
+    def awaiting_answer(self) -> AbstractContextManager[None]:
+        """Return the context of each wait for the server, for a subclass to override."""
+        return nullcontext()
+
+    def wait(self, *args: Any, **options: Any) -> Any:  # noqa: ANN401 - the driver's signature
+        """Wait for the server. The driver calls this for all its I/O."""
+        with self.awaiting_answer():
+            return super().wait(*args, **options)
 
     def rows(self, statements: str, values: Mapping[str, object] | None = None) -> list[dict[str, Any]]:
         """Run statements in one round trip, and return the rows of the last."""
@@ -39,4 +51,12 @@ class DriverConnection(psycopg.Connection[Any]):
 
     def notified(self, timeout: float) -> set[str]:
         """Wait for notifications, and return their payloads."""
-        return {one.payload for one in self.notifies(timeout=timeout, stop_after=1)}
+        payloads = self._received()
+        if not payloads:  # No answer is due, so this wait is outside the driver.
+            readable = select.poll()
+            readable.register(self, select.POLLIN)
+            readable.poll(timeout * 1_000)
+        return payloads or self._received()
+
+    def _received(self) -> set[str]:
+        return {one.payload for one in self.notifies(timeout=0)}

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import select
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import cache
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Self
 
 import psycopg2
 from psycopg2 import Error, errors
-from psycopg2.extensions import TRANSACTION_STATUS_INERROR, connection
+from psycopg2.extensions import TRANSACTION_STATUS_INERROR, connection, cursor
 from psycopg2.extensions import parse_dsn as parse_url
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
+    from contextlib import AbstractContextManager
 
 __all__ = ["DATA_ERRORS", "DriverConnection", "Error", "Rollback", "errors", "parse_url"]
 
@@ -25,6 +27,23 @@ _LOST = 2
 
 class Rollback(Exception):  # noqa: N818 - psycopg's name
     """Never raised, because psycopg2 has no such exception."""
+
+
+_WAITING_METHODS = ("execute", "executemany", "callproc", "copy_from", "copy_to", "copy_expert")
+
+
+def _awaiting_answer(method: Callable[..., object]) -> Callable[..., object]:
+    def call(self: Any, /, *args: object, **options: object) -> object:  # noqa: ANN401 - a cursor of any class
+        with self.connection.awaiting_answer():
+            return method(self, *args, **options)
+
+    return call
+
+
+@cache
+def _awaiting_answers(base: type) -> type:
+    """Return a subclass of a cursor class that tells its connection of each wait."""
+    return type(base.__name__, (base,), {name: _awaiting_answer(getattr(base, name)) for name in _WAITING_METHODS})
 
 
 class DriverConnection(connection):
@@ -41,6 +60,15 @@ class DriverConnection(connection):
     def broken(self) -> bool:
         """Whether the connection was lost."""
         return bool(self.closed == _LOST)
+
+    def awaiting_answer(self) -> AbstractContextManager[None]:
+        """Return the context of each wait for the server, for a subclass to override."""
+        return nullcontext()
+
+    def cursor(self, name: str | None = None, cursor_factory: Any = None, *args: Any, **options: Any) -> Any:  # noqa: ANN401
+        """Return a cursor whose statements run in `awaiting_answer`."""
+        factory = _awaiting_answers(cursor_factory or self.cursor_factory or cursor)
+        return super().cursor(name, factory, *args, **options)
 
     def rows(self, statements: str, values: Mapping[str, object] | None = None) -> list[dict[str, Any]]:
         """Run statements in one round trip, and return the rows of the last."""

@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.system import retry_transient
+from outbox_core.common.wait_budget import wait_budget
 from outbox_core.errors import DefinitiveError, OutboxError, TransientError
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
 from outbox_core.tasks.sql.relay import set_aside, store_rows
@@ -40,7 +41,7 @@ class PendingRows:
         age = timedelta(seconds=now - self._called_at)
         rows = [SqlRow(0, payload, age, now) for payload in self.payloads]
         self.payloads = []
-        with failing_as_publish():
+        with failing_as_publish(), wait_budget(self._runtime.limits.op_timeout):
             for start in range(0, len(rows), _ROWS_PER_WRITE):
                 self._store_many(rows[start : start + _ROWS_PER_WRITE])
 

@@ -46,14 +46,14 @@ class Hold:
         stored = self._stored = in_background("storing rows", partial(copy_context().run, store))
         try:
             while not wait([stored], CHECK_GAP_S).done:
-                self._check(rows)
+                self.end_others(rows)
         except BaseException:
             self._is_lost = True
             raise
         stored.result()
 
-    def _check(self, rows: TakenRows) -> None:
-        """A slow batch may be waiting for the transaction of a relay that has died."""
+    def end_others(self, rows: TakenRows) -> None:
+        """Abort what a relay that has died has left open, which may be why a batch is slow or has a conflict."""
         rows.renew()  # First, because only the lock's holder may end the others' transactions.
         try:
             self._session.end_others(rows.lock_id, ANSWER_S)

@@ -28,7 +28,7 @@ class MergedInto(NamedTuple):
 
 def merged_into(results: ResultStore, call_ids: Sequence[str], tenant_id: str | None) -> dict[str, MergedInto]:
     """Return the task of each of these calls that the relay has merged, in one tenant or in any."""
-    values = results.values([receipt_key(call_id) for call_id in call_ids]) if call_ids else {}
+    values = results.values([receipt_key(call_id) for call_id in call_ids], latest=True) if call_ids else {}
     return read_receipts(values, call_ids, tenant_id)
 
 

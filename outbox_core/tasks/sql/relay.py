@@ -3,6 +3,7 @@
 A crash between the last two moves a row twice. Its id was chosen by the sender, so it is stored once.
 A call that is merged into another task leaves a receipt under its id.
 A crash before MongoDB's commit leaves a transaction open, which the next relay aborts.
+A row that conflicts with another open transaction stays in PostgreSQL, with the later rows of its keys.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from outbox_core.common.limits import EVENT_BYTES_CEILING, RUN_TTL
 from outbox_core.effects.chunks import Chunk, chunk_ids, is_large, joined, packed, unpacked
@@ -26,9 +27,11 @@ from outbox_core.errors import (
     ConfigurationError,
     ContentionError,
     DefinitiveError,
+    EventConflictError,
     OutboxError,
     RetryLater,
     TransientError,
+    WriteConflictError,
     is_outage,
 )
 from outbox_core.events.model import TenantEvent
@@ -38,6 +41,7 @@ from outbox_core.tasks.sending.storing import enqueue_tasks
 from outbox_core.tasks.sql.holding import Hold, LockLostError
 from outbox_core.tasks.sql.merged import copying_results
 from outbox_core.tasks.sql.rows import STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
+from outbox_core.tasks.sql.skipped import RowKeys, SkippedRows, keys_of
 from outbox_core.tasks.steps.signalling import send_signal
 
 if TYPE_CHECKING:
@@ -48,7 +52,7 @@ if TYPE_CHECKING:
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.tasks.sql.rows import SqlCalls
+    from outbox_core.tasks.sql.rows import SqlCalls, TakenRows
 
     Content = list[NewTask] | SqlSignal | TenantEvent
 
@@ -63,6 +67,14 @@ _LARGE_ROW = 1_000_000
 _log = logging.getLogger("outbox.relay")
 
 
+class _Batch(NamedTuple):
+    rows: TakenRows
+    retried: set[int]
+    """The ids of the rows that have conflicted before."""
+    queue: str
+    hold: Hold
+
+
 class Relay:
     """One worker's relay. The table lets one at a time take rows, which keeps them in order."""
 
@@ -72,22 +84,40 @@ class Relay:
         self._runtime = runtime
         self._session = store.tenant(DEFAULT_TENANT).transactions.relay_session()
         self._failures = (0, 0)
+        self._skipped = SkippedRows()
 
     def move(self, queue: str = "") -> int:
-        """Move one batch, and return its size. A call of `RELAY` goes to `queue`. Raises TransientError."""
+        """Move one batch, and return how many rows were moved or newly skipped. Raises TransientError.
+
+        A call of `RELAY` goes to `queue`.
+        """
+        retried = self._skipped.due()
         hold = Hold(self._session)
         try:
-            with self._calls.taken(BATCH) as rows:
+            with self._calls.taken(BATCH, self._skipped.ids() - retried) as rows:
                 if rows:
-                    hold.run(rows, partial(self._move, rows, queue, hold))
+                    hold.run(rows, partial(self._move_batch, _Batch(rows, retried, queue, hold)))
+                if rows.kept:
+                    hold.end_others(rows)
         finally:
             hold.join()
-        return len(rows)
+        self._skipped.end_conflicts(retried - rows.kept)
+        return len(rows) - len(retried & rows.kept) or len(retried - rows.kept)
 
-    def _move(self, rows: Sequence[SqlRow], queue: str, hold: Hold) -> None:
+    def _move_batch(self, batch: _Batch) -> None:
+        """A row that is tried again is stored by itself, because it will probably conflict again."""
+        for row in batch.rows:
+            if row.row_id in batch.retried:
+                self._move([row], batch)
+        self._move([row for row in batch.rows if row.row_id not in batch.retried], batch)
+
+    def _move(self, rows: Sequence[SqlRow], batch: _Batch) -> None:
         """Halve a batch that fails, until it is small enough or the row at fault is alone."""
+        rows = self._without_followers(rows, batch)
+        if not rows:
+            return
         try:
-            store_rows(self._store, self._runtime, rows, hold)
+            store_rows(self._store, self._runtime, rows, batch.hold)
         except (ConfigurationError, LockLostError):
             raise
         except Exception as error:  # A damaged row can cause any error.
@@ -95,12 +125,31 @@ class Relay:
                 self._failures = (0, 0)
                 raise
             if len(rows) > 1:
-                self._move(rows[: len(rows) // 2], queue, hold)
-                self._move(rows[len(rows) // 2 :], queue, hold)
+                self._move(rows[: len(rows) // 2], batch)
+                self._move(rows[len(rows) // 2 :], batch)
+            elif _is_locked(error, rows[0]):
+                self._skipped.add_conflict(rows[0].row_id, self._keys(rows[0]))
+                batch.rows.kept.add(rows[0].row_id)
             elif not isinstance(error, TransientError) or self._keeps_failing(rows[0], error):
-                set_aside(self._store, self._runtime, rows[0], error, queue)
+                set_aside(self._store, self._runtime, rows[0], error, batch.queue)
             else:
                 raise
+
+    def _without_followers(self, rows: Sequence[SqlRow], batch: _Batch) -> Sequence[SqlRow]:
+        if not self._skipped:
+            return rows
+        for row in rows:
+            if row.row_id not in batch.retried and self._skipped.add_if_follower(row.row_id, self._keys(row)):
+                batch.rows.kept.add(row.row_id)
+        return [row for row in rows if row.row_id not in batch.rows.kept]
+
+    def _keys(self, row: SqlRow) -> RowKeys:
+        try:
+            return keys_of(_contents(self._store, [row]))
+        except TransientError:
+            raise
+        except Exception:  # noqa: BLE001 - a damaged row can cause any error, and is set aside
+            return keys_of(())
 
     def _keeps_failing(self, row: SqlRow, error: TransientError) -> bool:
         """Count a row's consecutive failures while MongoDB answers."""
@@ -126,6 +175,11 @@ def set_aside(store: Store, runtime: Runtime, row: SqlRow, error: Exception, que
 
 def _is_conflict(error: Exception) -> bool:
     return isinstance(error, ContentionError)
+
+
+def _is_locked(error: Exception, row: SqlRow) -> bool:
+    """Return whether another open transaction has written a document that the row needs."""
+    return isinstance(error, WriteConflictError) and len(row.payload) <= _LARGE_ROW
 
 
 def _may_be_refusal(error: TransientError, row: SqlRow) -> bool:
@@ -159,19 +213,25 @@ def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
 
 
 def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow], hold: Hold | None = None) -> None:
-    """Store rows in their order. Safe to repeat. Only a single row is tried again after a TransientError."""
+    """Store rows in their order. Safe to repeat.
+
+    Only a single row is tried again after a TransientError, and with a `hold` not if a document is locked.
+    """
     if any(len(row.payload) > runtime.limits.max_event_bytes for row in rows):  # The sender's limit may be higher.
         runtime = replace(runtime, limits=replace(runtime.limits, max_event_bytes=EVENT_BYTES_CEILING))
     tenant = store.tenant(DEFAULT_TENANT)
     if hold is not None:
         tenant = replace(tenant, transactions=cast("Transactions", hold))  # Only `begin` is used.
     for contents in _transactions(list(_contents(store, rows))):
-        if len(rows) == 1:
-            added = retry_transaction(tenant, runtime, partial(_write, store, runtime, contents))
-        else:
+        write = partial(_write, store, runtime, contents)
+        try:
             with open_transaction(tenant, runtime) as opened:
-                added = _write(store, runtime, contents, opened)
+                added = write(opened)
                 opened.commit()
+        except (TransientError, EventConflictError) as error:
+            if len(rows) > 1 or (hold is not None and _is_locked(error, rows[0])):
+                raise
+            added = retry_transaction(tenant, runtime, write)
         _revoke_late(store, runtime, added)
 
 

@@ -26,7 +26,7 @@ from outbox_core.tasks.framework import AfterCommit
 from outbox_core.tasks.sql.event_rows import decode_event, event_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
     from outbox_core.effects.chords import ChordWrite
@@ -63,6 +63,7 @@ class TakenRows(list[SqlRow]):
         super().__init__(rows)
         self.lock_id = lock_id
         self.renew = renew
+        self.kept: set[int] = set()
 
 
 class Backlog(NamedTuple):
@@ -90,8 +91,11 @@ class SqlCalls(Protocol):
     def find(self, text: str) -> SqlRow | None:
         """Return the first committed row that contains a text. Unlike `contains`, this needs the right to read."""
 
-    def taken(self, limit: int) -> AbstractContextManager[TakenRows]:
-        """Yield the first rows, and delete them unless the block raises. Yields none while another relay has any."""
+    def taken(self, limit: int, without: Collection[int] = ()) -> AbstractContextManager[TakenRows]:
+        """Yield the first rows whose ids are not in `without`. Yields none while another relay has any.
+
+        Unless the block raises, the rows are deleted, except those whose ids it has added to `kept`.
+        """
 
     def backlog(self) -> Backlog:
         """Count the rows."""

@@ -83,13 +83,17 @@ class SignalMethods(OutboxBase):
         within = transaction_of(session, self)
         if within is None:
             check_outside_transactions(self, [signal.name])
-        sent = SqlSignal(target, signal, tenant_id, current_tenant.get())
+        with self._limited_waits():
+            self._store_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()), within)
+
+    def _store_signal(self, sent: SqlSignal, within: object) -> None:
         if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
             return
-        if within is None and self._stored_behind_rows(texts_about(target, tenant_id), lambda: [encode_signal(sent)]):
+        texts = texts_about(sent.task_id, sent.tenant_id)
+        if within is None and self._stored_behind_rows(texts, lambda: [encode_signal(sent)]):
             return
         try:
-            send_signal(self.store, runtime, tenant_id, target, signal, within)
+            send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal, within)
         except EffectNotFoundError:
             if within is None and isinstance(self._waiting_rows.error, UnreachableError):  # It may be there.
                 raise UnreachableError(str(self._waiting_rows.error)) from None
@@ -201,7 +205,7 @@ def _find(store: Store, tenant_id: str | None, task_id: str, signal_id: str, wit
         with tenant.transactions.adopt(within) as transaction:
             recipient = read(transaction)
     if recipient is None and tenant_id is None:
-        owners = [task.tenant_id for task in store.results.tasks([task_id])]
+        owners = [task.tenant_id for task in store.results.tasks([task_id], latest=True)]
         if len(owners) > 1:
             raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
         recipient = store.tenant(owners[0]).effects.recipient(task_id, signal_id=signal_id) if owners else None

@@ -280,7 +280,8 @@ class Installation:
         self.tasks.has_other_workers = True
         self.tasks.checks.on_failure = lambda finding: self.outbox.runtime.meters.failed_check(finding)  # noqa: PLW0108 - it connects
         self.outbox.stores_directly = True  # Calls outside a transaction need not pass through PostgreSQL.
-        hostname, hard_limit_s, soft_limit_s = json.loads(os.environ[_WORKER])
+        hostname, hard_limit_s, soft_limit_s, pid = json.loads(os.environ[_WORKER])
+        self.outbox.worker_pid = pid
         self.tasks.hostname = hostname
         self.tasks.time_limits = (hard_limit_s, soft_limit_s)
         self.load_handlers()
@@ -302,7 +303,7 @@ class Installation:
         hide_own_tasks(worker)
         free_locks_after_fork()
         self.tasks.share_shutdown()
-        os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
+        os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit, os.getpid()])
         self._start()
         check_worker(self, worker)
         if self.settings.health_file:

@@ -31,6 +31,7 @@ from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
 from outbox_core.stores.codec.unique import expires_of, merged_fields, waits
+from outbox_core.stores.mongo.client import LINEARIZABLE
 from outbox_core.stores.mongo.effects.chunks import ChunkWrites
 from outbox_core.stores.mongo.effects.unique_keys import (
     RECEIPTS,
@@ -160,9 +161,15 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
         try:
             return self._update(query, update)
         except TransientError:
-            read = partial(self._find, EFFECTS, self._with_ids(query["_id"]["$in"]), ["merged_ids"], hint=BY_ID)
-            tasks = retry_transient(self._clock, self._clock.monotonic() + self._limits.gap_grace.total_seconds(), read)
-            return any(call_id in task.get("merged_ids", ()) for task in tasks)
+            deadline = self._clock.monotonic() + self._limits.gap_grace.total_seconds()
+            return call_id in retry_transient(self._clock, deadline, partial(self._merged_ids, query["_id"]["$in"]))
+
+    def _merged_ids(self, effect_ids: Sequence[str]) -> Sequence[str]:
+        """A majority snapshot may lack a write that will stay, and a local read may show one that will not."""
+        effects = self._effects.with_options(read_concern=LINEARIZABLE)
+        with translated():
+            task = effects.find_one(self._with_ids(effect_ids), ["merged_ids"], hint=BY_ID) or {}
+        return list(task.get("merged_ids", ()))
 
     def newer_call(self, task_id: str, key: str) -> str | None:
         newest_first = dict.fromkeys(pair[1] for pair in reversed(stored_receipts(self._key(key, "receipts"))))

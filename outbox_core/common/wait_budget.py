@@ -1,0 +1,98 @@
+"""Limit the total time that one call in an application waits for the databases, over all its commands and retries.
+
+A command that succeeds promptly is not counted, so a call with many commands does not fail on a healthy server.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from datetime import timedelta
+
+# Each is a multiple of OP_TIMEOUT. A call ends within twice that, which leaves time for an abort and prompt commands.
+_TOTAL = 1.7
+_ABORT = 0.1
+_PROMPT = 0.05
+
+_LEAST_S = 0.001
+"""To a driver, a timeout of 0 means no limit."""
+
+
+@dataclass(slots=True)
+class _Budget:
+    op_timeout_s: float
+    left_s: float
+    has_ended: bool = False
+    """A thread that the call has started may keep a copy of its context."""
+
+
+_budget: ContextVar[_Budget | None] = ContextVar("outbox_wait_budget", default=None)
+
+
+def _current() -> _Budget | None:
+    budget = _budget.get()
+    return None if budget is None or budget.has_ended else budget
+
+
+@contextmanager
+def wait_budget(op_timeout: timedelta) -> Iterator[None]:
+    """Give the block a budget, unless an enclosing block has one."""
+    if _current() is not None:
+        yield
+        return
+    budget = _Budget(op_timeout.total_seconds(), _TOTAL * op_timeout.total_seconds())
+    token = _budget.set(budget)
+    try:
+        yield
+    finally:
+        budget.has_ended = True
+        _budget.reset(token)
+
+
+def has_budget() -> bool:
+    """Return whether the current call has a budget."""
+    return _current() is not None
+
+
+def allowed_wait(usual_s: float, *, is_abort: bool = False) -> float:
+    """Return how long the next command may take. An abort always gets some time, because it releases locks."""
+    budget = _current()
+    if budget is None:
+        return usual_s
+    least_s = _ABORT * budget.op_timeout_s if is_abort else _LEAST_S
+    return min(usual_s, max(budget.left_s, least_s))
+
+
+@contextmanager
+def counted_wait() -> Iterator[None]:
+    """Take the block's time from the budget, unless it succeeds promptly."""
+    budget = _current()
+    if budget is None:
+        yield
+        return
+    started = time.monotonic()
+    free_s = 0.0
+    try:
+        yield
+        free_s = _PROMPT * budget.op_timeout_s
+    finally:
+        taken_s = time.monotonic() - started
+        if taken_s > free_s:
+            budget.left_s -= taken_s
+
+
+def reserve_pause(seconds: float) -> bool:
+    """Take the pause before a retry from the budget. Returns False if it would leave no time for the retry."""
+    budget = _current()
+    if budget is None:
+        return True
+    if budget.left_s <= seconds:
+        return False
+    budget.left_s -= seconds
+    return True

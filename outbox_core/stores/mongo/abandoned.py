@@ -1,0 +1,73 @@
+"""Abort the transactions of workers that have died or lost their connection.
+
+MongoDB would keep them for 60 to 90 s, and with them the locks on documents that other work needs. A worker's clients
+name its main process when they connect, and MongoDB shows that name with each of their transactions.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from pymongo.driver_info import DriverInfo
+
+from outbox_core.effects.revocations import LONGEST_TRANSACTION
+from outbox_core.effects.workers import PEER_FOR, RECORD_INTERVAL
+from outbox_core.stores.codec.workers import WORKERS
+from outbox_core.stores.mongo.client import LOCAL, server_now
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from pymongo.database import Database
+
+_LAST_ACTIVE = RECORD_INTERVAL + timedelta(seconds=2)
+"""A transaction that began longer than this after a worker's last report is of a successor with its host and pid."""
+
+_OWN_USERS_IDLE_TRANSACTIONS: list[dict[str, Any]] = [
+    {"$currentOp": {"allUsers": False, "idleSessions": True}},
+    {"$match": {"type": "idleSession", "transaction": {"$exists": True}}},
+]
+
+
+def driver_info(db_name: str, process: str) -> DriverInfo:
+    """Return what the clients of a worker say of themselves. `process` is its id without the last part."""
+    return DriverInfo(name="outbox", platform=_label(db_name, process))
+
+
+def _label(db_name: str, process: str) -> str:
+    return f"worker {process} of {db_name}"
+
+
+def abort_abandoned(database: Database[dict[str, Any]]) -> int:
+    """Abort the idle transactions of the workers whose reports are overdue, and return their number.
+
+    On a replica set, this needs no privilege, and covers the workers that have the same user.
+    """
+    silences = _silences(database)
+    if not silences:
+        return 0
+    admin = database.client.get_database("admin", codec_options=database.codec_options, read_concern=LOCAL)
+    with translated():
+        idle = admin.aggregate(_OWN_USERS_IDLE_TRANSACTIONS)
+        session_ids = {one["lsid"]["id"] for one in idle if _is_abandoned(one, silences)}
+        if session_ids:
+            admin.command("killSessions", [{"id": session_id} for session_id in session_ids])
+    return len(session_ids)
+
+
+def _silences(database: Database[dict[str, Any]]) -> dict[str, timedelta]:
+    """Return the time since the last report of each worker that is overdue, by its label."""
+    now = server_now(database)
+    overdue = {"seen_at": {"$gt": now - LONGEST_TRANSACTION, "$lte": now - PEER_FOR}, "stopped": {"$ne": True}}
+    workers = database.get_collection(WORKERS, read_concern=LOCAL)
+    with translated():
+        found = list(workers.find(overdue, ["seen_at"], sort=[("seen_at", 1)]))
+    return {_label(database.name, str(one["_id"]).rpartition(":")[0]): now - one["seen_at"] for one in found}
+
+
+def _is_abandoned(operation: Mapping[str, Any], silences: Mapping[str, timedelta]) -> bool:
+    label = str(operation.get("clientMetadata", {}).get("platform", "")).rpartition("|")[2]
+    open_for = timedelta(microseconds=operation["transaction"].get("timeOpenMicros", 0))
+    return label in silences and silences[label] - open_for <= _LAST_ACTIVE

@@ -1,0 +1,66 @@
+"""The MongoDB transactions of a worker that has lost its connection are aborted by another worker."""
+
+import time
+from contextlib import closing
+from urllib.parse import urlsplit
+
+import pytest
+
+from outbox_core.common.limits import DEFAULT_LEASE
+from tests.cluster.proxy import Proxy, ProxyThread, Side
+from tests.tasks.deployment import deployment
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+
+LEASE_S = DEFAULT_LEASE.total_seconds()
+
+
+@pytest.fixture
+def proxy(mongo_server):
+    with ProxyThread() as thread, closing(Proxy(thread, lambda: urlsplit(mongo_server.url).port)) as opened:
+        yield opened
+
+
+@pytest.fixture
+def shop(tmp_path, mongo_server, proxy):
+    """Its first worker reaches MongoDB through the proxy."""
+    with deployment(tmp_path, mongo_server) as shop:
+        shop.use_default_limits()
+        shop.app.outbox.ensure_schema()
+        shop.worker(OUTBOX_MONGO_URL=f"mongodb://{proxy.address}/?directConnection=true")
+        yield shop
+
+
+def open_transactions(shop):
+    label = {"clientMetadata.platform": {"$regex": f"of {shop.database.name}$"}, "type": "idleSession"}
+    stages = [{"$currentOp": {"allUsers": True, "idleSessions": True}}, {"$match": label}]
+    return {one["lsid"]["id"] for one in shop.database.client.admin.aggregate(stages)}
+
+
+def test_a_call_whose_outcome_was_being_committed_runs_again_after_its_lease(shop, proxy, record_property):
+    with proxy.cutting("commitTransaction", Side.REQUEST, times=10_000) as cut:
+        result = (shop.add.s(1, 1) | shop.add.s(1)).delay()
+        wait_until(lambda: cut.struck)
+        with proxy.hanging():
+            cut_at = time.monotonic()
+            shop.worker()
+            assert open_transactions(shop)
+            assert shop.add.delay(2, 2).get(10) == 4
+            assert result.get(100) == 3
+            delay_s = time.monotonic() - cut_at
+    record_property("delay_s", delay_s)
+    assert delay_s < LEASE_S + 5
+
+
+def test_a_tasks_transaction_is_aborted_and_a_live_workers_is_not(shop, proxy, record_property):
+    shop.insert.delay(40)
+    (abandoned,) = wait_until(lambda: open_transactions(shop))
+    with proxy.hanging():
+        cut_at = time.monotonic()
+        shop.worker()
+        live = shop.insert.delay(20)
+        wait_until(lambda: abandoned not in open_transactions(shop), LEASE_S)
+        record_property("delay_s", time.monotonic() - cut_at)
+        live.get(40)
+    assert len([note for note in shop.notes(live) if isinstance(note, int)]) == 1
