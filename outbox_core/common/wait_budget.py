@@ -5,18 +5,23 @@ A command that succeeds promptly is not counted, so a call with many commands do
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
+
+from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from datetime import timedelta
 
+_T = TypeVar("_T")
+
 # Each is a multiple of OP_TIMEOUT. A call ends within twice that, which leaves time for an abort and prompt commands.
-_TOTAL = 1.7
+_TOTAL = 1.6
 _ABORT = 0.1
 _PROMPT = 0.05
 
@@ -33,6 +38,9 @@ class _Budget:
 
 
 _budget: ContextVar[_Budget | None] = ContextVar("outbox_wait_budget", default=None)
+_queued_s: ContextVar[float] = ContextVar("outbox_queued_s", default=0.0)
+_failed_at = -math.inf
+"""When a call of this process last failed."""
 
 
 def _current() -> _Budget | None:
@@ -43,21 +51,46 @@ def _current() -> _Budget | None:
 @contextmanager
 def wait_budget(op_timeout: timedelta) -> Iterator[None]:
     """Give the block a budget, unless an enclosing block has one."""
+    global _failed_at  # noqa: PLW0603 - any thread may read it
     if _current() is not None:
         yield
         return
-    budget = _Budget(op_timeout.total_seconds(), _TOTAL * op_timeout.total_seconds())
+    budget = _Budget(op_timeout.total_seconds(), _TOTAL * op_timeout.total_seconds() - _queued_s.get())
     token = _budget.set(budget)
     try:
         yield
+    except TransientError:
+        _failed_at = time.monotonic()
+        raise
     finally:
         budget.has_ended = True
         _budget.reset(token)
 
 
+def queued(function: Callable[[], _T]) -> Callable[[], _T]:
+    """Wrap a function that will wait for a thread. That time counts if another call fails meanwhile.
+
+    The result must run in a context of its own.
+    """
+    queued_at = time.monotonic()
+
+    def run() -> _T:
+        if _failed_at > queued_at:
+            _queued_s.set(time.monotonic() - queued_at)
+        return function()
+
+    return run
+
+
 def has_budget() -> bool:
     """Return whether the current call has a budget."""
     return _current() is not None
+
+
+def is_spent() -> bool:
+    """Return whether the current call may wait no longer."""
+    budget = _current()
+    return budget is not None and budget.left_s <= 0
 
 
 def allowed_wait(usual_s: float, *, is_abort: bool = False) -> float:

@@ -1,7 +1,8 @@
 """Events and tasks through mongos on two shards."""
 
 import re
-from datetime import timedelta
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
@@ -10,6 +11,8 @@ from pymongo.errors import OperationFailure
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
+from outbox_core.errors import ContentionError
+from outbox_core.stores.mongo.abandoned import driver_info
 from outbox_core.stores.mongo.admin import SHARD_KEYS
 from tests.deploy.site import HOSTED
 from tests.stores.mongo.test_query_plans import profiled
@@ -179,3 +182,38 @@ def test_each_new_task_is_announced_once_through_mongos(site, shards):
     stream.close()
     stored = [effect_id for shard in shards for effect_id in shard.trigger_effects.distinct("_id")]
     assert sorted(seen) == sorted(stored)
+
+
+@pytest.mark.soak
+def test_a_dead_relays_and_a_lost_workers_transactions_are_aborted_through_mongos(site, shards):
+    site.run("outbox", "schema", "--shard")
+    site.database.client.admin.command("split", "outbox.trigger_effects", middle={"tenant_id": "m"})
+    site.database.client.admin.command("moveChunk", "outbox.trigger_effects", find={"tenant_id": "z"}, to="two")
+    transactions = site.outbox.tenant("default").transactions
+
+    def write(database, session):
+        for tenant in ("a", "z"):
+            database.trigger_effects.insert_one({"_id": tenant, "tenant_id": tenant}, session=session)
+
+    def is_unlocked():
+        with suppress(ContentionError), successor.begin("lock") as own:
+            write(own.database, own.session)
+            return True
+        return False
+
+    successor = transactions.relay_session()
+    with transactions.relay_session().begin("lock") as dead:
+        write(dead.database, dead.session)
+        assert not is_unlocked()
+        successor.end_others("lock", 30)
+        wait_until(is_unlocked, 10)
+
+    host, port = site.database.client.address
+    with MongoClient(host, port, driver=driver_info("outbox", "host:1")) as lost, lost.start_session() as session:
+        site.database.workers.insert_one({"_id": "host:1:token", "seen_at": datetime.now(UTC)})
+        session.start_transaction()
+        write(lost.outbox, session)
+        assert (site.outbox.finder.abort_abandoned(), is_unlocked()) == (0, False)
+        wait_until(site.outbox.finder.abort_abandoned, 30)
+        wait_until(is_unlocked, 10)
+    assert [shard.trigger_effects.count_documents({}) for shard in shards] == [0, 0]

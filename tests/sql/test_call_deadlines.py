@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing
 from datetime import timedelta
 from urllib.parse import urlsplit
 
+import pymongo
 import pytest
 from celery import Celery, chord, group
 from psycopg.conninfo import conninfo_to_dict
@@ -21,6 +22,7 @@ from tests.cluster.silent_proxy import SilentProxy
 pytestmark = pytest.mark.long
 
 TIMEOUT_S = 3
+HEARTBEAT_S = 10
 
 
 def nothing(*_):
@@ -100,12 +102,12 @@ def shops(app, server, proxies, mongo_harness):
         limits=Limits(op_timeout=timedelta(seconds=TIMEOUT_S)),
     )
     waiting = app.task(name="work", shared=False)(nothing)
-    with ExitStack() as stack:
-        opened = [Shop(settings, name) for name in CALLS]
-        for shop in opened:
-            stack.callback(shop.outbox.close)
-            waiting.apply_async(task_id=shop.known_id)
-        yield opened
+    opened = [Shop(settings, name) for name in CALLS]
+    for shop in opened:
+        waiting.apply_async(task_id=shop.known_id)
+    yield opened
+    with ThreadPoolExecutor(len(opened)) as threads:
+        list(threads.map(lambda shop: shop.outbox.close(), opened))
 
 
 def timed(shop):
@@ -130,6 +132,31 @@ def test_every_call_ends_within_twice_the_timeout(shops, proxies, silent, connec
     record_property("longest_s", max(seconds for seconds, _ in ended.values()))
     assert {name: seconds for name, (seconds, _) in ended.items() if seconds > 2 * TIMEOUT_S} == {}
     assert {name for name, (_, succeeded) in ended.items() if succeeded} == (set() if "mongo" in silent else {*CALLS})
+
+
+def test_asynchronous_calls_that_wait_for_a_thread_end_as_soon(shops, proxies, record_property):
+    async def call_many():
+        return await asyncio.gather(*(shops[0].work.adelay() for _ in range(100)), return_exceptions=True)
+
+    shops[0].work.delay()
+    with proxies["mongo"].hanging():
+        started = time.monotonic()
+        errors = asyncio.run(call_many())
+        seconds = time.monotonic() - started
+    record_property("longest_s", seconds)
+    assert seconds < 2 * TIMEOUT_S
+    assert all(isinstance(error, TransientError) for error in errors)
+
+
+def test_a_command_with_a_long_time_limit_ends_when_the_server_is_found_silent(shops, proxies, record_property):
+    maintenance = shops[0].outbox.store.maintenance
+    maintenance.now()
+    started = time.monotonic()
+    with proxies["mongo"].hanging(), pymongo.timeout(90), pytest.raises(TransientError):
+        maintenance.now()
+    seconds = time.monotonic() - started
+    record_property("longest_s", seconds)
+    assert seconds < HEARTBEAT_S + 5 * TIMEOUT_S
 
 
 def test_slow_commands_in_a_row_share_the_limit(shops, proxies):

@@ -60,10 +60,10 @@ def test_other_rows_pass_and_those_of_its_key_keep_their_order(flows, connection
 def test_a_signal_waits_for_its_skipped_task(flows, connection, mongo_harness):
     listen = listener(flows, 2)
     with committed(flows, connection):
-        result = listen.apply_async(task_id="held")
-        flows.app.outbox.signal("held", "note", 0)
-        flows.app.outbox.signal("held", "note", 1)
-    with locked(mongo_harness, lambda session: listen.apply_async(task_id="held", session=session)):
+        result = listen.apply_async(task_id="held-listener")
+        flows.app.outbox.signal("held-listener", "note", 0)
+        flows.app.outbox.signal("held-listener", "note", 1)
+    with locked(mongo_harness, lambda session: listen.apply_async(task_id="held-listener", session=session)):
         flows.work()
         assert waiting_rows(flows) == 3
     work_until_relayed(flows)

@@ -55,7 +55,8 @@ def test_a_call_whose_outcome_was_being_committed_runs_again_after_its_lease(sho
 
 def test_a_tasks_transaction_is_aborted_and_a_live_workers_is_not(shop, proxy, record_property):
     shop.insert.delay(40)
-    (abandoned,) = wait_until(lambda: open_transactions(shop))
+    wait_until(lambda: open_transactions(shop))
+    (abandoned,) = open_transactions(shop)
     with proxy.hanging():
         cut_at = time.monotonic()
         shop.worker()

@@ -10,10 +10,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pymongo
-from pymongo import MongoClient, UpdateMany, UpdateOne
-from pymongo.errors import AutoReconnect
+from pymongo import MongoClient, UpdateMany, UpdateOne, _csot
+from pymongo.errors import AutoReconnect, ServerSelectionTimeoutError
 
-from outbox_core.common.wait_budget import allowed_wait, counted_wait, has_budget
+from outbox_core.common.wait_budget import allowed_wait, counted_wait, has_budget, is_spent
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -44,11 +44,21 @@ class Client(MongoClient[dict[str, Any]]):
             self.before_selecting()
         return super()._get_topology()
 
+    def _select_server(self, *args: Any, **kwargs: Any) -> Any:
+        """The driver would look for a primary until a command's time limit, which is hours for a scan or an index."""
+        longest_s = 2 * (self.options.timeout or math.inf)
+        if (_csot.remaining() or 0) <= longest_s:
+            return super()._select_server(*args, **kwargs)
+        with pymongo.timeout(longest_s):
+            return super()._select_server(*args, **kwargs)
+
     def _retry_internal(self, *args: Any, **kwargs: Any) -> Any:
         """Every read, write, commit and abort passes here, so this applies the wait budget of an application's call."""
         if not has_budget():
             return super()._retry_internal(*args, **kwargs)
         is_abort = kwargs.get("operation") == "abortTransaction"
+        if is_spent() and not is_abort:  # However short its timeout, a search for a server takes half a second.
+            raise ServerSelectionTimeoutError("it has not answered within twice OUTBOX_OP_TIMEOUT")
         seconds = allowed_wait(self.options.timeout or math.inf, is_abort=is_abort)
         with counted_wait(), pymongo.timeout(seconds):
             return super()._retry_internal(*args, **kwargs)

@@ -24,6 +24,7 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.process import PerProcess
+from outbox_core.common.wait_budget import queued
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.stores.mongo.errors import REFUSALS, translated
 from outbox_core.stores.mongo.internals import options_of, set_write_concern
@@ -202,7 +203,8 @@ async def in_thread(function: Callable[[object], _T], session: object) -> _T:
     """
     loop = asyncio.get_running_loop()
     usable = Blocking(session, loop) if isinstance(session, AsyncClientSession) else session
-    future = loop.run_in_executor(_executor.get(), copy_context().run, in_callers_schema(partial(function, usable)))
+    call = queued(in_callers_schema(partial(function, usable)))
+    future = loop.run_in_executor(_executor.get(), copy_context().run, call)
     cancelled = None
     while not future.done():
         try:
