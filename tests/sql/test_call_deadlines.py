@@ -4,6 +4,7 @@ import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from copy import copy
 from datetime import timedelta
 from urllib.parse import urlsplit
 
@@ -30,16 +31,19 @@ def nothing(*_):
 
 
 class Shop:
-    """An application with connections of its own."""
-
-    def __init__(self, settings, name):
-        self.name = name
+    def __init__(self, settings):
         self.app = Celery("shop", broker="memory://", backend="outbox", task_cls=DurableTask, set_as_current=False)
         self.outbox = install(self.app, settings)
         self.work = self.app.task(name="work", shared=False)(nothing)
         self.once = self.app.task(name="once", shared=False, unique_key=lambda name: name)(nothing)
         self.app.finalize()
-        self.known_id = f"known-{name}"
+
+    def making(self, name):
+        """Return a view of the application with the keys and the stored task of one kind of call."""
+        view = copy(self)
+        view.name = name
+        view.known_id = f"known-{name}"
+        return view
 
 
 def batch(shop):
@@ -102,12 +106,13 @@ def shops(app, server, proxies, mongo_harness):
         limits=Limits(op_timeout=timedelta(seconds=TIMEOUT_S)),
     )
     waiting = app.task(name="work", shared=False)(nothing)
-    opened = [Shop(settings, name) for name in CALLS]
-    for shop in opened:
-        waiting.apply_async(task_id=shop.known_id)
-    yield opened
-    with ThreadPoolExecutor(len(opened)) as threads:
-        list(threads.map(lambda shop: shop.outbox.close(), opened))
+    shop = Shop(settings)
+    views = list(map(shop.making, CALLS))
+    with app.outbox.batch():
+        for view in views:
+            waiting.apply_async(task_id=view.known_id)
+    with closing(shop.outbox):
+        yield views
 
 
 def timed(shop):

@@ -111,5 +111,6 @@ class DriverConnection(connection):
             return
         try:
             self.rows("ROLLBACK")
-        except Error:
-            self.close()  # The block's own error is the one to report.
+        except Error:  # The block's own error is the one to report.
+            if not self.broken:  # Closing it would hide that it was lost.
+                self.close()
