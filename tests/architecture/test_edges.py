@@ -255,6 +255,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "pending_schema",  # As above.
     }
     assert set(port_methods(WorkFinder)) == {
+        "abort_abandoned",  # Transactions of lost workers. Returns a count.
         "terminated_claims",  # Only of the effects that the worker holds.
         "return_known",  # Undoes `set_aside`.
         "set_aside",  # A task that is unknown, or paused for all tenants. Returns a count.
