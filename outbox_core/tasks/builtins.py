@@ -11,6 +11,7 @@ Operators see them in listings under these names:
   `outbox.close_replaced` if an expected exception ends it.
 - `outbox.store_result`, `outbox.store_revoked` and `outbox.copy_result` store the results of a task that will not run,
   of cancelled tasks, and of relayed calls that were merged.
+- `outbox.write_result` writes a result that a Redis result backend did not take in time.
 - `outbox.relay` holds a row of a SQL transaction that the relay could not store, or that was too large for a row.
 - `outbox.store_calls` stores further members of a very wide group.
 - `outbox.store_chunk` stores a part of a large call that a worker of an earlier release has relayed.
@@ -53,6 +54,7 @@ from outbox_core.effects.ending import (
     REVOKE_CHILDREN,
     STORE_RESULT,
     STORE_REVOKED,
+    WRITE_RESULT,
     storing_revoked,
 )
 from outbox_core.effects.flow import broker_queue
@@ -72,8 +74,10 @@ from outbox_core.tasks.current import current_attempt, current_inline_call
 from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.internals import publisher
 from outbox_core.tasks.own_tasks import own_class
+from outbox_core.tasks.redis_results import RedisResults
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.claimed import UNKNOWN
+from outbox_core.tasks.sending.broker import bounded_producer
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.selection import can_run_stored
@@ -140,6 +144,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=STORE_CALLS, **plain)(_store_calls)
     app.task(name=STORE_CHUNK, autoretry_for=(TransientError,), **plain)(_store_chunk)
     app.task(name=COPY_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_copy_result)
+    app.task(name=WRITE_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_write_result)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)
@@ -366,6 +371,7 @@ def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[s
     if first_durable(self.app, options.get("chain")) is None:
         ids = [one["options"].get("task_id") for one in walk({"options": options})]
         close_replaced(self.attempt.run.store, list(filter(None, ids)))
+    options = {**options, "producer": bounded_producer(self.app, verify=True)}
     request = self.request
     request.called_directly = True  # Otherwise Celery records this task as the parent.
     try:
@@ -377,6 +383,13 @@ def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[s
 def _store_result(self: _OwnTask, task_id: str, text: str) -> None:
     """Store the failure of a task that will not run, for the result backend "outbox"."""
     self.backend.put(self.backend.get_key_for_task(task_id), text)
+
+
+def _write_result(self: _OwnTask, *fields: Any) -> None:
+    """Write a result that a Redis result backend did not take in time."""
+    if not isinstance(self.app.backend, RedisResults):
+        raise Reject("the result backend is no longer Redis", requeue=False)
+    self.app.backend.write_late(*fields)
 
 
 def _deliver(self: _OwnTask, task_id: str, *fields: str) -> None:

@@ -55,6 +55,8 @@ class Canvas:
     messages: list[Message] = field(default_factory=list)
     subscribes: bool = True
     """Whether the result backend is asked to notify this process of the results."""
+    subscriptions: dict[Any, list[Callable[[], object]]] = field(default_factory=dict)
+    """For each result backend, the functions that ask for that."""
     size: int = 0
     """The length of the calls' messages."""
     own_id: str | None = None
@@ -79,6 +81,7 @@ class CurrentAttempt(Protocol):
     run: ClaimedTask
     raised: Exception | None
     stored_result: str
+    unwritten_states: dict[object, Callable[[], None]]
 
     @property
     def task(self) -> Any: ...

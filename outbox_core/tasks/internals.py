@@ -319,6 +319,17 @@ def using_backend(app: Any, backend: Any) -> AbstractContextManager[Any]:
     return mock.patch.object(app, "_backend_cache", backend)
 
 
+def redis_client(backend: Any, params: Mapping[str, Any]) -> Any:
+    """Return a new client for a Redis backend, which connects on first use. This also serves Sentinel."""
+    return backend._create_client(**params)
+
+
+def has_own_redis_commands(backend: Any) -> bool:
+    """Return whether an application's subclass of the Redis backend changes how values are read or written."""
+    original = type(backend).__bases__[-1]
+    return any(getattr(original, name).__module__ != "celery.backends.redis" for name in ("get", "set", "_set"))
+
+
 def is_awaited(result: Any) -> bool:
     """Return whether a result is one whose value this process does not have yet."""
     return not getattr(result, "_cache", True)

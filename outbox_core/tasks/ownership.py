@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_bot_id, task_key
-from outbox_core.effects.ending import STORE_RESULT, STORE_REVOKED
+from outbox_core.effects.ending import STORE_RESULT, STORE_REVOKED, WRITE_RESULT
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import ACCUMULATE, DISCARDED_CALL, FAIL_CANVAS, MAP, PUBLISH, STARMAP
 from outbox_core.effects.places import Place, stored_place
@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
-NEED_THEIR_APP = frozenset({PUBLISH, FAIL_CANVAS, STORE_RESULT, STORE_REVOKED, COPY_RESULT, MAP, STARMAP, ACCUMULATE})
+NEED_THEIR_APP = frozenset(
+    {PUBLISH, FAIL_CANVAS, STORE_RESULT, STORE_REVOKED, WRITE_RESULT, COPY_RESULT, MAP, STARMAP, ACCUMULATE}
+)
 """`outbox.chord_end` is not listed, because it finds its service itself, once it has decoded the chord's body."""
 
 

@@ -43,8 +43,10 @@ from outbox_core.tasks.internals import (
     raise_strict_error,
     thread_request,
 )
+from outbox_core.tasks.sending.broker import bounded_producer
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
+from outbox_core.tasks.sending.notices import send_run_event
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
 from outbox_core.tasks.sql.uses import failing_if_refused, uses_of
 from outbox_core.tasks.threads import call_as_run, value_in_run
@@ -281,9 +283,13 @@ class DurableTask(Task):
         if not is_replaying():
             super().update_state(*args, **options)
 
-    def send_event(self, *args: Any, **fields: Any) -> Any:
-        """Send a monitoring event, unless `outbox tasks check` is replaying the task."""
-        return None if is_replaying() else super().send_event(*args, **fields)
+    def send_event(self, type_: str, retry: bool = True, retry_policy: Any = None, **fields: Any) -> Any:  # noqa: FBT001, FBT002 - Celery's signature
+        """Send a monitoring event. A stored call drops it if the broker fails, or `outbox tasks check` replays it."""
+        if is_replaying():
+            return None
+        if current_attempt.get() and (producer := bounded_producer(self.app, retry=False)):
+            return send_run_event(self, type_, producer, retry=retry, **fields)
+        return super().send_event(type_, retry, retry_policy, **fields)
 
     def hold_limit(self, until: HoldTime) -> None:
         """Let nothing start under this task's limit for a duration, or until a datetime or a Retry-After value.

@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import cache
-from typing import TYPE_CHECKING, Any
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import states
 from celery.app.task import Context
 from celery.exceptions import ChordError, SoftTimeLimitExceeded
+from celery.result import task_join_will_block
 from kombu.exceptions import EncodeError
 
 from outbox_core.common.ids import as_id, require_event_id, require_id
@@ -19,6 +20,7 @@ from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue, large_queue, moved_queue
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.tasks.awaiting import replies_by_message
 from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
 from outbox_core.tasks.canvas.placing import place_of_chord
 from outbox_core.tasks.canvas.signatures import (
@@ -33,7 +35,9 @@ from outbox_core.tasks.canvas.signatures import (
 from outbox_core.tasks.current import NewChord, current_attempt
 from outbox_core.tasks.headers import context_headers, inherited_headers, short_headers
 from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
+from outbox_core.tasks.redis_results import RedisResults, is_redis_backend
 from outbox_core.tasks.sending.block import current_batch
+from outbox_core.tasks.sending.broker import BoundedProducer, broker_of
 from outbox_core.tasks.sending.calls import check_follow_ons
 from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.serialization import encode_call, encode_message, without_object_ids
@@ -54,6 +58,7 @@ EXACT_ERROR = "outbox_error"
 SHARED_HEADERS = "outbox_shared_headers"
 """The field of a stored body with the headers in which all members agree."""
 
+_T = TypeVar("_T")
 _logger = logging.getLogger("outbox.run")
 
 
@@ -66,7 +71,7 @@ class DurableBackend(FailureHooks):
     def __reduce__(self, *args: Any, **options: Any) -> Any:
         """Pickle the backend as its original class, because this one cannot be imported."""
         function, arguments, *rest = super().__reduce__(*args, **options)
-        original = type(self).__bases__[1]
+        original = type(self).__bases__[-1]
         return (function, tuple(original if one is type(self) else one for one in arguments), *rest)
 
     def store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
@@ -86,17 +91,35 @@ class DurableBackend(FailureHooks):
             return None
 
     def add_pending_result(self, result: Any, *args: Any, **options: Any) -> Any:
-        """Subscribe to a result. A canvas is stored even if the backend is down."""
+        """Subscribe to a result. A canvas does that when it is sent."""
+        subscribe = partial(super().add_pending_result, result, *args, **options)
         canvas = canvas_of(self.app)
-        if canvas is None:
-            return super().add_pending_result(result, *args, **options)
-        try:
-            if canvas.subscribes:
-                super().add_pending_result(result, *args, **options)
-        except Exception as error:  # noqa: BLE001 - each backend has its own errors
-            canvas.subscribes = False
-            _logger.warning("the result backend failed, and the tasks are stored regardless: %r", error)
+        if canvas is None or not self.is_async:
+            return self._bounded_in_run(subscribe)
+        if canvas.subscribes:
+            canvas.subscriptions.setdefault(self, []).append(subscribe)
         return result
+
+    def call_with_deadline(self, function: Callable[[], _T]) -> _T:
+        """Call a function that may wait for the backend. It has a deadline if that is Redis or the broker."""
+        broker = broker_of(self.app) if replies_by_message(self) else None
+        return function() if broker is None else broker.deadline.call(lambda _require_caller: function())
+
+    def _bounded_in_run(self, function: Callable[[], _T]) -> _T:
+        return function() if current_attempt.get() is None else self.call_with_deadline(function)
+
+    def on_task_call(self, producer: Any, task_id: str) -> Any:
+        """Prepare for a call's result. With a deadline, Redis is subscribed to only when the result is awaited."""
+        if not isinstance(producer, BoundedProducer):
+            return super().on_task_call(producer, task_id)
+        if isinstance(self, RedisResults):
+            return None
+        prepare = super().on_task_call
+        if not replies_by_message(self):
+            return prepare(producer, task_id)
+        if task_join_will_block():  # Celery then declares no queue.
+            return None
+        return producer.broker.call(lambda connection: prepare(connection.Producer(auto_declare=False), task_id))
 
     def iter_native(self, result: Any, *args: Any, **options: Any) -> Any:
         """Wait for a group's results, which its canvas may not have subscribed to."""
@@ -154,7 +177,7 @@ class DurableBackend(FailureHooks):
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """A stored chord knows its members' ids instead."""
         if canvas_of(self.app) is None:
-            super().set_chord_size(group_id, chord_size)
+            self._bounded_in_run(partial(super().set_chord_size, group_id, chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """Add members. A durable task adds them with its outcome, so a run that is repeated adds them once."""
@@ -283,4 +306,5 @@ def extend_backend(backend: Any) -> Any:
 
 @cache
 def _durable_class(cls: type) -> type:
-    return type(cls.__name__, (DurableBackend, cls), {"__module__": cls.__module__})
+    mixins = (RedisResults, DurableBackend) if is_redis_backend(cls) else (DurableBackend,)
+    return type(cls.__name__, (*mixins, cls), {"__module__": cls.__module__})

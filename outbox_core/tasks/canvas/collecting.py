@@ -5,6 +5,7 @@ Celery's own code builds the calls. They are collected here, and then stored in 
 
 from __future__ import annotations
 
+import logging
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache, partial, wraps
@@ -18,7 +19,9 @@ from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
 from outbox_core.tasks.canvas.signatures import first_durable, task_of
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
+from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas
+from outbox_core.tasks.sending.broker import bounded_producer
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.joining import transaction_of
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
@@ -33,11 +36,15 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewTask
 
+_logger = logging.getLogger("outbox.run")
+_SUBSCRIPTIONS_PER_DEADLINE = 200
+
 
 def send_canvas(canvas: Canvas, session: object, *, follows: bool) -> None:
     """Store the calls. The ordinary ones are published now or, if they must wait for a commit, by a stored task."""
     for chord in canvas.chords.values():
         chord.store()
+    _subscribe(canvas)
     has_chord = any(call.chord_write for call in canvas.calls)
     if follows or has_chord or transaction_of(session, canvas.app.outbox) is not None:
         store_calls(
@@ -49,8 +56,36 @@ def send_canvas(canvas: Canvas, session: object, *, follows: bool) -> None:
     for message in canvas.messages:
         dump_body((message.args, message.kwargs), _serializer(canvas, message))
     store_calls(canvas.app, canvas.calls, session)
-    for message in canvas.messages:
-        message.publish(message.name, message.args, message.kwargs, **message.options)
+    _publish(canvas)
+
+
+def _subscribe(canvas: Canvas) -> None:
+    """A canvas is stored even if the backend is down. Waiting for a result then subscribes to it."""
+    try:
+        for backend, functions in canvas.subscriptions.items():
+            for start in range(0, len(functions), _SUBSCRIPTIONS_PER_DEADLINE):
+                backend.call_with_deadline(partial(_call_each, functions[start : start + _SUBSCRIPTIONS_PER_DEADLINE]))
+    except Exception as error:  # noqa: BLE001 - each backend has its own errors
+        _logger.warning("the result backend failed, and the tasks are stored regardless: %r", error)
+
+
+def _call_each(functions: Sequence[Callable[[], object]]) -> None:
+    for function in functions:
+        function()
+
+
+def _publish(canvas: Canvas) -> None:
+    """Once some calls are stored, those that the broker does not take in time are left to `outbox.publish`."""
+    if not canvas.messages:
+        return
+    is_bounded = canvas.calls or current_attempt.get()
+    producer = bounded_producer(canvas.app, verify=True) if is_bounded else None
+    for index, message in enumerate(canvas.messages):
+        try:
+            message.publish(message.name, message.args, message.kwargs, producer=producer, **message.options)
+        except NoAnswerError:
+            store_calls(canvas.app, [_relayed(canvas, one) for one in canvas.messages[index:]])
+            return
 
 
 def _relayed(canvas: Canvas, message: Message) -> NewTask:

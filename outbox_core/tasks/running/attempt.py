@@ -126,6 +126,8 @@ class Attempt:
         self._chord_results: tuple[ChordResults, list[Any]] | None = None
         self.traced: Any = None
         self.stored_result = ""
+        self.unwritten_states: dict[object, Callable[[], None]] = {}
+        """For each key, the function that defers the latest progress that a Redis backend has not taken."""
         self.raised: Exception | None = None
         self._steps: CheckedStepLog | None = None
         self._early_writes: list[str] = []
@@ -389,6 +391,7 @@ class Attempt:
         self._settled = True
         if self._lost is not None:
             raise self._lost
+        self._defer_states()
         if (
             self._retry is not None
             and not committed
@@ -401,6 +404,12 @@ class Attempt:
         if not committed and not self._replacing:  # A replaced task lists its replacement's calls.
             self._divide_follow_ons()
         return self._with_result(outcome)
+
+    def _defer_states(self) -> None:
+        while self.unwritten_states:
+            _key, defer = self.unwritten_states.popitem()
+            with assigned(current_attempt, self):
+                defer()
 
     def _divide_follow_ons(self) -> None:
         run = self.run

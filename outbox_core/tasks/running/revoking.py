@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
 from contextlib import suppress
+from copy import copy
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.app.control import Control
@@ -13,9 +16,12 @@ from celery.utils.imports import symbol_by_name
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.replaying import is_replaying
 from outbox_core.errors import OutboxError
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.internals import change_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
+from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.notices import announce_revoked
 from outbox_core.tasks.steps.outside import should_send
 from outbox_core.tasks.task import is_in_memory
@@ -51,16 +57,38 @@ class DurableControl(Control):
             if merged := {task.task_id for task in revoked} - set(map(str, task_ids)):
                 task_id = [*task_ids, *merged]  # Workers know a merged call by the id of its task.
             ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked}
-            broadcast = ordinary or kwargs.get("reply") or (terminate and any(task.claimed for task in revoked))
-            replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None
+            terminates = terminate and any(task.claimed for task in revoked)
+            needs_broker = ordinary or kwargs.get("reply") or (terminates and not ends_run)
+            broadcast = needs_broker or terminates
+            try:
+                replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None
+            except NoAnswerError:
+                if needs_broker:
+                    raise
+                replies = None  # The worker reads the stored termination.
         self._store_results([task for task in revoked if not task.claimed])
         if revoked and not broadcast:
             announce_revoked(self.app, [task.task_id for task in revoked], destination)
         return replies
 
-    def broadcast(self, *args: Any, **options: Any) -> Any:
-        """Send a command to the workers, unless `outbox tasks check` is replaying the caller."""
-        return None if is_replaying() else super().broadcast(*args, **options)
+    def broadcast(self, command: str, *args: Any, **options: Any) -> Any:
+        """Send a command to the workers, unless `outbox tasks check` is replaying the caller.
+
+        A revocation, and any command of a durable run, raises OperationalError if the broker does not answer in time.
+        """
+        if is_replaying():
+            return None
+        broker = broker_of(self.app) if command == "revoke" or current_attempt.get() else None
+        if broker is None or args or options.get("connection") or options.get("channel"):
+            return super().broadcast(command, *args, **options)
+        control = copy(self)
+        control.mailbox = copy(self.mailbox)
+        control.mailbox.producer_pool = None  # It then publishes on the connection that it is given.
+        send = super(DurableControl, control).broadcast
+        reply_s = (options.get("timeout", 1.0) or math.inf) if options.get("reply") else 0.0
+        return broker.call(
+            lambda connection: send(command, **{**options, "connection": connection}), verify=True, extra_s=reply_s
+        )
 
     def purge(self, *args: Any, **options: Any) -> Any:
         """Discard the broker's messages, and warn of the stored calls that remain."""
@@ -78,7 +106,7 @@ class DurableControl(Control):
             return
         with suppress(Exception):  # The backend may be down or disabled.
             for task in waiting:
-                backend.mark_as_revoked(task.task_id, DropReason.REVOKED.value)
+                backend.call_with_deadline(partial(backend.mark_as_revoked, task.task_id, DropReason.REVOKED.value))
 
 
 def remaining_after_purge(app: Any, queues: Collection[str] = (), but: Collection[str] = ()) -> str:

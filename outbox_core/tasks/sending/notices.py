@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import logging
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.utils.saferepr import saferepr
+from kombu.exceptions import OperationalError
 
 from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import redact_arguments, redact_value
 from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.flow import broker_queue
+from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.internals import sent_events
+from outbox_core.tasks.sending.broker import BoundedProducer, bounded_producer
 from outbox_core.tasks.serialization import read_headers, without_object_ids
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from outbox_core.effects.model import NewTask
     from outbox_core.tasks.task import DurableTask
@@ -27,9 +31,6 @@ _logger = logging.getLogger("outbox.run")
 
 STORED = "outbox_stored"
 """The argument of a `revoke` command which says that its sender has stored the revocation."""
-
-_TIMEOUT_S = 1
-_TIMEOUTS = dict.fromkeys(("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout"), _TIMEOUT_S)
 
 
 def send_sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
@@ -49,9 +50,8 @@ def _publish_sent(task: DurableTask, call: NewTask, event: dict[str, Any], optio
     retry = app.conf.task_publish_retry if options.get("retry") is None else options["retry"]
     policy = {**app.conf.task_publish_retry_policy, **(options.get("retry_policy") or {})}
     try:
-        dispatcher = sent_events(app)
-        with app.producer_or_acquire(options.get("producer")) as producer:
-            producer.connection.ensure_connection(max_retries=0)  # Publishing would wait for the broker.
+        with _producer(app, options.get("producer")) as producer:
+            dispatcher = _dispatcher(app, producer) if isinstance(producer, BoundedProducer) else sent_events(app)
             dispatcher.publish("task-sent", event, producer, retry=retry, retry_policy=policy)
     except Exception as error:  # noqa: BLE001 - each transport has its own errors
         _logger.warning("task %s[%s]: its task-sent event was dropped: %r", task.name, call.task_id, error)
@@ -83,13 +83,43 @@ def _sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any) -> dic
 
 
 def announce_revoked(app: Any, task_ids: Sequence[str], destination: Any) -> None:
-    """Add stored revocations to the workers' lists. `Control.broadcast` would wait for the broker without a limit."""
+    """Add stored revocations to the workers' lists. `Control.broadcast` would wait for a broker that is down."""
     mailbox = app.control.mailbox
     command = {"method": "revoke", "arguments": {"task_id": task_ids, STORED: True}, "destination": destination or None}
     try:
-        with app.connection_for_write(connect_timeout=_TIMEOUT_S, transport_options=_TIMEOUTS) as connection:
-            connection.ensure_connection(max_retries=0)
-            producer = connection.Producer(exchange=mailbox.exchange)
-            producer.publish(command, serializer=mailbox.serializer)
+        with _producer(app) as producer:
+            exchange = mailbox.exchange
+            retry = isinstance(producer, BoundedProducer)
+            producer.publish(
+                command, exchange=exchange.name, declare=[exchange], serializer=mailbox.serializer, retry=retry
+            )
     except Exception as error:  # noqa: BLE001 - each transport has its own errors
         _logger.warning("the revocation is stored, but `inspect revoked` will not list it: %r", error)
+
+
+def send_run_event(task: DurableTask, kind: str, producer: BoundedProducer, **fields: Any) -> None:
+    """Publish an event of a durable run, as `Task.send_event` does. Like the worker's own, it may be dropped."""
+    dispatcher = _dispatcher(task.app, producer, task.request.hostname)
+    try:
+        dispatcher.send(kind, uuid=task.request.id, **fields)
+    except NoAnswerError:
+        pass  # The silence has been logged once.
+    except OperationalError as error:
+        _logger.warning("task %s[%s]: its %s event was dropped: %r", task.name, task.request.id, kind, error)
+
+
+def _dispatcher(app: Any, producer: Any, hostname: str | None = None) -> Any:
+    """The app's own dispatcher has a lock, which an ordinary call holds while it waits for the broker."""
+    dispatcher = app.events.Dispatcher(producer.connection, hostname, enabled=False, buffer_while_offline=False)
+    dispatcher.producer = producer
+    dispatcher.enabled = True
+    return dispatcher
+
+
+@contextmanager
+def _producer(app: Any, given: Any = None) -> Iterator[Any]:
+    """Yield a producer that fails at once if the broker refuses to connect."""
+    with app.producer_or_acquire(bounded_producer(app, given, retry=False)) as producer:
+        if not isinstance(producer, BoundedProducer):
+            producer.connection.ensure_connection(max_retries=0)
+        yield producer

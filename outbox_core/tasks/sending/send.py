@@ -13,6 +13,7 @@ from kombu.utils.uuid import uuid
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import is_built_in
+from outbox_core.common.process import PerProcess
 from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.model import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
 from outbox_core.effects.replaying import is_replaying
@@ -35,6 +36,7 @@ from outbox_core.tasks.internals import (
     wrap_backends,
 )
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.sending.broker import BoundedProducer, Broker, bounded_producer
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
 from outbox_core.tasks.sending.joining import is_in_transaction
@@ -49,7 +51,7 @@ from outbox_core.tasks.steps.outside import should_send
 from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, is_in_memory, outbox_of, remote_task
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from outbox_core.effects.model import NewTask
     from outbox_core.tasks.current import Canvas
@@ -62,6 +64,8 @@ _MAPS = {"celery.map": MAP, "celery.starmap": STARMAP}
 
 def extend_sending(app: Any) -> None:
     """Make an app store the calls of its durable tasks, and the chains, groups and chords that contain any."""
+    app.outbox_broker = PerProcess(partial(Broker, app))
+    app.outbox_result_servers = {}
     divert_send_task(app, partial(send_task, app, publisher(app)))
     wrap_backends(app, extend_backend)
     extend_canvas()
@@ -96,7 +100,7 @@ def send_task(
         refuse_unique(name, options)
         if canvas is None:
             _check_ordinary_call(app, name, options)
-            return publish(name, args, kwargs, *rest, **options)
+            return publish(name, args, kwargs, *rest, **_with_deadline(app, rest, options))
     options = {**dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
     if task is None and canvas is not None:
         return _defer(canvas, Message(name, args, kwargs, options, publish))
@@ -108,7 +112,14 @@ def send_task(
             raise
         detail = str(error)
     checks_of(app).fail(Check.TASK_STAYS_ORDINARY, name, detail)
-    return publish(name, args, kwargs, **options)
+    return publish(name, args, kwargs, **_with_deadline(app, (), options))
+
+
+def _with_deadline(app: Any, rest: Sequence[Any], options: dict[str, Any]) -> dict[str, Any]:
+    """Give a durable run's ordinary call a producer with a deadline, unless it passes one by position."""
+    if current_attempt.get() is None or len(rest) > len(_POSITIONAL):
+        return options
+    return {**options, "producer": bounded_producer(app, options.get("producer") or options.get("publisher"))}
 
 
 def _should_send(name: str, task: DurableTask | None, options: dict[str, Any]) -> bool:
@@ -200,7 +211,7 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
         caller = attempt.run.effect.task_id if attempt else ""
         call = replace(call, unique=replace(call.unique, copies_result=copies_results(task, options), caller=caller))
     if needs_reply:
-        _declare_reply_queue(app, task.backend, call.task_id)
+        _declare_reply_queue(app, task.backend, call.task_id, options.get("producer"))
     duplicates = store_calls(app, [call], session)
     note_call()
     publication.send_after()
@@ -238,7 +249,7 @@ def _defer(canvas: Canvas, message: Message) -> Any:
         options = with_tenant(app, options, tenant_id)
     _inherit(app, options)
     if _address_reply(app, app.backend, options):
-        _declare_reply_queue(app, app.backend, options["task_id"])
+        _declare_reply_queue(app, app.backend, options["task_id"], message.options.get("producer"))
     members = [member for _mark, member, _body in chord_members({"options": options})]
     canvas.note_call(members, options.get("serializer") or app.conf.task_serializer, options.get("headers") or {})
     canvas.messages.append(Message(message.name, message.args, message.kwargs, options, message.publish))
@@ -264,8 +275,10 @@ def _address_reply(app: Any, backend: Any, options: dict[str, Any]) -> bool:
     return True
 
 
-def _declare_reply_queue(app: Any, backend: Any, task_id: str) -> None:
-    with app.producer_or_acquire() as producer:
+def _declare_reply_queue(app: Any, backend: Any, task_id: str, given_producer: Any) -> None:
+    if isinstance(given_producer, BoundedProducer):  # Only beat passes one, and it reads no replies.
+        return
+    with app.producer_or_acquire(bounded_producer(app)) as producer:
         backend.on_task_call(producer, task_id)
 
 

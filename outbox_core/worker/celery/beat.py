@@ -16,7 +16,9 @@ from kombu.entity import Exchange, Queue
 
 from outbox_core.common.ids import is_id
 from outbox_core.errors import OutboxError
+from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.own_tasks import own_class
+from outbox_core.tasks.sending.broker import BoundedProducer
 from outbox_core.tasks.sending.routing import own_router
 from outbox_core.worker.celery.broker import waiting_in
 
@@ -94,7 +96,9 @@ class TickGate:
         """Return whether to send a tick of this kind now. Never raises."""
         sendable = self._sendable.setdefault(queue, set())
         try:
-            waiting = waiting_in(producer, queue)
+            waiting = _waiting_in(producer, queue)
+        except NoAnswerError:
+            return False
         except Exception as error:  # noqa: BLE001 - beat must survive any broker error
             # Send anyway: publishing either reconnects or reports the error.
             _beat_logger.warning("beat cannot inspect queue %s: %s", queue, type(error).__name__)
@@ -105,6 +109,12 @@ class TickGate:
         allowed = kind in sendable
         sendable.discard(kind)
         return allowed
+
+
+def _waiting_in(producer: Any, queue: str) -> int:
+    if not isinstance(producer, BoundedProducer):
+        return waiting_in(producer, queue)
+    return producer.broker.call(lambda connection: waiting_in(connection.Producer(auto_declare=False), queue))
 
 
 class MessageTask(Task):

@@ -17,6 +17,7 @@ import billiard
 from celery import Celery, bootsteps, signals
 from celery.utils.imports import symbol_by_name
 
+from outbox_core.common.background import in_background
 from outbox_core.common.terminal import report_error
 from outbox_core.effects.hints import NoHints
 from outbox_core.errors import ConfigurationError, OutboxError, StrictModeError, UnreachableError
@@ -25,6 +26,7 @@ from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
 from outbox_core.tasks.internals import after_purge, default_app, extend_flower, on_finalize
 from outbox_core.tasks.running.app_tasks import AppTasks
+from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.selection import (
     check_ordinary_tasks,
     durable_names,
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
     from outbox_core.worker.celery.health import HealthFile
 
 _logger = logging.getLogger("tasks.worker")
+_REPLIES_S = 2.0
 _WORKER = "_OUTBOX_WORKER"
 """The variable that passes a worker's name and time limits to its pool processes, which may be spawned."""
 
@@ -168,6 +171,7 @@ class Installation:
             # It must run first, because a standby RedBeat waits for its lock in a receiver of this signal.
             signals.beat_init.receivers.insert(0, signals.beat_init.receivers.pop())
         self.connect(signals.beat_init, self._schedule_ticks)
+        self.connect(signals.beat_init, self._bound_sending)
         self.connect(signals.beat_init, self._leave_entries)
         self.connect(signals.worker_ready, self._on_ready)
         self.connect(signals.worker_process_shutdown, self._flush)
@@ -241,7 +245,8 @@ class Installation:
         Returns None without remote control. Raises UnreachableError.
         """
         try:
-            consumed = consumed_queues(self.app)
+            asked = in_background("asking the workers", partial(consumed_queues, self.app))
+            consumed = asked.result(self.settings.limits.op_timeout.total_seconds() + _REPLIES_S)
         except Exception as error:  # Each transport has its own errors.
             raise UnreachableError(f"the broker cannot be reached: {type(error).__name__}: {error}") from error
         if consumed is None:
@@ -384,6 +389,13 @@ class Installation:
         if beat.app is self.app and self.dedicated_queues is None and has_tick_queue(self.app):
             entries = ticks(self.settings.limits).values()
             beat.scheduler.update_from_dict({entry["task"]: {**entry, "options": {}} for entry in entries})
+
+    def _bound_sending(self, beat: Any) -> None:
+        """Keep beat from waiting for the broker, which durable entries do not need."""
+        if beat.app is self.app and self.settings.uses_mongo and (broker := broker_of(self.app)):
+            from outbox_core.worker.celery.beat_sending import BeatSending
+
+            BeatSending(self.app, broker).start(beat.scheduler)
 
     def _leave_entries(self, beat: Any) -> None:
         """Make beat leave the durable entries of `beat_schedule` to the workers."""

@@ -1,0 +1,220 @@
+"""Keep workers from waiting for a Redis result backend. A stored task writes each result that it has not taken.
+
+Such a write is late, so it compares times: `date_done` or, for a state that has none, `STORED_AT`. A durable run takes
+both from MongoDB's clock.
+"""
+
+from __future__ import annotations
+
+import base64
+import logging
+import math
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from celery import states
+from kombu.utils.encoding import ensure_bytes
+
+from outbox_core.common.process import PerProcess
+from outbox_core.common.system import retry_transient
+from outbox_core.effects.ending import WRITE_RESULT
+from outbox_core.effects.flow import BACKFILL_RANK, broker_queue
+from outbox_core.effects.running import assigned, current_tenant
+from outbox_core.errors import OutboxError
+from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.deadlines import Deadline, NoAnswerError, deadline_s, transfer_s
+from outbox_core.tasks.internals import has_own_redis_commands, redis_client
+from outbox_core.tasks.sending.calls import RANK, build_call
+from outbox_core.tasks.sending.storing import enqueue_tasks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from celery.backends.base import Backend
+else:
+    Backend = object
+
+_T = TypeVar("_T")
+_logger = logging.getLogger("outbox.results")
+
+STORED_AT = "outbox_stored_at"
+_MAX_CONNECTIONS = 2**31
+"""All threads share one client, whereas Celery gives each its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Write:
+    state: str
+    at: datetime
+
+
+_current_write: ContextVar[_Write | None] = ContextVar("outbox_result_write", default=None)
+_is_failing_chain: ContextVar[bool] = ContextVar("outbox_failing_chain", default=False)
+
+
+class _Server:
+    """One process's client for a backend's Redis."""
+
+    def __init__(self, backend: Any) -> None:
+        seconds = deadline_s(backend.app.outbox.settings.limits.op_timeout)
+        params = {**backend.connparams, "max_connections": _MAX_CONNECTIONS}
+        for name in params.keys() & {"socket_timeout", "socket_connect_timeout"}:
+            params[name] = min(params[name] or math.inf, 2 * seconds)
+        self._connect = partial(redis_client, backend, params)
+        self.client = self._connect()
+        self.deadline = Deadline("the result backend", seconds, self._probe)
+
+    def _probe(self) -> None:
+        """Replace the client, whose connections may never answer again."""
+        client = self._connect()
+        client.ping()
+        self.client = client
+
+
+class RedisResults(Backend):
+    """Mixed into the class of a Redis backend. Only the app's own backend defers its writes."""
+
+    def call_with_deadline(self, function: Callable[[], _T]) -> _T:
+        """Call a function that uses Celery's connections, in another thread. Raises its error or NoAnswerError."""
+        return self._outbox_server().deadline.call(lambda _require_caller: function())
+
+    def store_result(self, task_id: str, result: Any, state: str, *args: Any, **options: Any) -> Any:
+        """Tell `get`, `encode` and `set`, which Celery calls next, that their write may be deferred."""
+        write = None
+        if self._may_defer(options.get("request")):
+            attempt = current_attempt.get()
+            write = _Write(state, attempt.run.now() if attempt else self.app.now())
+        with assigned(_current_write, write):
+            return super().store_result(task_id, result, state, *args, **options)
+
+    def _may_defer(self, request: Any) -> bool:
+        """An ordinary task in a worker would hold a pool process too. Its chord, if it has one, reads its result."""
+        if current_attempt.get() is None:
+            is_worker = self.app.outbox_installation.in_worker and self.app.outbox.settings.uses_mongo
+            if not is_worker or getattr(request, "chord", None):
+                return False
+        return self._is_apps_own()
+
+    def _is_apps_own(self) -> bool:
+        own = self.app.backend
+        return type(own) is type(self) and own.url == self.url and not has_own_redis_commands(self)
+
+    def fail_chain(self, *args: Any) -> None:
+        """Celery reads the states of a chain's later tasks only to avoid reporting one to its chord twice."""
+        with assigned(_is_failing_chain, value=True):
+            super().fail_chain(*args)
+
+    def encode(self, data: Any) -> Any:
+        """Give a durable run's state its time."""
+        write = _current_write.get()
+        if write is not None and current_attempt.get() is not None:
+            name = "date_done" if write.state in states.READY_STATES else STORED_AT
+            data = {**data, name: write.at.astimezone(self.app.timezone).isoformat()}
+        return super().encode(data)
+
+    def get(self, key: Any) -> Any:
+        """Return a value. In a durable run, raises NoAnswerError after the deadline."""
+        if _current_write.get() is not None:
+            return None  # `set` reads it.
+        if current_attempt.get() is None or not self._is_apps_own():
+            return super().get(key)
+        server = self._outbox_server()
+        try:
+            return server.deadline.call(lambda _require_caller: server.client.get(key))
+        except NoAnswerError:
+            if _is_failing_chain.get():
+                return None
+            raise
+
+    def set(self, key: Any, value: Any, *args: Any, **options: Any) -> Any:
+        """Store a value. A result is deferred if Redis does not take it in time."""
+        write = _current_write.get()
+        if write is None:
+            return super().set(key, value, *args, **options)
+        expires = self.expires if options.get("expires") is None else options["expires"]
+        attempt = current_attempt.get()
+        if attempt is not None:
+            attempt.unwritten_states.pop(key, None)
+        try:
+            self._write(key, value, expires, _is_success)
+        except (NoAnswerError, OSError, self.redis.RedisError):
+            defer = partial(self._defer, key, value, expires, write, partial(super().set, key, value, *args, **options))
+            if attempt is None or write.state in states.READY_STATES:
+                defer()
+            else:
+                attempt.unwritten_states[key] = defer
+        return None
+
+    def write_late(self, key: str, value: str, expires: int | None, state: str, at: str) -> None:
+        """Write a deferred result, unless a later state is stored. Raises if Redis does not take it."""
+        is_superseded = partial(_is_later, _Write(state, datetime.fromisoformat(at)))
+        self._write(base64.b64decode(key), base64.b64decode(value), expires, is_superseded)
+
+    def _write(self, key: Any, value: Any, expires: int | None, must_stay: Callable[[Any], bool]) -> None:
+        """WATCH makes Redis refuse a write that has timed out, if it arrives after a later one."""
+        server = self._outbox_server()
+
+        def write(require_caller: Callable[[], None], pipe: Any) -> None:
+            stored = pipe.get(key)
+            require_caller()
+            if stored and must_stay(self.decode(stored)):
+                return
+            pipe.multi()
+            pipe.set(key, value, ex=expires or None)
+            pipe.publish(key, value)
+
+        def transact(require_caller: Callable[[], None]) -> None:
+            server.client.transaction(partial(write, require_caller), key)
+
+        server.deadline.call(transact, transfer_s(len(value)))
+
+    def _defer(self, key: Any, value: Any, expires: int | None, write: _Write, wait: Callable[[], object]) -> None:
+        """Store the write outside any transaction, and before the run's outcome. If that is impossible, call `wait`."""
+        outbox = self.app.outbox
+        attempt = current_attempt.get()
+        queue = broker_queue(attempt.run.effect.queue) if attempt else ""
+        tenant_id = attempt.run.effect.tenant_id if attempt else current_tenant.get()
+        args = (_text(key), _text(value), expires, write.state, write.at.isoformat())
+        options = {"queue": queue or self.app.conf.task_default_queue, "ignore_result": True, RANK: BACKFILL_RANK}
+        try:
+            call = build_call(self.app.tasks[WRITE_RESULT], tenant_id, args, {}, options)
+            store = partial(enqueue_tasks, outbox.store, outbox.runtime, [call])
+            retry_transient(outbox.runtime.clock, math.inf if attempt else 0, store)
+        except OutboxError as error:
+            _logger.warning("the result %r cannot be kept in MongoDB, so its task waits for Redis: %s", key, error)
+            wait()
+
+    def _outbox_server(self) -> _Server:
+        servers: dict[object, PerProcess[_Server]] = self.app.outbox_result_servers
+        key = (type(self), self.url)
+        if key not in servers:
+            servers.setdefault(key, PerProcess(partial(_Server, self)))
+        return servers[key].get()
+
+
+def is_redis_backend(cls: type) -> bool:
+    """Return whether a class is Celery's Redis backend or derives from it, without importing redis-py."""
+    return any(base.__module__ == "celery.backends.redis" for base in cls.__mro__)
+
+
+def _text(value: str | bytes) -> str:
+    return base64.b64encode(ensure_bytes(value)).decode()  # type: ignore[no-untyped-call]
+
+
+def _is_success(stored: Any) -> bool:
+    """Celery never overwrites a success."""
+    return bool(stored["status"] == states.SUCCESS)
+
+
+def _is_later(write: _Write, stored: Any) -> bool:
+    """Return whether a stored state supersedes a deferred one. A success would have stayed, had it been in time."""
+    if _is_success(stored) or write.state == states.SUCCESS:
+        return _is_success(stored)
+    with suppress(TypeError, ValueError):
+        at = datetime.fromisoformat(str(stored.get("date_done") or stored.get(STORED_AT)))
+        return at.replace(tzinfo=at.tzinfo or UTC) > write.at
+    return write.state not in states.READY_STATES  # An ordinary task or an earlier release has stored no time.

@@ -1,0 +1,159 @@
+"""The outbox's own connections to Redis or RabbitMQ, on which every call has a deadline.
+
+The app's pool has no timeouts by default, and its ordinary calls may hold all of its connections.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from kombu.exceptions import OperationalError
+from kombu.messaging import Producer
+from kombu.serialization import dumps
+
+from outbox_core.tasks.deadlines import Deadline, deadline_s, transfer_s
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_T = TypeVar("_T")
+
+_DRIVERS = frozenset({"redis", "amqp"})
+_SOCKET_TIMEOUTS = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
+_RECONNECT = {"interval_start": 0.2, "interval_step": 0.2}
+_MAX_IDLE = 10
+
+
+class Broker:
+    """One process's connections to an app's broker."""
+
+    def __init__(self, app: Any) -> None:
+        given = app.conf.broker_transport_options or {}
+        seconds = deadline_s(app.outbox.settings.limits.op_timeout, given.get("socket_timeout"))
+        # These only end a thread that nothing waits for any more.
+        timeouts = {name: given.get(name) or 2 * seconds for name in _SOCKET_TIMEOUTS}
+        self.connection = app.connection_for_write()
+        """The app's settings for the broker. The outbox never opens it."""
+        self.driver = self.connection.get_transport_cls().driver_type
+        self.deadline = Deadline("the broker", seconds, self._probe)
+        self._template = app.connection_for_write(transport_options=timeouts)
+        self._idle: deque[Any] = deque()
+
+    def call(
+        self, function: Callable[[Any], _T], *, verify: bool = False, retry: bool = True, extra_s: float = 0.0
+    ) -> _T:
+        """Call a function with an open connection, in another thread. Raises its error, or OperationalError.
+
+        With `verify`, the broker must first answer on that connection, so that a message is rarely left in a silent
+        one, from which it could be lost or arrive beside its retry. With `retry`, a refused connection is tried again.
+        """
+
+        def run(require_caller: Callable[[], None]) -> _T:
+            connection = self._open(require_caller, verify=verify, retry=retry)
+            try:
+                require_caller()
+                result = function(connection)
+                require_caller()
+            except BaseException:
+                connection.collect()
+                raise
+            self._keep(connection)
+            return result
+
+        return self.deadline.call(run, extra_s)
+
+    def _open(self, require_caller: Callable[[], None], *, verify: bool, retry: bool) -> Any:
+        while (connection := self._take()) is not None:
+            try:
+                if verify:
+                    self._ping(connection)
+            except connection.connection_errors + connection.channel_errors:
+                connection.collect()
+                require_caller()
+            else:
+                return connection
+        connection = self._template.clone()
+        max_retries = None if retry else 0
+        return connection.ensure_connection(lambda *_: require_caller(), max_retries=max_retries, **_RECONNECT)
+
+    def _take(self) -> Any:
+        with suppress(IndexError):
+            return self._idle.pop()
+        return None
+
+    def _keep(self, connection: Any) -> None:
+        if len(self._idle) < _MAX_IDLE:
+            self._idle.append(connection)
+        else:
+            connection.collect()
+
+    def _ping(self, connection: Any) -> None:
+        if self.driver == "redis":
+            connection.default_channel.client.ping()
+        else:
+            connection.channel().close()
+
+    def _probe(self) -> None:
+        """Replace the idle connections, which may never answer again. With several URLs, try each."""
+        while (idle := self._take()) is not None:
+            idle.collect()
+        connection = self._template.clone()
+        connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
+        self._template = connection.clone()
+        self._keep(connection)
+
+
+class BoundedProducer(Producer):
+    """Publishes through `Broker.call`. Celery's signals and the serializer still run in the caller's thread."""
+
+    def __init__(self, broker: Broker, *, verify: bool = False, retry: bool = True) -> None:
+        super().__init__(broker.connection, auto_declare=False)  # type: ignore[no-untyped-call]
+        self.broker = broker
+        self._verify = verify
+        self._retry = retry
+
+    def publish(self, body: Any, **options: Any) -> Any:  # type: ignore[override]
+        """Publish a message. Raises OperationalError, which is a NoAnswerError after the deadline."""
+        if not options.get("content_type"):
+            serialized = dumps(body, options.pop("serializer", None))  # type: ignore[no-untyped-call]
+            options["content_type"], options["content_encoding"], body = serialized
+        may_retry = options.pop("retry", False)
+
+        def send(connection: Any) -> Any:
+            try:
+                return connection.Producer(auto_declare=False).publish(body, **options)
+            except connection.recoverable_connection_errors + connection.recoverable_channel_errors as error:
+                raise _InterruptedError(str(error)) from error
+
+        extra_s = transfer_s(len(body))
+        try:
+            return self.broker.call(send, verify=self._verify, retry=self._retry, extra_s=extra_s)
+        except _InterruptedError as error:
+            if not may_retry:
+                raise OperationalError(str(error)) from error.__cause__
+        # Kombu's own retries would continue after the deadline, and publish a message that was reported as failed.
+        return self.broker.call(send, verify=True, retry=self._retry, extra_s=extra_s)
+
+
+class _InterruptedError(OperationalError):
+    """An open connection has failed, as one does that the broker closed while it was idle."""
+
+
+def broker_of(app: Any) -> Broker | None:
+    """Return this process's connections, or None if the app has no outbox, or a broker of another kind."""
+    if not hasattr(app, "outbox_broker"):
+        return None
+    broker: Broker = app.outbox_broker.get()
+    return broker if broker.driver in _DRIVERS else None
+
+
+def bounded_producer(app: Any, given: Any = None, *, verify: bool = False, retry: bool = True) -> Any:
+    """Return a producer with a deadline in place of `given`, unless that has one, or is for another broker."""
+    broker = broker_of(app)
+    if broker is None or isinstance(given, BoundedProducer):
+        return given
+    if given is not None and given.connection.as_uri() != broker.connection.as_uri():
+        return given
+    return BoundedProducer(broker, verify=verify, retry=retry)

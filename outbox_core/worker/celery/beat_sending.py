@@ -1,0 +1,62 @@
+"""Keep beat sending durable entries while its broker is silent or down."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+from celery.beat import SchedulingError
+
+from outbox_core.common.ids import is_built_in
+from outbox_core.tasks.canvas.collecting import collected
+from outbox_core.tasks.deadlines import NoAnswerError
+from outbox_core.tasks.sending.broker import BoundedProducer
+from outbox_core.worker.celery.internals import wrap_sending
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.tasks.sending.broker import Broker
+
+_logger = logging.getLogger("tasks.beat")
+
+
+class BeatSending:
+    """Gives a scheduler's producer a deadline.
+
+    Celery would wait, and then send each overdue entry once. So the first call of an ordinary entry in each silence is
+    stored for `outbox.publish`, and its further calls are skipped. Ticks are skipped, because workers run overdue ones.
+    """
+
+    def __init__(self, app: Any, broker: Broker) -> None:
+        self._app = app
+        self._broker = broker
+        self._stored_in: dict[str, int] = {}
+        """The silence in which each entry's call was last stored."""
+
+    def start(self, scheduler: Any) -> None:
+        """Replace the scheduler's producer, which connects before any entry is sent."""
+        scheduler.producer = BoundedProducer(self._broker, verify=True)
+        wrap_sending(scheduler, lambda original, *args, **options: original(*args, **options), self._apply_async)
+
+    def _apply_async(
+        self,
+        original: Callable[..., Any],
+        entry: Any,
+        producer: Any = None,
+        advance: bool = True,  # noqa: FBT001, FBT002 - Celery's signature
+        **options: Any,
+    ) -> Any:
+        try:
+            return original(entry, producer=producer, advance=advance, **options)
+        except SchedulingError as error:
+            if not isinstance(error.__context__, NoAnswerError):
+                raise
+        silence = self._broker.deadline.silences
+        if is_built_in(entry.task) or self._stored_in.get(entry.name) == silence:
+            return self._app.AsyncResult("skipped")
+        with collected(self._app, self._app.conf.task_default_queue, follows=True):
+            result = original(entry, producer=producer, advance=False, **options)
+        self._stored_in[entry.name] = silence
+        _logger.warning("the broker does not answer, so a worker will publish the entry %s", entry.name)
+        return result

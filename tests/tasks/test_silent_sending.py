@@ -1,0 +1,249 @@
+"""Calls to a broker or a Redis result backend that neither answers nor closes its connections."""
+
+import os
+import time
+from collections import Counter
+from contextlib import closing, contextmanager
+from urllib.parse import urlsplit
+
+import psutil
+import pytest
+from celery import chord, group
+from kombu.exceptions import OperationalError
+
+from outbox_core.errors import UnreachableError
+from tests.acceptance.test_broker_faults import stopped
+from tests.deploy.test_redis_faults import Relay
+from tests.tasks.test_silent_broker import LATE_S, POOLS, append, ordinary_runs, run_durable, send_ordinary
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.promise("C03")]
+
+SILENT_S = float(os.environ.get("OUTBOX_TEST_SILENT_S", "10"))
+CALL_S = 20
+RETRIED_S = 45
+TASKS = """
+import time
+from celery import Task, group
+from celery.exceptions import Ignore
+from kombu.exceptions import OperationalError
+
+@app.task(name="early", base=Task, bind=True)
+def early(self, number, seconds=0):
+    shop.note(self, f"ordinary {number}")
+    time.sleep(seconds)
+    return number
+
+app.task(early.run.__func__, name="late", base=Task, bind=True, acks_late=True)
+
+@app.task(name="reporting", bind=True)
+def reporting(self, result):
+    for done in range(50):
+        self.send_event("task-progress", done=done)
+        if not self.ignore_result:
+            self.update_state(state="PROGRESS", meta=done)
+    return result
+
+@app.task(name="calling", bind=True)
+def calling(self):
+    for call in (lambda: app.send_task("unknown", queue="unused"), group(early.si(-1).set(queue="unused")).delay):
+        try:
+            call()
+        except OperationalError:
+            shop.note(self, "refused")
+
+@app.task(name="parked", bind=True)
+def parked(self):
+    self.update_state(state="PARKED", meta=1)
+    self.update_state(state="PARKED", meta=2)
+    raise Ignore
+
+@app.task(name="large")
+def large(size):
+    return "x" * size
+"""
+BROKERS = pytest.mark.parametrize("rabbit", [False, True], ids=["redis", "rabbitmq"])
+
+
+@pytest.fixture
+def prepare(deploy):
+    def prepare(**conf):
+        shop = deploy(**conf)
+        shop.use_default_limits()
+        append(shop, TASKS)
+        return shop
+
+    return prepare
+
+
+def frozen_broker(shop):
+    port = urlsplit(shop.app.conf.broker_url).port
+    if port == shop.redis.port:
+        return stopped(shop.redis.pid)
+    servers = [one for one in psutil.Process().children(recursive=True) if "beam" in one.name()]
+    return stopped(next(one.pid for one in servers if any(c.laddr.port == port for c in one.net_connections())))
+
+
+@contextmanager
+def within(seconds, what):
+    started_at = time.monotonic()
+    yield
+    took_s = time.monotonic() - started_at
+    print(f"{what}: {took_s:.1f} s")  # noqa: T201 - shown with -rP
+    assert took_s < seconds, what
+
+
+def ordinary(shop, number):
+    return shop.app.signature("early", [number], immutable=True)
+
+
+def stored(shop, name, **query):
+    return shop.database["trigger_effects"].count_documents({"bot_id": name, **query})
+
+
+def assert_done_once(shop, results):
+    wait_until(lambda: all(shop.row(one)["state"] == "done" for one in results), LATE_S, "the outcomes are stored")
+    assert {shop.notes(one).count("task_prerun") for one in results} == {1}
+
+
+@BROKERS
+@pytest.mark.parametrize("connected", [False, True], ids=["first", "connected"])
+def test_an_application_waits_once_and_its_stored_calls_do_not_raise(prepare, rabbit, connected):
+    shop = prepare(rabbit=rabbit, task_send_sent_event=True)
+    shop.app.outbox.ensure_schema()
+    if connected:
+        group(shop.add.s(1, 2), ordinary(shop, 9).set(queue="unused")).delay()
+    with frozen_broker(shop):
+        with within(CALL_S, "calls and canvases"):
+            members = group(shop.add.s(1, 2), shop.add.s(3, 4)).delay()
+            body = chord([shop.add.s(1, 2), shop.add.s(3, 4)], shop.describe.s()).delay()
+            mixed = group(shop.add.s(5, 6), ordinary(shop, 0)).delay()
+            revoked = shop.add.apply_async((1, 2), countdown=600)
+            revoked.revoke()
+        with within(3, "50 further calls"):
+            for _ in range(50):
+                shop.add.delay(1, 2)
+        with within(CALL_S, "revoking an ordinary task"), pytest.raises(OperationalError):
+            shop.app.control.revoke("not-stored")
+        with within(CALL_S, "asking for the workers"), pytest.raises(UnreachableError):
+            shop.app.outbox_installation.without_workers([])
+    shop.worker()
+    assert members.get(timeout=30) == [3, 7]
+    assert body.get(timeout=30) == "(([3, 7],), {})"
+    assert mixed.get(timeout=30) == [11, 0]
+    assert ordinary_runs(shop) == Counter([0])
+    wait_until(lambda: revoked.state == "REVOKED", 10, "the revocation's result")
+    assert shop.app.control.revoke("not-stored", reply=True, timeout=5, limit=1)
+
+
+@BROKERS
+def test_a_call_is_refused_in_time_if_its_reply_queue_cannot_be_declared(prepare, rabbit):
+    shop = prepare(rabbit=rabbit, backend="rpc://")
+    with frozen_broker(shop), within(CALL_S, "the call"), pytest.raises(OperationalError):
+        shop.add.delay(1, 2)
+    assert stored(shop, "add") == 0
+
+
+@pytest.mark.parametrize(("rabbit", "pool"), [*((False, pool) for pool in POOLS), (True, "prefork"), (True, "gevent")])
+def test_tasks_that_use_the_broker_do_not_fill_the_pool(prepare, rabbit, pool):
+    shop = prepare(rabbit=rabbit, backend=None, task_ignore_result=True)
+    shop.worker("-P", pool)
+
+    def send(first):
+        shop.add.apply_async((1, 2), link=ordinary(shop, first))
+        (shop.add.s(1, 2) | ordinary(shop, first + 1)).delay()
+        chord([shop.add.s(1, 2), shop.add.s(3, 4)], ordinary(shop, first + 2)).delay()
+
+    send(0)
+    wait_until(lambda: len(ordinary_runs(shop)) == 3, 20, "the follow-on tasks run")
+    with frozen_broker(shop):
+        for first in (3, 6, 9):
+            send(first)
+        wait_until(lambda: stored(shop, "outbox.publish") > 4, LATE_S, "the follow-on tasks are stored")
+        run_durable(shop, 1)
+        results = [shop.app.send_task("reporting", [1], durable=True) for _ in range(4)]
+        results += [shop.app.send_task("calling", durable=True) for _ in range(4)]
+        run_durable(shop, SILENT_S)
+        assert_done_once(shop, results)
+        assert shop.notes().count("refused") == 8
+    wait_until(lambda: len(ordinary_runs(shop)) == 12, RETRIED_S, "the follow-on tasks run")
+    assert ordinary_runs(shop) == Counter(range(12))
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_results_are_stored_later_if_the_silent_redis_is_also_the_backend(prepare, pool):
+    shop = prepare(task_track_started=True)
+    worker = shop.worker("-P", pool, "-E")
+    assert shop.add.delay(1, 2).get(timeout=20) == 3
+    ordinary_results = [shop.app.send_task("early", [number, 1]) for number in range(4)]
+    wait_until(lambda: len(ordinary_runs(shop)) >= 2, 15, "ordinary tasks run")
+    with stopped(shop.redis.pid):
+        progress = shop.app.send_task("reporting", [7], durable=True)
+        parked = shop.app.send_task("parked", durable=True)
+        large = shop.app.send_task("large", [2_000_000], durable=True)
+        retried = shop.flaky.delay(2)
+        failed = shop.flaky.delay(5)
+        later_step = (shop.flaky.si(5) | shop.add.si(1, 2)).delay()
+        run_durable(shop, SILENT_S)
+        assert_done_once(shop, [progress, parked, large])
+        worker.kill()
+    shop.worker("-P", pool)
+    pending = {"state": {"$ne": "done"}}
+    wait_until(lambda: not stored(shop, "outbox.write_result", **pending), RETRIED_S, "the results are written")
+    assert (progress.state, progress.result) == ("SUCCESS", 7)
+    assert (parked.state, parked.info) == ("PARKED", 2)
+    assert len(large.result) == 2_000_000
+    assert (retried.state, retried.result) == ("SUCCESS", [0, 1])
+    assert (failed.state, type(failed.result)) == ("FAILURE", OSError)
+    assert later_step.state == "FAILURE"
+    assert [one.result for one in ordinary_results if shop.notes(one)][:2] == [0, 1]
+
+
+def test_results_are_stored_although_the_old_connections_never_answer_again(prepare):
+    shop = prepare()
+    with closing(Relay(shop.redis.port)) as relay:
+        append(shop, f"app.conf.result_backend = {relay.url!r}\n")
+        shop.worker()
+        assert group(shop.sleep.si(0.5) for _ in range(2)).delay().get(timeout=20)
+        relay.silence()
+        with within(RETRIED_S, "the results"):
+            assert group(shop.add.s(1, one) for one in range(6)).delay().get(timeout=RETRIED_S) == [1, 2, 3, 4, 5, 6]
+
+
+def test_a_pause_of_two_seconds_defers_nothing(prepare):
+    shop = prepare()
+    shop.worker()
+    send_ordinary(shop, [0])
+    assert shop.add.delay(1, 2).get(timeout=20) == 3
+    with stopped(shop.redis.pid):
+        results = [shop.app.send_task("calling", durable=True), shop.add.delay(1, 2)]
+        time.sleep(2)
+    assert_done_once(shop, results)
+    assert "refused" not in shop.notes()
+    assert stored(shop, "outbox.write_result") == 0
+
+
+@BROKERS
+@pytest.mark.parametrize("backend", ["redis", "rpc"])
+def test_beat_sends_durable_entries_and_each_overdue_ordinary_one_once(prepare, rabbit, backend):
+    shop = prepare(rabbit=rabbit, **({"backend": "rpc://"} if backend == "rpc" else {}))
+    shop.app.outbox.ensure_schema()
+    entries = {
+        "durable": {"task": "add", "schedule": 0.5, "args": [1, 2]},
+        "ordinary": {"task": "early", "schedule": 2, "args": [0]},
+    }
+    append(shop, f"app.conf.beat_schedule = {entries!r}\n")
+    beat = shop.beat()
+    wait_until(lambda: "ordinary (early)" in beat.log.read_text(), 20, "beat sends its entries")
+    with frozen_broker(shop):
+        end = time.monotonic() + SILENT_S
+        while time.monotonic() < end:
+            before = stored(shop, "add")
+            wait_until(lambda before=before: stored(shop, "add") > before, LATE_S, "the next durable call")
+        assert stored(shop, "outbox.publish") == 1
+    assert "Message Error" not in beat.log.read_text()
+    shop.worker()
+    wait_until(lambda: stored(shop, "outbox.publish", state="done"), 20, "the overdue entry is published")
+    runs = ordinary_runs(shop)[0]
+    wait_until(lambda: ordinary_runs(shop)[0] > runs + 2, 20, "beat sends ordinary entries again")
+    assert stored(shop, "outbox.publish") == 1
