@@ -63,7 +63,7 @@ class _Server:
         seconds = deadline_s(backend.app.outbox.settings.limits.op_timeout)
         params = {**backend.connparams, "max_connections": _MAX_CONNECTIONS}
         for name in params.keys() & {"socket_timeout", "socket_connect_timeout"}:
-            params[name] = min(params[name] or math.inf, 2 * seconds)
+            params[name] = 2 * seconds  # It only ends a thread that nothing waits for any more.
         self._connect = partial(redis_client, backend, params)
         self.client = self._connect()
         self.deadline = Deadline("the result backend", seconds, self._probe)

@@ -42,7 +42,7 @@ def state_in(client):
 )
 def test_a_deferred_state_overwrites_only_an_earlier_one(deploy, present, deferred, expected):
     backend = deploy().app.backend
-    backend.set(backend.get_key_for_task("one"), backend.encode({"result": None, **present}))
+    backend.client.set(backend.get_key_for_task("one"), backend.encode({"result": None, **present}))
     write_late(backend, deferred)
     assert backend.decode(state_in(backend.client))["status"] == expected
 

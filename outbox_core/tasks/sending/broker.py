@@ -32,13 +32,13 @@ class Broker:
     def __init__(self, app: Any) -> None:
         given = app.conf.broker_transport_options or {}
         seconds = deadline_s(app.outbox.settings.limits.op_timeout, given.get("socket_timeout"))
-        # These only end a thread that nothing waits for any more.
-        timeouts = {name: given.get(name) or 2 * seconds for name in _SOCKET_TIMEOUTS}
+        # These only end a thread that nothing waits for any more. Shorter ones would make every call wait.
+        timeouts = dict.fromkeys(_SOCKET_TIMEOUTS, 2 * seconds)
         self.connection = app.connection_for_write()
         """The app's settings for the broker. The outbox never opens it."""
         self.driver = self.connection.get_transport_cls().driver_type
         self.deadline = Deadline("the broker", seconds, self._probe)
-        self._template = app.connection_for_write(transport_options=timeouts)
+        self._template = app.connection_for_write(connect_timeout=2 * seconds, transport_options=timeouts)
         self._idle: deque[Any] = deque()
 
     def call(
@@ -53,6 +53,7 @@ class Broker:
         def run(require_caller: Callable[[], None]) -> _T:
             connection = self._open(require_caller, verify=verify, retry=retry)
             try:
+                _ = connection.default_channel  # Opening it may wait.
                 require_caller()
                 result = function(connection)
                 require_caller()
@@ -93,7 +94,7 @@ class Broker:
         if self.driver == "redis":
             connection.default_channel.client.ping()
         else:
-            connection.channel().close()
+            connection.default_channel.basic_qos(0, 0, a_global=False)  # It has an answer, and changes nothing.
 
     def _probe(self) -> None:
         """Replace the idle connections, which may never answer again. With several URLs, try each."""
@@ -106,12 +107,15 @@ class Broker:
 
 
 class BoundedProducer(Producer):
-    """Publishes through `Broker.call`. Celery's signals and the serializer still run in the caller's thread."""
+    """Publishes through `Broker.call`. Celery's signals and the serializer still run in the caller's thread.
+
+    RabbitMQ does not answer a message, so its connection is always verified, except for notices, which have no `retry`.
+    """
 
     def __init__(self, broker: Broker, *, verify: bool = False, retry: bool = True) -> None:
         super().__init__(broker.connection, auto_declare=False)  # type: ignore[no-untyped-call]
         self.broker = broker
-        self._verify = verify
+        self._verify = verify or (retry and broker.driver == "amqp")
         self._retry = retry
 
     def publish(self, body: Any, **options: Any) -> Any:  # type: ignore[override]

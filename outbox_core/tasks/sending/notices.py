@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from outbox_core.effects.model import NewTask
-    from outbox_core.tasks.task import DurableTask
 
 _logger = logging.getLogger("outbox.run")
 
@@ -33,7 +32,7 @@ STORED = "outbox_stored"
 """The argument of a `revoke` command which says that its sender has stored the revocation."""
 
 
-def send_sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
+def send_sent_event(task: Any, call: NewTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
     """Publish `task-sent`, with the caller's producer and retry policy as in Celery. An event loop does not wait."""
     publish = partial(_publish_sent, task, call, _sent_event(task, call, args, kwargs), options)
     if in_event_loop() and not options.get("producer"):
@@ -45,7 +44,7 @@ def send_sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any, op
 _event_sender = PerProcess(lambda: ThreadPoolExecutor(1, "outbox-events"))
 
 
-def _publish_sent(task: DurableTask, call: NewTask, event: dict[str, Any], options: Mapping[str, Any]) -> None:
+def _publish_sent(task: Any, call: NewTask, event: dict[str, Any], options: Mapping[str, Any]) -> None:
     app = task.app
     retry = app.conf.task_publish_retry if options.get("retry") is None else options["retry"]
     policy = {**app.conf.task_publish_retry_policy, **(options.get("retry_policy") or {})}
@@ -57,7 +56,7 @@ def _publish_sent(task: DurableTask, call: NewTask, event: dict[str, Any], optio
         _logger.warning("task %s[%s]: its task-sent event was dropped: %r", task.name, call.task_id, error)
 
 
-def _sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any) -> dict[str, Any]:
+def _sent_event(task: Any, call: NewTask, args: Any, kwargs: Any) -> dict[str, Any]:
     amqp = task.app.amqp
     args = redact_arguments(without_object_ids(args or ()), task.outbox_parameters)
     kwargs = redact_value(without_object_ids(kwargs or {}))
@@ -97,7 +96,7 @@ def announce_revoked(app: Any, task_ids: Sequence[str], destination: Any) -> Non
         _logger.warning("the revocation is stored, but `inspect revoked` will not list it: %r", error)
 
 
-def send_run_event(task: DurableTask, kind: str, producer: BoundedProducer, **fields: Any) -> None:
+def send_run_event(task: Any, kind: str, producer: BoundedProducer, **fields: Any) -> None:
     """Publish an event of a durable run, as `Task.send_event` does. Like the worker's own, it may be dropped."""
     dispatcher = _dispatcher(task.app, producer, task.request.hostname)
     try:
