@@ -83,6 +83,9 @@ class ProcessResources:
 class Wiring(OutboxBase):
     """The settings and per-process resources of an `Outbox`."""
 
+    _close_others: Callable[[], None] = staticmethod(lambda: None)
+    """Closes the connections that `install` has added, to the app's broker and result backend."""
+
     def __init__(
         self,
         settings: Settings | Callable[[], Settings],
@@ -295,6 +298,7 @@ class Wiring(OutboxBase):
         """Close this process's connection. The next use reconnects."""
         if (resources := self._resources.swap(None)) is not None:
             resources.close()
+        self._close_others()
 
     def listen(self, listener: Callable[[LifecycleEvent], object]) -> Callable[[], None]:
         """Call `listener` for each deletion and restore that this process commits. Returns a function that removes it.

@@ -60,6 +60,7 @@ class Deadline:
         self._seconds = seconds
         self._probe = probe
         self._refused_at = 0.0
+        self._is_closed = False
         self._lock = new_lock()
 
     def call(self, function: Callable[[Callable[[], None]], _T], extra_s: float = 0.0) -> _T:
@@ -79,6 +80,10 @@ class Deadline:
         self._note_silence()
         raise NoAnswerError(f"{self._server} does not answer")
 
+    def close(self) -> None:
+        """Stop probing."""
+        self._is_closed = True
+
     def _require_caller(self, abandoned: threading.Event) -> None:
         if abandoned.is_set():
             raise NoAnswerError(f"{self._server} has answered too late")
@@ -94,7 +99,7 @@ class Deadline:
         in_background(f"probing {self._server}", self._await_answer)
 
     def _await_answer(self) -> None:
-        while time.monotonic() - self._refused_at < _UNUSED_S:
+        while not self._is_closed and time.monotonic() - self._refused_at < _UNUSED_S:
             try:
                 self._probe()
             except Exception:  # noqa: BLE001 - each client has its own errors

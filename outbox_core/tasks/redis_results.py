@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import states
+from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
 from outbox_core.common.process import PerProcess
@@ -68,6 +69,10 @@ class _Server:
         self.client = self._connect()
         self.deadline = Deadline("the result backend", seconds, self._probe)
 
+    def close(self) -> None:
+        self.deadline.close()
+        self.client.connection_pool.disconnect(inuse_connections=False)
+
     def _probe(self) -> None:
         """Replace the client, whose connections may never answer again."""
         client = self._connect()
@@ -79,8 +84,21 @@ class RedisResults(Backend):
     """Mixed into the class of a Redis backend. Only the app's own backend defers its writes."""
 
     def call_with_deadline(self, function: Callable[[], _T]) -> _T:
-        """Call a function that uses Celery's connections, in another thread. Raises its error or NoAnswerError."""
-        return self._outbox_server().deadline.call(lambda _require_caller: function())
+        """Call a function that uses Celery's connections, in another thread. Raises its error or OperationalError.
+
+        Redis must answer first, because Celery's own retries would keep those connections long after the deadline.
+        """
+        server = self._outbox_server()
+
+        def call(require_caller: Callable[[], None]) -> _T:
+            try:
+                server.client.ping()
+            except self.connection_errors as error:
+                raise OperationalError(str(error)) from error
+            require_caller()
+            return function()
+
+        return server.deadline.call(call)
 
     def store_result(self, task_id: str, result: Any, state: str, *args: Any, **options: Any) -> Any:
         """Tell `get`, `encode` and `set`, which Celery calls next, that their write may be deferred."""

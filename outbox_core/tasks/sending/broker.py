@@ -65,6 +65,15 @@ class Broker:
 
         return self.deadline.call(run, extra_s)
 
+    def close(self) -> None:
+        """Close the idle connections without waiting for the broker, and stop probing it."""
+        self.deadline.close()
+        self._close_idle()
+
+    def _close_idle(self) -> None:
+        while (connection := self._take()) is not None:
+            connection.collect()
+
     def _open(self, require_caller: Callable[[], None], *, verify: bool, retry: bool) -> Any:
         while (connection := self._take()) is not None:
             try:
@@ -98,8 +107,7 @@ class Broker:
 
     def _probe(self) -> None:
         """Replace the idle connections, which may never answer again. With several URLs, try each."""
-        while (idle := self._take()) is not None:
-            idle.collect()
+        self._close_idle()
         connection = self._template.clone()
         connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
         self._template = connection.clone()

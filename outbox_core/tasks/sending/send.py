@@ -66,6 +66,7 @@ def extend_sending(app: Any) -> None:
     """Make an app store the calls of its durable tasks, and the chains, groups and chords that contain any."""
     app.outbox_broker = PerProcess(partial(Broker, app))
     app.outbox_result_servers = {}
+    app.outbox._close_others = partial(_close_connections, app)  # noqa: SLF001 - it is not for applications
     divert_send_task(app, partial(send_task, app, publisher(app)))
     wrap_backends(app, extend_backend)
     extend_canvas()
@@ -73,6 +74,12 @@ def extend_sending(app: Any) -> None:
     add_async_methods(RESULT_METHODS, SIGNATURE_METHODS)
     extend_current_task(coroutine_task)
     on_finalize(app, partial(register_builtins, app))
+
+
+def _close_connections(app: Any) -> None:
+    for slot in (app.outbox_broker, *app.outbox_result_servers.values()):
+        if (connections := slot.swap(None)) is not None:
+            connections.close()
 
 
 def send_task(
