@@ -50,12 +50,13 @@ def transfer_s(size: int) -> float:
 class Deadline:
     """One process's waits for one server. After a timeout, calls fail at once until `probe` returns.
 
-    `silences` counts those timeouts.
+    `silences` counts those timeouts. A `twin` is for another use of the same server, which then need not wait either.
     """
 
     def __init__(self, server: str, seconds: float, probe: Callable[[], object]) -> None:
         self.is_silent = False
         self.silences = 0
+        self.twin: Deadline | None = None
         self._server = server
         self._seconds = seconds
         self._probe = probe
@@ -95,8 +96,10 @@ class Deadline:
                 return
             self.is_silent = True
             self.silences += 1
-        _logger.warning("%s has not answered for %g s; the outbox stops waiting for it", self._server, self._seconds)
+        _logger.warning("%s has not answered in time; the outbox stops waiting for it", self._server)
         in_background(f"probing {self._server}", self._await_answer)
+        if self.twin is not None:
+            self.twin._note_silence()  # noqa: SLF001 - the same class
 
     def _await_answer(self) -> None:
         while not self._is_closed and time.monotonic() - self._refused_at < _UNUSED_S:

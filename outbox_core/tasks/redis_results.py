@@ -29,6 +29,7 @@ from outbox_core.errors import OutboxError
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.deadlines import Deadline, NoAnswerError, deadline_s, transfer_s
 from outbox_core.tasks.internals import has_own_redis_commands, redis_client
+from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import RANK, build_call
 from outbox_core.tasks.sending.storing import enqueue_tasks
 
@@ -68,6 +69,10 @@ class _Server:
         self._connect = partial(redis_client, backend, params)
         self.client = self._connect()
         self.deadline = Deadline("the result backend", seconds, self._probe)
+        broker = broker_of(backend.app)
+        if broker and broker.is_at(params.get("host"), params.get("port")):
+            self.deadline.twin = broker.deadline
+            broker.deadline.twin = self.deadline
 
     def close(self) -> None:
         self.deadline.close()

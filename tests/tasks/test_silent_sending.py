@@ -120,7 +120,7 @@ def test_an_application_waits_once_and_its_stored_calls_do_not_raise(prepare, ra
             mixed = group(shop.add.s(5, 6), ordinary(shop, 0)).delay()
             revoked = shop.add.apply_async((1, 2), countdown=600)
             revoked.revoke()
-        with within(3, "50 further calls"):
+        with within(CALL_S, "50 further calls"):
             for _ in range(50):
                 shop.add.delay(1, 2)
         with within(CALL_S, "revoking an ordinary task"), pytest.raises(OperationalError):

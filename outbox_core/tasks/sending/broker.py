@@ -65,6 +65,13 @@ class Broker:
 
         return self.deadline.call(run, extra_s)
 
+    def is_at(self, host: object, port: object) -> bool:
+        """Return whether the broker has this address."""
+        return (self.connection.hostname, self.connection.port or self.connection.transport.default_port) == (
+            host,
+            port,
+        )
+
     def close(self) -> None:
         """Close the idle connections without waiting for the broker, and stop probing it."""
         self.deadline.close()
