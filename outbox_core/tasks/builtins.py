@@ -74,7 +74,7 @@ from outbox_core.tasks.current import current_attempt, current_inline_call
 from outbox_core.tasks.headers import context_headers
 from outbox_core.tasks.internals import publisher
 from outbox_core.tasks.own_tasks import own_class
-from outbox_core.tasks.redis_results import RedisResults
+from outbox_core.tasks.redis_results import FIRST_RETRY_S, RedisResults
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.claimed import UNKNOWN
 from outbox_core.tasks.sending.broker import bounded_producer
@@ -144,7 +144,8 @@ def register_builtins(app: Any) -> None:
     app.task(name=STORE_CALLS, **plain)(_store_calls)
     app.task(name=STORE_CHUNK, autoretry_for=(TransientError,), **plain)(_store_chunk)
     app.task(name=COPY_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_copy_result)
-    app.task(name=WRITE_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_write_result)
+    slow = {**plain, "retry_backoff": FIRST_RETRY_S, "retry_backoff_max": 30}
+    app.task(name=WRITE_RESULT, autoretry_for=(Exception,), **slow)(_write_result)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)

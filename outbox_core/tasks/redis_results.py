@@ -44,6 +44,7 @@ _T = TypeVar("_T")
 _logger = logging.getLogger("outbox.results")
 
 STORED_AT = "outbox_stored_at"
+FIRST_RETRY_S = 4
 _MAX_CONNECTIONS = 2**31
 """All threads share one client, whereas Celery gives each its own."""
 
@@ -202,7 +203,8 @@ class RedisResults(Backend):
         queue = broker_queue(attempt.run.effect.queue) if attempt else ""
         tenant_id = attempt.run.effect.tenant_id if attempt else current_tenant.get()
         args = (_text(key), _text(value), expires, write.state, write.at.isoformat())
-        options = {"queue": queue or self.app.conf.task_default_queue, "ignore_result": True, RANK: BACKFILL_RANK}
+        options = {"queue": queue or self.app.conf.task_default_queue, "ignore_result": True}
+        options |= {"countdown": FIRST_RETRY_S, RANK: BACKFILL_RANK}  # The application's tasks go first.
         try:
             call = build_call(self.app.tasks[WRITE_RESULT], tenant_id, args, {}, options)
             store = partial(enqueue_tasks, outbox.store, outbox.runtime, [call])

@@ -186,10 +186,11 @@ def test_results_are_stored_later_if_the_silent_redis_is_also_the_backend(prepar
         later_step = (shop.flaky.si(5) | shop.add.si(1, 2)).delay()
         run_durable(shop, SILENT_S)
         assert_done_once(shop, [progress, parked, large])
+        wait_until(lambda: shop.notes().count("after_return") == 3, 30, "the retries end")
         worker.kill()
     shop.worker("-P", pool)
     pending = {"state": {"$ne": "done"}}
-    wait_until(lambda: not stored(shop, "outbox.write_result", **pending), RETRIED_S, "the results are written")
+    wait_until(lambda: not stored(shop, "outbox.write_result", **pending), 120, "the results are written")
     assert (progress.state, progress.result) == ("SUCCESS", 7)
     assert (parked.state, parked.info) == ("PARKED", 2)
     assert len(large.result) == 2_000_000
