@@ -327,7 +327,8 @@ def redis_client(backend: Any, params: Mapping[str, Any]) -> Any:
 def has_own_redis_commands(backend: Any) -> bool:
     """Return whether an application's subclass of the Redis backend changes how values are read or written."""
     original = type(backend).__bases__[-1]
-    return any(getattr(original, name).__module__ != "celery.backends.redis" for name in ("get", "set", "_set"))
+    names = ("get", "set", "_set", "store_result", "_store_result")
+    return not all(getattr(original, name).__module__.startswith("celery.backends.") for name in names)
 
 
 def is_awaited(result: Any) -> bool:

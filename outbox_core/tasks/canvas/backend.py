@@ -299,12 +299,12 @@ def _shape(results: Iterable[Any]) -> Shape:
 def extend_backend(backend: Any) -> Any:
     """Mix DurableBackend into a backend, and return it."""
     if not isinstance(backend, DurableBackend):
-        change_class(backend, _durable_class(backend.__class__))
+        change_class(backend, _durable_class(backend.__class__, has_outbox=hasattr(backend.app, "outbox")))
         backend.own_apply_chord = vars(backend).pop("apply_chord", None)
     return backend
 
 
 @cache
-def _durable_class(cls: type) -> type:
-    mixins = (RedisResults, DurableBackend) if is_redis_backend(cls) else (DurableBackend,)
+def _durable_class(cls: type, *, has_outbox: bool) -> type:
+    mixins = (RedisResults, DurableBackend) if has_outbox and is_redis_backend(cls) else (DurableBackend,)
     return type(cls.__name__, (*mixins, cls), {"__module__": cls.__module__})
