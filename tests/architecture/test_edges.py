@@ -65,7 +65,6 @@ NAMED_EDGES = {
     "outbox_core/tasks/running/logs.py",
     "outbox_core/tasks/running/replay.py",
     "outbox_core/tasks/running/revoking.py",
-    "outbox_core/tasks/sending/broker.py",
     "outbox_core/tasks/sending/notices.py",
     "outbox_core/tasks/sending/received.py",
     "outbox_core/tasks/sending/routing.py",
