@@ -52,6 +52,8 @@ NAMED_EDGES = {
     "outbox_core/tasks/batched.py",
     "outbox_core/tasks/builtins.py",
     "outbox_core/tasks/canvas/backend.py",
+    "outbox_core/tasks/canvas/collecting.py",
+    "outbox_core/tasks/deadlines.py",
     "outbox_core/tasks/periodic/entries.py",
     "outbox_core/tasks/periodic/firing.py",
     "outbox_core/tasks/result_polling.py",
