@@ -4,7 +4,7 @@ import os
 import re
 import socket
 import threading
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 import redis
@@ -43,6 +43,9 @@ class Relay:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._sockets = []
         self._silent = set()
+        self._open = threading.Event()
+        self._open.set()
+        self._allowance = 0
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.url = f"redis://{self.address}/0"
         threading.Thread(target=self._accept, daemon=True).start()
@@ -58,9 +61,31 @@ class Relay:
     def _copy(self, source, target):
         with suppress(OSError):
             while (data := source.recv(65536)) and source not in self._silent:
-                target.sendall(data)
+                target.sendall(self._hold(data, target))
+            self._open.wait()
             if source not in self._silent:
                 target.shutdown(socket.SHUT_RDWR)
+
+    def _hold(self, data, target):
+        """Wait for the end of a pause, and return what has not been sent."""
+        while data and not self._open.is_set():
+            allowed = min(self._allowance, len(data))
+            self._allowance -= allowed
+            target.sendall(data[:allowed])
+            data = data[allowed:]
+            if data:
+                self._open.wait()
+        return data
+
+    @contextmanager
+    def paused(self, after_bytes=0):
+        """Hold what all connections carry, including new ones, until the block ends."""
+        self._allowance = after_bytes
+        self._open.clear()
+        try:
+            yield
+        finally:
+            self._open.set()
 
     def silence(self):
         self._silent.update(self._sockets)

@@ -4,12 +4,13 @@ import os
 import signal
 import time
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager, suppress
 from urllib.parse import urlsplit
 
 import pytest
 import redis
 
+from outbox_core.dev import EmbeddedRedis
 from tests.acceptance.test_broker_faults import stopped
 from tests.deploy.test_redis_faults import Relay
 from tests.waiting import wait_until
@@ -80,6 +81,53 @@ def run_durable(shop, seconds):
     print(f"longest delay: {longest_s:.1f} s")  # noqa: T201 - shown with -rP
 
 
+def assert_sigterm_ends(worker):
+    os.kill(worker.pid, signal.SIGTERM)
+    sent_at = time.monotonic()
+    wait_until(lambda: worker.poll() is not None, 30, "the worker exits")
+    print(f"exit after: {time.monotonic() - sent_at:.1f} s")  # noqa: T201 - shown with -rP
+    assert worker.poll() == 0, worker.log.read_text()
+
+
+def assert_burst_starts(shop):
+    """The calls need all four processes of two workers."""
+    for _ in range(2):
+        sent_at = time.monotonic()
+        results = [shop.sleep.delay(11) for _ in range(4)]
+        wait_until(lambda r=results: all("task_prerun" in shop.notes(one) for one in r), LATE_S, "all calls start")
+        print(f"longest delay: {time.monotonic() - sent_at:.1f} s")  # noqa: T201 - shown with -rP
+        wait_until(lambda r=results: all(shop.row(one)["state"] == "done" for one in r), 25, "all calls end")
+        assert {shop.notes(one).count("task_prerun") for one in results} == {1}
+
+
+def start_worker(shop, pool, since, silence):
+    """Start a worker, and call `silence` before its launch or during its search for other workers."""
+    if since == "launch":
+        silence()
+    ready = "[tasks]" if since == "launch" else "mingle: searching"
+    worker = shop.celery("worker", "-lINFO", "-c2", "-E", "-P", pool, ready=ready, PYTHONUNBUFFERED="1")
+    if since == "mingle":
+        silence()
+    return worker
+
+
+@contextmanager
+def listening(shop):
+    """Yield a function that returns the types of the events that workers have sent in the block."""
+    heard = []
+
+    def events():
+        with suppress(TimeoutError):
+            for _ in range(50):
+                connection.drain_events(timeout=0.1)
+        return heard
+
+    with shop.app.connection_for_read() as connection:
+        receiver = shop.app.events.Receiver(connection, handlers={"*": lambda event: heard.append(event["type"])})
+        with connection.Consumer([receiver.queue], callbacks=[receiver._receive], no_ack=True, accept=["json"]):
+            yield events
+
+
 @pytest.mark.parametrize("events", [[], ["-E"]], ids=["quiet", "events"])
 @pytest.mark.parametrize("pool", POOLS)
 def test_durable_tasks_continue_while_redis_is_frozen_and_ordinary_ones_run_once(prepare, pool, events):
@@ -104,11 +152,7 @@ def test_sigterm_ends_a_worker_while_redis_is_frozen(prepare, pool):
     result = shop.sleep.delay(5)
     wait_until(lambda: "task_prerun" in shop.notes(result), 15, "the task starts")
     with stopped(shop.redis.pid):
-        os.kill(worker.pid, signal.SIGTERM)
-        sent_at = time.monotonic()
-        wait_until(lambda: worker.poll() is not None, 30, "the worker exits")
-        print(f"exit after: {time.monotonic() - sent_at:.1f} s")  # noqa: T201 - shown with -rP
-    assert worker.poll() == 0, worker.log.read_text()
+        assert_sigterm_ends(worker)
     assert shop.row(result)["state"] == "done"
 
 
@@ -155,6 +199,57 @@ def test_a_pause_within_the_timeout_disturbs_nothing(prepare, pause_s, options):
     assert_ordinary_ran_once(shop, 40)
     assert SILENT not in worker.log.read_text()
     assert "Connection to broker lost" not in worker.log.read_text()
+
+
+@pytest.mark.parametrize("then", ["recovery", "sigterm"])
+@pytest.mark.parametrize("since", ["launch", "mingle"])
+@pytest.mark.parametrize("pool", POOLS)
+def test_a_starting_worker_runs_durable_tasks_while_redis_is_frozen(prepare, pool, since, then):
+    shop = prepare()
+    with ExitStack() as silence:
+        worker = start_worker(shop, pool, since, lambda: silence.enter_context(stopped(shop.redis.pid)))
+        run_durable(shop, 8)
+        if then == "sigterm":
+            assert_sigterm_ends(worker)
+            return
+    send_ordinary(shop, range(6))
+    assert_ordinary_ran_once(shop, 6)
+    wait_until(lambda: shop.app.control.ping(timeout=2, limit=1), 20, "remote control")
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_with_several_urls_and_no_timeout_a_worker_stays_with_its_senders(prepare, pool):
+    shop = prepare()
+    with EmbeddedRedis(shop.folder / "second") as second:
+        append(shop, f"app.conf.broker_url = {[shop.redis.url, second.url]!r}\n")
+        shop.worker("-P", pool, "-E")
+        with stopped(shop.redis.pid):
+            run_durable(shop, SILENT_S)
+        send_ordinary(shop, range(6))
+        assert_ordinary_ran_once(shop, 6)
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_with_several_urls_and_a_timeout_a_worker_uses_the_next_one(prepare, pool):
+    shop = prepare(broker_transport_options={"socket_timeout": 3})
+    with EmbeddedRedis(shop.folder / "first") as first:
+        append(shop, f"app.conf.broker_url = {[first.url, shop.redis.url]!r}\n")
+        shop.worker("-P", pool, "-E")
+        with stopped(first.pid):
+            with stopped(shop.redis.pid):
+                run_durable(shop, SILENT_S)
+            send_ordinary(shop, range(6))
+            assert_ordinary_ran_once(shop, 6)
+            wait_until(lambda: shop.app.control.ping(timeout=2, limit=1), 20, "remote control")
+
+
+def test_two_workers_both_take_calls_while_redis_is_frozen(prepare):
+    shop = prepare()
+    for name in ("first", "second"):
+        shop.worker("-n", name)
+    run_durable(shop, 3)
+    with stopped(shop.redis.pid):
+        assert_burst_starts(shop)
 
 
 DELAYED_LOOP = """

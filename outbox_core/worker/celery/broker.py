@@ -45,6 +45,16 @@ def is_redis(connection: Any) -> bool:
     return bool(connection.get_transport_cls().driver_type == "redis")
 
 
+def is_pyamqp(connection: Any) -> bool:
+    """Return whether a connection uses py-amqp, Celery's client for RabbitMQ. This does not connect."""
+    return bool(connection.get_transport_cls().driver_name == "py-amqp")
+
+
+def connect_timeout_s(app: Any) -> float:
+    """Return the time limit for connecting to RabbitMQ. Celery removes the setting in a gevent worker."""
+    return float(app.conf.broker_connection_timeout or _TIMEOUTS["socket_connect_timeout"])
+
+
 def client_conflict(app: Any) -> tuple[str, str] | None:
     """Return the problem and its fix if the broker is Redis, and the installed kombu refuses the installed redis-py.
 
@@ -106,7 +116,7 @@ def waiting_in(producer: Any, queue: str) -> int:
 
 def bounded_connection(app: Any) -> Any:
     """Return a new connection to an app's broker that fails within seconds."""
-    return app.connection_for_write(transport_options=BOUNDED_OPTIONS)
+    return app.connection_for_write(connect_timeout=connect_timeout_s(app), transport_options=BOUNDED_OPTIONS)
 
 
 def consumed_queues(app: Any) -> set[str] | None:

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import logging
 import signal
+import socket
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from copy import copy
 from functools import partial
 from inspect import isgenerator
 from typing import TYPE_CHECKING, Any, Protocol
@@ -17,7 +19,8 @@ import billiard.pool
 import kombu.utils.functional
 from billiard.pool import ACK, READY
 from celery import bootsteps
-from celery.worker.consumer import Control
+from celery.worker.consumer import Connection, Control, Events, Gossip, Heart, Mingle, Tasks
+from celery.worker.consumer.delayed_delivery import DelayedDelivery
 from celery.worker.control import Panel
 from celery.worker.request import Request
 from kombu.transport import TRANSPORT_ALIASES
@@ -25,11 +28,16 @@ from kombu.transport import TRANSPORT_ALIASES
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from outbox_core.worker.celery.publishing import Publisher
+
 _logger = logging.getLogger("outbox.dispatcher")
 
 _RESOURCE_LOCKED = 405
 _LOCKED_RETRY_S = 5
 _REDIS_TIMEOUT_S = 3
+_REPLY_CHECK_S = 0.5
+_BASIC_QOS = (60, 10)
+_BROKER_STEPS = (Connection, Events, Mingle, Gossip, Tasks, Control, Heart, DelayedDelivery)
 _RESULT_GAP_S = 0.5
 """How long a process may pause while it writes a result that is larger than its pipe."""
 
@@ -267,15 +275,13 @@ class RequestHooks(Request):
 # The consumer
 
 
-def survive_outages(consumer: Any, flush: Callable[[Any], None], reconnect: Callable[..., Any]) -> None:
+def survive_outages(consumer: Any, flush: Callable[[Any], None]) -> None:
     """Keep a worker's pool and its steps working when the broker's connection is lost.
 
-    `flush` and `reconnect` are given the pool's `flush` and the consumer's `connection_for_read`, which they replace.
+    `flush` is given the pool's `flush`, which it replaces.
     """
     if consumer.pool.flush is not None:
         consumer.pool.flush = partial(flush, consumer.pool.flush)
-    if consumer.hub is not None:
-        consumer.connection_for_read = partial(reconnect, consumer.connection_for_read)
     pool = getattr(consumer.pool, "_pool", None)
     if track := getattr(pool, "_track_child_process", None):
         vars(pool)["_track_child_process"] = partial(_track_unless_exited, track)
@@ -291,6 +297,29 @@ def survive_outages(consumer: Any, flush: Callable[[Any], None], reconnect: Call
             step.box.loop = partial(_listen_when_unlocked, step, step.box.loop)
         elif isinstance(step, Control):
             step.start = partial(_listen_when_unlocked, step, step.start)
+
+
+def wrap_consumer_start(consumer: Any, start_step: Callable[..., None], run_loop: Callable[..., None]) -> None:
+    """Replace `start` of Celery's steps that wait for the broker, and its loop. Each wrapper is given the original.
+
+    The connection joins the event loop only after those steps, because they read from it themselves.
+    """
+    for step in consumer.steps:
+        if isinstance(step, _BROKER_STEPS):
+            step.start = partial(start_step, step.start)
+    consumer.connect = lambda: consumer.connection_for_read(heartbeat=consumer.amqheartbeat)
+    consumer.loop = partial(run_loop, partial(_register_and_loop, consumer.loop))
+
+
+def _register_and_loop(loop: Callable[..., None], consumer: Any, *args: Any) -> None:
+    if consumer.hub is not None:
+        consumer.connection.register_with_event_loop(consumer.hub)
+    loop(consumer, *args)
+
+
+def wrap_connecting(consumer: Any, wrap: Callable[..., Any]) -> None:
+    """Replace the method that opens each connection of a consumer by `wrap`, whose first argument is the original."""
+    consumer.ensure_connected = partial(wrap, consumer.ensure_connected)
 
 
 def _listen_when_unlocked(control: Any, listen: Callable[[Any], None], consumer: Any) -> None:
@@ -318,9 +347,10 @@ def _listen_again(control: Any, consumer: Any, connection: Any) -> None:
 
 def _close_lost_connection(consumer: Any, handle: Callable[[Exception], None], error: Exception) -> None:
     """Call Celery's `handle`. Closing a lost Redis connection that holds unacked messages raises AttributeError."""
-    if consumer.connection is not None:
-        consumer.connection.channel_errors += (AttributeError,)
+    connection = consumer.connection
+    connection.channel_errors += (AttributeError,)
     handle(error)
+    connection._closed = True  # Before Celery 5.7, its heartbeat timer would open it again, in the event loop.
     consumer.connection = None  # Celery 5.6 keeps the lost one.
 
 
@@ -395,6 +425,117 @@ def django_fixup(app: Any) -> Any:
     return next(filter(None, app._fixups), None)
 
 
+# A silent RabbitMQ
+
+
+def guard_amqp_connection(connection: Any, limit_s: Callable[[], float]) -> None:
+    """Make an unopened connection count as lost when a reply takes longer than `limit_s`, which may change."""
+    connection.create_transport = partial(_guarded_amqp_transport, connection.create_transport, limit_s)
+
+
+def _guarded_amqp_transport(create: Callable[[], Any], limit_s: Callable[[], float]) -> Any:
+    transport = create()
+    base = transport.Connection
+    transport.Connection = type(base.__name__, (_GuardedAMQP, base), {"limit_s": staticmethod(limit_s)})
+    if not transport.client.heartbeat:  # Otherwise Celery's loop reads from the connection for events.
+        transport.implements = transport.implements.extend(heartbeats=False)
+    return transport
+
+
+class _GuardedAMQP:
+    """Mixed into py-amqp's connection."""
+
+    limit_s: Callable[[], float]
+    _transport: Any
+
+    def Transport(self, *args: Any, **options: Any) -> Any:  # noqa: N802 - py-amqp's name
+        """Let a read time out within a frame, as at its start. Otherwise the event loop spins until the rest comes."""
+        transport = super().Transport(*args, **options)  # type: ignore[misc]
+        read = transport._read
+        transport._read = lambda size, _initial=False: read(size, initial=True)
+        return transport
+
+    def drain_events(self, timeout: float | None = None) -> Any:
+        """A wait for a reply calls this without a timeout."""
+        drain = super().drain_events  # type: ignore[misc]
+        if timeout is not None:
+            return drain(timeout)
+        started_at = time.monotonic()
+        while time.monotonic() - started_at < self.limit_s():
+            with suppress(TimeoutError):
+                return drain(_REPLY_CHECK_S)
+        with suppress(AttributeError, OSError):  # It may be closed already.
+            self._transport.sock.shutdown(socket.SHUT_RDWR)  # Later calls fail at once, and the event loop notices.
+        raise ConnectionAbortedError("the broker does not answer")
+
+    def collect(self) -> None:
+        """Ending a TLS session would wait for the broker."""
+        if self._transport is not None:
+            self._transport._shutdown_transport = lambda: None
+        super().collect()  # type: ignore[misc]
+
+
+def guard_amqp_steps(consumer: Any, create_publisher: Callable[[str], Publisher]) -> None:
+    """Keep events, replies to remote control and changes of the prefetch count from waiting for RabbitMQ."""
+    for step in consumer.steps:
+        if isinstance(step, Events):
+            step.start = partial(_start_events, step.start, create_publisher)
+            step._close = partial(_close_events, step._close)
+        elif isinstance(step, Control):
+            node = step.box.node
+            step.start = partial(_start_replies, step.start, create_publisher, node, node.reply)
+        elif isinstance(step, Tasks):
+            step.start = partial(_start_tasks, step.start)
+
+
+def _start_events(start: Callable[[Any], None], create_publisher: Callable[[str], Publisher], consumer: Any) -> None:
+    """Only the publisher's thread may use the connection, so it has no heartbeats, as in Celery 5.5."""
+    heartbeat = consumer.amqheartbeat
+    consumer.amqheartbeat = 0
+    try:
+        start(consumer)
+    finally:
+        consumer.amqheartbeat = heartbeat
+    events = consumer.event_dispatcher
+    events.connection.get_heartbeat_interval = lambda: 0  # Kombu's method would reconnect.
+    events.outbox_publisher = create_publisher("Celery's events")
+    events._publish = partial(_publish_event, events.outbox_publisher, events._publish)
+
+
+def _publish_event(publisher: Publisher, publish: Callable[..., None], event: Any, *args: Any, **options: Any) -> None:
+    """Celery 5.5 empties a list of events after this call. Only a retry opens a lost connection again."""
+    publisher.submit(publish, copy(event), *args, **{**options, "retry": True})
+
+
+def _close_events(close: Callable[[Any], Any], consumer: Any) -> Any:
+    events = consumer.event_dispatcher
+    if events is not None and events.connection is not None and hasattr(events, "outbox_publisher"):
+        connection = events.connection
+        events.connection = None
+        events.enabled = False
+        events.outbox_publisher.finish(connection.close)
+    return close(consumer)
+
+
+def _start_replies(
+    start: Callable[[Any], None],
+    create_publisher: Callable[[str], Publisher],
+    node: Any,
+    reply: Callable[..., None],
+    consumer: Any,
+) -> None:
+    """Each connection gets a new publisher, because the previous one may wait for a dead socket."""
+    node.reply = partial(create_publisher("replies to remote control").submit, reply)
+    start(consumer)
+
+
+def _start_tasks(start: Callable[[Any], None], consumer: Any) -> None:
+    """The loop changes the prefetch count for each task with an ETA. Py-amqp ignores a reply that nothing awaits."""
+    start(consumer)
+    channel = consumer.task_consumer.channel
+    channel.basic_qos = lambda *arguments: channel.send_method(_BASIC_QOS, "lBb", arguments)
+
+
 # A silent Redis
 
 
@@ -417,40 +558,40 @@ class Silence(Protocol):
         """Make a call now, or when the broker answers again."""
 
 
-def wrap_connecting(consumer: Any, wrap: Callable[..., Any]) -> None:
-    """Replace the method that opens each connection of a consumer by `wrap`, whose first argument is the original."""
-    consumer.ensure_connected = partial(wrap, consumer.ensure_connected)
-
-
 def redis_error(errors: Sequence[type[Exception]], name: str) -> type[Exception]:
     """Return one of redis-py's classes among a transport's connection errors. Only kombu imports that package."""
     return next(error for error in errors if error.__name__ == name and error.__module__ == "redis.exceptions")
 
 
-def guard_connection(connection: Any, silence: Silence) -> None:
-    """Give an unopened connection to Redis default timeouts, and make its calls through `silence`.
+def guard_redis_connection(connection: Any, silence_of: Callable[[], Silence], before_poll: Callable[[], None]) -> None:
+    """Give an unopened connection to Redis default timeouts, and make its calls through its server's silence.
 
     Publishing is not retried on it, because Celery retries heartbeats and replies without a limit, in the event loop.
     """
-    connection.create_transport = partial(_guarded_transport, connection.create_transport, silence)
+    connection.create_transport = partial(_guarded_transport, connection.create_transport, silence_of, before_poll)
     connection.ensure = lambda _owner, function, *_args, **_policy: function
 
 
-def guard_replies(consumer: Any, silence: Silence) -> None:
+def guard_redis_replies(consumer: Any) -> None:
     """Reply to remote control on the connection that received the command. The app's pool has no timeouts."""
     for step in consumer.steps:
         if isinstance(step, Control):
-            step.box.node.reply = partial(silence.call_or_skip, _reply, step.box.node)
+            step.box.node.reply = partial(_reply, step.box.node)
 
 
 def _reply(node: Any, data: Any, exchange: str, routing_key: str, ticket: str, **_options: Any) -> None:
-    mailbox = node.mailbox
-    producer = node.channel.Producer(auto_declare=False)
-    mailbox._publish_reply(data, exchange, routing_key, ticket, node.channel, producer, serializer=mailbox.serializer)
+    channel = node.channel
+    publish = partial(node.mailbox._publish_reply, serializer=node.mailbox.serializer)
+    channel.silence.call_or_skip(
+        publish, data, exchange, routing_key, ticket, channel, channel.Producer(auto_declare=False)
+    )
 
 
-def _guarded_transport(create: Callable[[], Any], silence: Silence) -> Any:
+def _guarded_transport(
+    create: Callable[[], Any], silence_of: Callable[[], Silence], before_poll: Callable[[], None]
+) -> Any:
     transport = create()
+    silence = silence_of()
     base = transport.Channel
     qos = type("QoS", (_GuardedQoS, base.QoS), {})
     members = {"silence": silence, "QoS": qos, "connection_errors": transport.connection_errors}
@@ -458,7 +599,14 @@ def _guarded_transport(create: Callable[[], Any], silence: Silence) -> Any:
     poller = transport.cycle
     poller._channels = _PolledChannels(silence)
     poller.on_poll_start = partial(silence.call_or_skip, poller.on_poll_start)  # Its error would end the connection.
+    poller.on_poll_start = partial(_call_after, before_poll, poller.on_poll_start)
+    poller.get = partial(_call_after, before_poll, poller.get)
     return transport
+
+
+def _call_after(first: Callable[[], None], call: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    first()
+    return call(*args, **options)
 
 
 class _PolledChannels(set[Any]):

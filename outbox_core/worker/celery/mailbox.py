@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from kombu.entity import Exchange, Queue
 
-from outbox_core.worker.celery.broker import BOUNDED_OPTIONS
+from outbox_core.worker.celery.broker import BOUNDED_OPTIONS, connect_timeout_s
 from outbox_core.worker.loop import IDLE, Loop
 
 if TYPE_CHECKING:
@@ -47,6 +47,7 @@ class BrokerMailbox:
         self._is_closing = False
         self._failures = 0
         self._producer: Any = None
+        self._is_producer_stale = False
         self._queued: deque[tuple[str, bytes]] = deque(maxlen=_MAX_QUEUED)
         self._receiver = Loop("receiving from other workers", self._receive)
         self._sender = Loop("sending to other workers", self._send_queued, on_demand=True)
@@ -82,7 +83,8 @@ class BrokerMailbox:
     def _connection(self) -> Any:
         """Both directions use the broker from which workers read."""
         options = {**BOUNDED_OPTIONS, "fanout_patterns": True, "confirm_publish": False}
-        return self._app.connection_for_read(heartbeat=0, transport_options=options)
+        timeout_s = connect_timeout_s(self._app)
+        return self._app.connection_for_read(heartbeat=0, connect_timeout=timeout_s, transport_options=options)
 
     def _receive(self) -> float:
         try:
@@ -94,6 +96,7 @@ class BrokerMailbox:
                     "other workers cannot reach this one through the broker; it still finds calls in MongoDB: %r", error
                 )
             self._failures += 1
+            self._is_producer_stale = True  # RabbitMQ's client notices nothing when it publishes to a dead connection.
         return min(self._failures * _RECONNECT_S, _LONGEST_RECONNECT_S)
 
     @contextmanager
@@ -133,6 +136,9 @@ class BrokerMailbox:
             self._on_message(message.body)
 
     def _send_queued(self) -> float:
+        if self._is_producer_stale:
+            self._is_producer_stale = False
+            self._drop_producer()
         while self._queued:
             worker_id, message = self._queued.popleft()
             was_connected = self._producer is not None

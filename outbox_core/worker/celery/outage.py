@@ -1,58 +1,106 @@
-"""Keep a worker's event loop running while it reconnects to the broker.
+"""Keep a worker's pool working while its consumer connects to the broker and sets up its queues.
 
-Celery stops the loop meanwhile, and with it the prefork pool's results and time limits.
+Celery runs no event loop meanwhile, and so neither reads the prefork pool's results nor applies its time limits.
 """
 
 from __future__ import annotations
 
 import logging
+import time
+from concurrent.futures import wait
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.worker import state
 
 from outbox_core.common.background import in_background
+from outbox_core.worker.celery.internals import wrap_consumer_start
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from concurrent.futures import Future
 
     from outbox_core.worker.celery.feeder import PoolFeeder
 
 _logger = logging.getLogger("outbox.dispatcher")
 
 _CHECK_S = 0.1
+_USUAL_START_S = 3.0
+"""Celery's steps usually take about a second, which Mingle spends waiting for other workers."""
 
 
-def connect_while_serving(feeder: PoolFeeder, connect: Callable[[], Any]) -> Any:
-    """Call Celery's `connect`, with its own retries and errors, in a thread. Run the event loop until it returns."""
-    consumer = feeder.consumer
-    hub = feeder.consumer.hub
-    connected = in_background("connecting to the broker", connect)
-    earlier = _timers(hub)
-    consumer.controller.register_with_event_loop(hub)
-    feeder.register(hub)
-    hub.call_repeatedly(_CHECK_S, connected.done)
-    repeating = {entry.fun for entry in _timers(hub) - earlier}
-    try:
-        _serve(hub, consumer.connection_errors, connected.done)
-    finally:
-        # Celery registers the pool again. The time limits that were started meanwhile must outlive that connection.
-        for entry in _timers(hub):
-            if entry.fun in repeating:
-                entry.cancel()
-        consumer.timer_entries_before_start = _timers(hub)
-    return connected.result()
+class ConsumerStart:
+    """Starts Celery's own steps in a thread, with their own retries and errors, while this one runs the event loop.
 
+    A worker's first start calls `start_dispatcher` only if it is slow. Otherwise, all steps start before any task.
+    """
 
-def _serve(hub: Any, connection_errors: tuple[type[Exception], ...], is_done: Callable[[], bool]) -> None:
-    errors: tuple[type[Exception], ...] = (StopIteration, *connection_errors)
-    loop = hub.create_loop()
-    while not is_done():
-        state.maybe_shutdown()
+    def __init__(self, feeder: PoolFeeder, start_dispatcher: Callable[[], None]) -> None:
+        self._feeder = feeder
+        self._consumer = feeder.consumer
+        self._start_dispatcher = start_dispatcher
+        self._dispatch_at = time.monotonic() + _USUAL_START_S
+        self._is_looping = False
+        self._repeating: set[Any] | None = None
+        if self._consumer.hub is not None or self._consumer.pool.is_green:
+            wrap_consumer_start(self._consumer, self._start_step, self._run_loop)
+
+    def _start_step(self, start: Callable[[Any], None], consumer: Any) -> None:
+        if self._is_looping:  # Remote control is started again by a timer.
+            start(consumer)
+            return
+        started = in_background("connecting to the broker", partial(start, consumer))
+        self._is_looping = True
         try:
-            next(loop)
-        except errors as error:  # Callbacks of the lost connection may remain.
-            _logger.debug("the event loop is restarted after %r", error)
-            loop = hub.create_loop()
+            self._wait_for(started)
+        finally:
+            self._is_looping = False
+            self._keep_timers()
+        started.result()
+        state.maybe_shutdown()
+
+    def _wait_for(self, started: Future[None]) -> None:
+        """A shutdown lets a step finish unless it is slow, because both would use the same connection."""
+        slow_at = time.monotonic() + _USUAL_START_S
+        while not started.done():
+            if time.monotonic() > slow_at:
+                state.maybe_shutdown()
+            if time.monotonic() > self._dispatch_at:
+                self._start_dispatcher()
+            if self._consumer.hub is None or self._consumer.outbox_service is None:
+                wait([started], _CHECK_S)
+            else:
+                self._run_one_turn(self._consumer.hub)
+
+    def _run_one_turn(self, hub: Any) -> None:
+        if self._repeating is None:
+            earlier = _timers(hub)
+            self._consumer.controller.register_with_event_loop(hub)
+            self._feeder.register(hub)
+            hub.call_repeatedly(_CHECK_S, lambda: None)  # It ends the loop's wait.
+            self._repeating = {entry.fun for entry in _timers(hub) - earlier}
+        try:
+            next(hub.create_loop(), None)
+        except self._consumer.connection_errors as error:  # Callbacks of the lost connection may remain.
+            _logger.debug("the event loop continues after %r", error)
+
+    def _run_loop(self, loop: Callable[..., None], *args: Any) -> None:
+        """Call Celery's `loop`, which registers the pool again."""
+        if self._repeating is not None:
+            for entry in _timers(self._consumer.hub):
+                if entry.fun in self._repeating:
+                    entry.cancel()
+            self._repeating = None
+        self._is_looping = True
+        try:
+            loop(*args)
+        finally:
+            self._is_looping = False
+
+    def _keep_timers(self) -> None:
+        """The time limits that were started meanwhile must outlive the new connection."""
+        if self._consumer.hub is not None:
+            self._consumer.timer_entries_before_start = _timers(self._consumer.hub)
 
 
 def _timers(hub: Any) -> set[Any]:

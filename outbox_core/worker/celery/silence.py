@@ -10,14 +10,14 @@ import logging
 import threading
 import time
 from collections import deque
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.worker.celery.broker import is_redis
-from outbox_core.worker.celery.internals import guard_connection, guard_replies, redis_error, wrap_connecting
+from outbox_core.worker.celery.internals import redis_error
 from outbox_core.worker.loop import IDLE, Loop
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator, Sequence
 
 _logger = logging.getLogger("outbox.dispatcher")
 
@@ -34,44 +34,44 @@ class _ThreadState(threading.local):
     """Whether the thread connects or probes, so that no work depends on it."""
 
 
+_thread = _ThreadState()
+
+
+@contextmanager
+def may_wait() -> Iterator[None]:
+    """Let this thread call a silent broker in the block. Its timeouts begin no silence."""
+    _thread.may_wait = True
+    try:
+        yield
+    finally:
+        _thread.may_wait = False
+
+
 class BrokerSilence:
-    """Guards the connections that a worker's consumer opens, for tasks, events and remote control.
+    """Decides which calls are made to one Redis server, given the connection errors of its transport.
 
     `count` is the number of silences so far. A socket that is older than the last one may never answer again.
     """
 
-    def __init__(self, consumer: Any) -> None:
+    def __init__(self, errors: Sequence[type[Exception]]) -> None:
         self.is_silent = False
         self.count = 0
-        self._consumer = consumer
-        self._errors: tuple[type[Exception], ...] = ()
-        self._timeouts: tuple[type[Exception], ...] = ()
+        self._timeout = redis_error(errors, "TimeoutError")
+        self._errors = (redis_error(errors, "ConnectionError"), self._timeout)
         self._ping: Callable[[], object] = lambda: None
-        self._probe_at = 0.0
+        self._began_at = 0.0
         self._unsent: deque[Callable[[], object]] = deque()
-        self._thread = _ThreadState()
         self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
         self._prober = Loop("probing the broker", self._probe, on_demand=True)
-        wrap_connecting(consumer, self._connect)
-
-    def _connect(self, connect: Callable[[Any], Any], connection: Any) -> Any:
-        if not is_redis(connection) or _has_alternatives(connection):
-            return connect(connection)
-        errors = connection.get_transport_cls().connection_errors
-        self._timeouts = (redis_error(errors, "TimeoutError"),)
-        self._errors = (redis_error(errors, "ConnectionError"), *self._timeouts)
-        guard_connection(connection, self)
-        guard_replies(self._consumer, self)
         self._prober.start()
-        self._thread.may_wait = True
-        try:
-            return connect(connection)
-        finally:
-            self._thread.may_wait = False
+
+    def duration_s(self) -> float:
+        """Return how long the current silence has lasted, or 0."""
+        return time.monotonic() - self._began_at if self.is_silent else 0
 
     def must_not_wait(self) -> bool:
         """Return whether this thread must leave the broker alone."""
-        return self.is_silent and not self._thread.may_wait
+        return self.is_silent and not _thread.may_wait
 
     def watch(self, call: Callable[[], Any], ping: Callable[[], object]) -> Any:
         """Make a call that may wait for the broker. If it times out, the broker is silent until `ping` returns."""
@@ -79,8 +79,8 @@ class BrokerSilence:
         try:
             return call()
         except self._errors as error:
-            timed_out = isinstance(error, self._timeouts) or time.monotonic() - started_at > _SLOW_S
-            if timed_out and not self._thread.may_wait:
+            timed_out = isinstance(error, self._timeout) or time.monotonic() - started_at > _SLOW_S
+            if timed_out and not _thread.may_wait:
                 self._begin(ping)
             raise
 
@@ -110,7 +110,7 @@ class BrokerSilence:
             if self.is_silent:
                 return
             self._ping = ping
-            self._probe_at = time.monotonic() + _PROBE_S  # The event loop gets this long, even if Redis is only slow.
+            self._began_at = time.monotonic()
             self.count += 1
             self.is_silent = True
         _logger.warning("the broker does not answer; durable tasks continue, and Celery's events are dropped")
@@ -119,8 +119,8 @@ class BrokerSilence:
     def _probe(self) -> float:
         if not self.is_silent:
             return IDLE
-        time.sleep(max(self._probe_at - time.monotonic(), 0))
-        self._thread.may_wait = True
+        time.sleep(max(_PROBE_S - self.duration_s(), 0))  # The event loop gets this long, even if Redis is only slow.
+        _thread.may_wait = True
         try:
             self._ask(self._ping)
             while not self._end():
@@ -150,8 +150,3 @@ class BrokerSilence:
         with self._lock:
             self.is_silent = bool(self._unsent)
             return not self.is_silent
-
-
-def _has_alternatives(connection: Any) -> bool:
-    """With several URLs, Celery must see the timeout to try the next one. Sentinel's client does that by itself."""
-    return len(connection.alt) > 1 and connection.transport_cls != "sentinel"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery import bootsteps
@@ -16,13 +16,11 @@ from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.celery.broker import trim_queue
 from outbox_core.worker.celery.control import extend_panel
 from outbox_core.worker.celery.feeder import PoolFeeder, is_requested
+from outbox_core.worker.celery.guard import BrokerGuard
 from outbox_core.worker.celery.intake import Intake
-from outbox_core.worker.celery.internals import (
-    survive_outages,
-)
+from outbox_core.worker.celery.internals import survive_outages
 from outbox_core.worker.celery.mailbox import BrokerMailbox
-from outbox_core.worker.celery.outage import connect_while_serving
-from outbox_core.worker.celery.silence import BrokerSilence
+from outbox_core.worker.celery.outage import ConsumerStart
 from outbox_core.worker.loop import IDLE, Loop
 from outbox_core.worker.service import WorkerService
 from outbox_core.worker.upkeep.scheduler import computed_in_pool
@@ -30,12 +28,14 @@ from outbox_core.worker.upkeep.scheduler import computed_in_pool
 if TYPE_CHECKING:
     from outbox_core.worker.celery.install import Installation
 
+_logger = logging.getLogger("outbox.dispatcher")
+
 _TRIM_INTERVAL = timedelta(minutes=1)
 _MAX_FORMER_HINTS = 1_000
 
 
 class DispatcherStep(bootsteps.StartStopStep):
-    """Starts with the first connection to the broker, and stops only after the pool, so that it outlives both."""
+    """Starts once, even without a broker, and stops only after the pool."""
 
     name = "outbox.Dispatcher"
     requires = ("celery.worker.consumer.tasks:Tasks",)
@@ -45,14 +45,29 @@ class DispatcherStep(bootsteps.StartStopStep):
         self._installation: Installation = consumer.app.outbox_installation
         self._feeder = PoolFeeder(consumer, self._installation)
         self._mailbox = BrokerMailbox(consumer.app)
-        self._silence = BrokerSilence(consumer)
         self._service: WorkerService | None = None
         self._trimmer = Loop("trimming the hint queues of earlier releases", self._trim, on_demand=True)
         consumer.outbox_service = None
         consumer.outbox_intake = Intake(consumer, self._feeder)
+        consumer.blueprint.on_start = self._prepare
+
+    def _prepare(self) -> None:
+        """Adapt the consumer's other steps, which all exist now, before the first of them starts."""
+        consumer = self._feeder.consumer
+        consumer.blueprint.on_start = None
+        survive_outages(consumer, self._feeder.flush_pool)
+        BrokerGuard(self._feeder)
+        ConsumerStart(self._feeder, self._start_without_broker)
+        extend_panel()
+
+    def _start_without_broker(self) -> None:
+        if self._service is None:
+            _logger.warning("the broker is not ready yet; durable tasks start without it")
+            self._feeder.consumer.update_strategies()  # It builds the tasks' tracers.
+            self.start(self._feeder.consumer)
 
     def start(self, consumer: Any) -> None:
-        """Start the dispatcher, unless the worker has only reconnected."""
+        """Start the dispatcher, unless it is running."""
         if self._service is not None:
             return
         feeder = self._feeder
@@ -63,8 +78,6 @@ class DispatcherStep(bootsteps.StartStopStep):
         service = WorkerService(self._create_outbox, feeder, self._mailbox, drain_in_pool=has_keys, entries=entries)
         self._service = consumer.outbox_service = service
         feeder.start(service.dispatcher)
-        survive_outages(consumer, feeder.flush_pool, self._reconnect)
-        extend_panel()
         if self._installation.dedicated_queues is None:
             service.ticker.add("trim", self._trimmer.wake, _TRIM_INTERVAL)
         for starting in (service, self._trimmer):
@@ -82,11 +95,6 @@ class DispatcherStep(bootsteps.StartStopStep):
         )
         outbox.dispatches = True
         return outbox
-
-    def _reconnect(self, connect: Any, *args: Any, **options: Any) -> Any:
-        if self._feeder.consumer.connection is not None:  # Another step wants a connection of its own.
-            return connect(*args, **options)
-        return connect_while_serving(self._feeder, partial(connect, *args, **options))
 
     def register_with_event_loop(self, _consumer: Any, hub: Any) -> None:
         """Called for each connection to the broker."""
