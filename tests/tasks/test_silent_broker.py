@@ -252,6 +252,46 @@ def test_two_workers_both_take_calls_while_redis_is_frozen(prepare):
         assert_burst_starts(shop)
 
 
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_events_and_remote_control_continue_after_redis_has_restarted(prepare, pool):
+    shop = prepare()
+    worker = shop.worker("-P", pool, "-E")
+    assert shop.app.control.ping(timeout=10, limit=1)
+    shop.redis.kill()
+    run_durable(shop, 6)
+    shop.redis.start()
+    wait_until(lambda: shop.app.control.ping(timeout=2, limit=1), 60, "remote control")
+    with listening(shop) as events:
+        send_ordinary(shop, range(4))
+        wait_until(lambda: events().count("task-succeeded") >= 4, 20, "the tasks' events")
+        wait_until(lambda: "worker-heartbeat" in events(), 20, "a heartbeat")
+    assert_ordinary_ran_once(shop, 4)
+    assert "Traceback" not in worker.log.read_text().rpartition("Connected to")[2]
+
+
+ASKING = """
+import threading
+from celery import signals
+
+@signals.worker_ready.connect
+def ask_later(sender, **_):
+    def ask():
+        time.sleep(2)
+        for _ in range(2):
+            shop.note(app.tasks["early"], f"unconsumed {list(sender.outbox_service.unconsumed(['other']))}")
+
+    threading.Thread(target=ask, daemon=True).start()
+"""
+
+
+def test_the_periodic_search_for_queues_without_workers_gives_up_on_a_silent_broker(prepare):
+    shop = prepare()
+    append(shop, ASKING)
+    shop.worker()
+    with stopped(shop.redis.pid):
+        wait_until(lambda: shop.notes().count("unconsumed []") == 2, 10, "both questions end")
+
+
 DELAYED_LOOP = """
 from celery.worker.control import control_command
 

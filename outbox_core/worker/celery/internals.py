@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import signal
 import socket
+import threading
 import time
 from contextlib import contextmanager, suppress
 from copy import copy
@@ -23,6 +24,7 @@ from celery.worker.consumer import Connection, Control, Events, Gossip, Heart, M
 from celery.worker.consumer.delayed_delivery import DelayedDelivery
 from celery.worker.control import Panel
 from celery.worker.request import Request
+from kombu.exceptions import OperationalError
 from kombu.transport import TRANSPORT_ALIASES
 
 if TYPE_CHECKING:
@@ -305,10 +307,41 @@ def wrap_consumer_start(consumer: Any, start_step: Callable[..., None], run_loop
     The connection joins the event loop only after those steps, because they read from it themselves.
     """
     for step in consumer.steps:
+        if isinstance(step, (Mingle, Tasks)):
+            step.start = partial(_start_or_reconnect, step.start)
         if isinstance(step, _BROKER_STEPS):
             step.start = partial(start_step, step.start)
     consumer.connect = lambda: consumer.connection_for_read(heartbeat=consumer.amqheartbeat)
     consumer.loop = partial(run_loop, partial(_register_and_loop, consumer.loop))
+
+
+def _start_or_reconnect(start: Callable[[Any], None], consumer: Any) -> None:
+    """Kombu wraps the error of a connection that it opens on demand, and Celery would exit for the wrapper."""
+    try:
+        start(consumer)
+    except OperationalError as error:
+        if isinstance(error.__cause__, consumer.connection_errors):
+            raise error.__cause__ from None
+        raise
+
+
+@contextmanager
+def recording_repeated(timer: Any, entries: list[Any]) -> Iterator[None]:
+    """Append the repeating timers that this thread starts in the block. Another thread may start some meanwhile."""
+    call_repeatedly = timer.call_repeatedly
+    thread = threading.get_ident()
+
+    def record(*args: Any, **options: Any) -> Any:
+        entry = call_repeatedly(*args, **options)
+        if threading.get_ident() == thread:
+            entries.append(entry)
+        return entry
+
+    timer.call_repeatedly = record
+    try:
+        yield
+    finally:
+        timer.call_repeatedly = call_repeatedly
 
 
 def _register_and_loop(loop: Callable[..., None], consumer: Any, *args: Any) -> None:

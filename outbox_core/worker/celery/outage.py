@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from celery.worker import state
 
 from outbox_core.common.background import in_background
-from outbox_core.worker.celery.internals import wrap_consumer_start
+from outbox_core.worker.celery.internals import recording_repeated, wrap_consumer_start
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,7 +41,7 @@ class ConsumerStart:
         self._start_dispatcher = start_dispatcher
         self._dispatch_at = time.monotonic() + _USUAL_START_S
         self._is_looping = False
-        self._repeating: set[Any] | None = None
+        self._repeating: list[Any] = []
         if self._consumer.hub is not None or self._consumer.pool.is_green:
             wrap_consumer_start(self._consumer, self._start_step, self._run_loop)
 
@@ -65,20 +65,20 @@ class ConsumerStart:
         while not started.done():
             if time.monotonic() > slow_at:
                 state.maybe_shutdown()
-            if time.monotonic() > self._dispatch_at:
+            is_late = time.monotonic() > self._dispatch_at
+            if is_late:
                 self._start_dispatcher()
-            if self._consumer.hub is None or self._consumer.outbox_service is None:
-                wait([started], _CHECK_S)
-            else:
+            if is_late and self._consumer.hub is not None:
                 self._run_one_turn(self._consumer.hub)
+            else:
+                wait([started], _CHECK_S)
 
     def _run_one_turn(self, hub: Any) -> None:
-        if self._repeating is None:
-            earlier = _timers(hub)
-            self._consumer.controller.register_with_event_loop(hub)
-            self._feeder.register(hub)
-            hub.call_repeatedly(_CHECK_S, lambda: None)  # It ends the loop's wait.
-            self._repeating = {entry.fun for entry in _timers(hub) - earlier}
+        if not self._repeating:
+            with recording_repeated(hub.timer, self._repeating):
+                self._consumer.controller.register_with_event_loop(hub)
+                self._feeder.register(hub)
+                hub.call_repeatedly(_CHECK_S, lambda: None)  # It ends the loop's wait.
         try:
             next(hub.create_loop(), None)
         except self._consumer.connection_errors as error:  # Callbacks of the lost connection may remain.
@@ -86,11 +86,8 @@ class ConsumerStart:
 
     def _run_loop(self, loop: Callable[..., None], *args: Any) -> None:
         """Call Celery's `loop`, which registers the pool again."""
-        if self._repeating is not None:
-            for entry in _timers(self._consumer.hub):
-                if entry.fun in self._repeating:
-                    entry.cancel()
-            self._repeating = None
+        while self._repeating:
+            self._repeating.pop().cancel()
         self._is_looping = True
         try:
             loop(*args)
@@ -99,9 +96,5 @@ class ConsumerStart:
 
     def _keep_timers(self) -> None:
         """The time limits that were started meanwhile must outlive the new connection."""
-        if self._consumer.hub is not None:
-            self._consumer.timer_entries_before_start = _timers(self._consumer.hub)
-
-
-def _timers(hub: Any) -> set[Any]:
-    return {scheduled.entry for scheduled in hub.timer.queue}
+        if (hub := self._consumer.hub) is not None:
+            self._consumer.timer_entries_before_start = {scheduled.entry for scheduled in hub.timer.queue}
