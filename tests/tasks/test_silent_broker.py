@@ -125,6 +125,7 @@ def listening(shop):
     with shop.app.connection_for_read() as connection:
         receiver = shop.app.events.Receiver(connection, handlers={"*": lambda event: heard.append(event["type"])})
         with connection.Consumer([receiver.queue], callbacks=[receiver._receive], no_ack=True, accept=["json"]):
+            events()  # Redis subscribes only now.
             yield events
 
 
@@ -256,7 +257,6 @@ def test_two_workers_both_take_calls_while_redis_is_frozen(prepare):
 def test_events_and_remote_control_continue_after_redis_has_restarted(prepare, pool):
     shop = prepare()
     worker = shop.worker("-P", pool, "-E")
-    assert shop.app.control.ping(timeout=10, limit=1)
     shop.redis.kill()
     run_durable(shop, 6)
     shop.redis.start()

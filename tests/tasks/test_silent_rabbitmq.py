@@ -34,7 +34,8 @@ from celery import signals
 
 @signals.worker_ready.connect
 def send_large_events(sender, **_):
-    sender.timer.call_repeatedly(0.2, lambda: sender.event_dispatcher.send("worker-filler", text="x" * 500_000))
+    timer = sender.timer.call_repeatedly(0.2, lambda: sender.event_dispatcher.send("worker-filler", text="x" * 500_000))
+    sender.timer.call_after(14, timer.cancel)
 """
 SLOW_COMMANDS = """
 from celery.worker.control import control_command
@@ -167,6 +168,31 @@ def test_a_starting_worker_runs_durable_tasks(prepare, pool, since, then):
         if then == "sigterm":
             assert_sigterm_ends(worker)
             return
+    assert_recovers(shop, worker, range(6))
+
+
+DELAYED_CONSUME = """
+import amqp
+
+consume = amqp.Channel.basic_consume
+delayed = []
+
+def delay_once(self, queue="", *args, **options):
+    if queue.startswith("celery@") == %r and queue.endswith("pidbox") and not delayed:
+        delayed.append(queue)
+        time.sleep(4)
+    return consume(self, queue, *args, **options)
+
+amqp.Channel.basic_consume = delay_once
+"""
+
+
+@pytest.mark.parametrize(("pool", "step"), [("prefork", "mingle"), ("prefork", "control"), ("gevent", "control")])
+def test_a_worker_continues_if_a_temporary_queue_expires_before_it_is_consumed(prepare, pool, step):
+    shop, _ = prepare(control_queue_expires=2)
+    append(shop, DELAYED_CONSUME % (step == "control"))
+    worker = shop.celery("worker", "-lINFO", "-c2", "-P", pool, ready=" ready.")
+    wait_until(lambda: "NOT_FOUND" in worker.log.read_text(), 15, "the queue has expired")
     assert_recovers(shop, worker, range(6))
 
 

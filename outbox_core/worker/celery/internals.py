@@ -34,8 +34,9 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("outbox.dispatcher")
 
+_NOT_FOUND = 404
 _RESOURCE_LOCKED = 405
-_LOCKED_RETRY_S = 5
+_LISTEN_RETRY_S = 5
 _REDIS_TIMEOUT_S = 3
 _REPLY_CHECK_S = 0.5
 _BASIC_QOS = (60, 10)
@@ -296,9 +297,9 @@ def survive_outages(consumer: Any, flush: Callable[[Any], None]) -> None:
             step.stop = partial(_stop_consuming, step.stop)
             step.shutdown = partial(_stop_consuming, step.shutdown)
         elif isinstance(step, Control) and step.is_green:
-            step.box.loop = partial(_listen_when_unlocked, step, step.box.loop)
+            step.box.loop = partial(_listen_or_retry, step, step.box.loop)
         elif isinstance(step, Control):
-            step.start = partial(_listen_when_unlocked, step, step.start)
+            step.start = partial(_listen_or_retry, step, step.start)
 
 
 def wrap_consumer_start(consumer: Any, start_step: Callable[..., None], run_loop: Callable[..., None]) -> None:
@@ -307,12 +308,24 @@ def wrap_consumer_start(consumer: Any, start_step: Callable[..., None], run_loop
     The connection joins the event loop only after those steps, because they read from it themselves.
     """
     for step in consumer.steps:
+        if isinstance(step, (Mingle, Gossip)):
+            step.start = partial(_reconnect_if_expired, step.start)
         if isinstance(step, (Mingle, Tasks)):
             step.start = partial(_start_or_reconnect, step.start)
         if isinstance(step, _BROKER_STEPS):
             step.start = partial(start_step, step.start)
     consumer.connect = lambda: consumer.connection_for_read(heartbeat=consumer.amqheartbeat)
     consumer.loop = partial(run_loop, partial(_register_and_loop, consumer.loop))
+
+
+def _reconnect_if_expired(start: Callable[[Any], None], consumer: Any) -> None:
+    """RabbitMQ deletes the step's temporary queue if a silence delays its consumer, and Celery would exit."""
+    try:
+        start(consumer)
+    except consumer.channel_errors as error:
+        if _has_code(error, _NOT_FOUND):
+            raise ConnectionAbortedError(str(error)) from error
+        raise
 
 
 def _start_or_reconnect(start: Callable[[Any], None], consumer: Any) -> None:
@@ -355,25 +368,34 @@ def wrap_connecting(consumer: Any, wrap: Callable[..., Any]) -> None:
     consumer.ensure_connected = partial(wrap, consumer.ensure_connected)
 
 
-def _listen_when_unlocked(control: Any, listen: Callable[[Any], None], consumer: Any) -> None:
-    """Call `listen`, which declares the worker's exclusive queue for remote control, and again later if that is locked.
+def _listen_or_retry(control: Any, listen: Callable[[Any], None], consumer: Any) -> None:
+    """Call `listen`, which declares the worker's queue for remote control, and again later if a silence prevented that.
 
-    After a partition, RabbitMQ holds it for the previous connection until that times out, and Celery would exit. At
-    the first connection, the lock means that another worker has the same name.
+    After a partition, RabbitMQ holds the exclusive queue for the previous connection until that times out, and Celery
+    would exit. At the first connection, the lock means that another worker has the same name. The queue can also
+    expire before it is consumed. A gevent worker listens on a connection of its own, which Celery does not reopen.
     """
     try:
         listen(consumer)
-    except consumer.channel_errors as error:
-        codes = {getattr(one, "code", None) for one in (error, error.__cause__)}
-        if _RESOURCE_LOCKED not in codes or not consumer.restart_count:
+    except (*consumer.channel_errors, *consumer.connection_errors) as error:
+        if _has_code(error, _RESOURCE_LOCKED) and consumer.restart_count:
+            _logger.warning(
+                "RabbitMQ still holds this worker's previous queue for remote control; trying again shortly"
+            )
+        elif _has_code(error, _NOT_FOUND) or (control.is_green and isinstance(error, consumer.connection_errors)):
+            _logger.warning("remote control was interrupted; trying again shortly: %r", error)
+        else:
             raise
-        _logger.warning("RabbitMQ still holds this worker's previous queue for remote control; trying again shortly")
         again = (_listen_again, control, consumer, consumer.connection)
-        consumer.timer.call_after(_LOCKED_RETRY_S, consumer.call_soon, again)
+        consumer.timer.call_after(_LISTEN_RETRY_S, consumer.call_soon, again)
+
+
+def _has_code(error: Exception, code: int) -> bool:
+    return any(getattr(one, "code", None) == code for one in (error, error.__cause__))
 
 
 def _listen_again(control: Any, consumer: Any, connection: Any) -> None:
-    if consumer.connection is connection and consumer.blueprint.state == bootsteps.RUN:
+    if connection is not None and consumer.connection is connection and consumer.blueprint.state == bootsteps.RUN:
         control.stop(consumer)
         control.start(consumer)
 
@@ -710,6 +732,7 @@ class _GuardedSocket:
     guarded_channel: _GuardedChannel
     is_polled: bool
     disconnect: Callable[[], None]
+    can_read: Callable[[], bool]
     _sock: Any
     _silences_seen = 0
 
@@ -727,6 +750,9 @@ class _GuardedSocket:
         return self._watch(partial(super().send_packed_command, *args, **options))  # type: ignore[misc]
 
     def read_response(self, *args: Any, **options: Any) -> Any:
+        """Closing a channel reads the reply to its last request for a message."""
+        if self.is_polled and self.guarded_channel.silence.must_not_wait() and not self.can_read():
+            raise self._refusal()
         return self._watch(partial(super().read_response, *args, **options))  # type: ignore[misc]
 
     def _watch(self, call: Callable[[], Any]) -> Any:
@@ -735,8 +761,10 @@ class _GuardedSocket:
     def _refuse_if_silent(self) -> None:
         """An open polled socket is exempt, because kombu records a request on it before it sends that."""
         if self.guarded_channel.silence.must_not_wait() and not (self.is_polled and self._sock is not None):
-            error = redis_error(self.guarded_channel.connection_errors, "ConnectionError")
-            raise error("the broker does not answer")
+            raise self._refusal()
+
+    def _refusal(self) -> Exception:
+        return redis_error(self.guarded_channel.connection_errors, "ConnectionError")("the broker does not answer")
 
 
 # The ready-made app's transport
