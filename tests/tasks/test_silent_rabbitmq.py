@@ -1,5 +1,6 @@
 """Workers with Celery's default settings, judged while RabbitMQ neither answers nor closes its connections."""
 
+import os
 import time
 from collections import Counter
 from contextlib import ExitStack, closing
@@ -27,6 +28,7 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400), pytest.mark.promise("C03")]
 
+HEARTBEAT_S = int(os.environ.get("OUTBOX_TEST_HEARTBEAT_S", "4"))
 LOST = "Connection to broker lost"
 CONFIRM = {"broker_transport_options": {"confirm_publish": True}}
 LARGE_EVENTS = """
@@ -100,10 +102,10 @@ def test_durable_tasks_continue_and_ordinary_ones_run_once(prepare, pool, events
 @pytest.mark.parametrize("events", [[], ["-E"]], ids=["quiet", "events"])
 @pytest.mark.parametrize("pool", POOLS)
 def test_durable_tasks_continue_beyond_the_heartbeat_timeout(prepare, pool, events):
-    shop, relay = prepare(broker_heartbeat=4)
+    shop, relay = prepare(broker_heartbeat=HEARTBEAT_S)
     worker = shop.worker("-P", pool, *events)
     with relay.paused():
-        run_durable(shop, 25)
+        run_durable(shop, 2.5 * min(HEARTBEAT_S, 60) + 15)  # RabbitMQ agrees to at most 60 s.
         assert LOST in worker.log.read_text()
     assert_recovers(shop, worker, range(6))
 

@@ -73,6 +73,8 @@ class BrokerGuard:
         """Return how long this thread may wait for RabbitMQ's reply before the connection counts as lost."""
         if self._feeder.is_stopping() or threading.get_ident() == self._loop_thread:
             return _URGENT_REPLY_S
+        if not connection.connected:  # Celery sets no time limit for a gevent worker's handshake.
+            return _URGENT_REPLY_S
         events = self._consumer.event_dispatcher
         if events is not None and events.connection is connection:  # RabbitMQ blocks it during a resource alarm.
             return math.inf
