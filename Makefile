@@ -4,7 +4,7 @@ BIN := .venv/bin
 READY := .venv/.ready
 
 .PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-guarantees soak test-deploy
-.PHONY: test-containers chaos chaos-bystanders chaos-once mutants bench bench-quick docs screenshots dist lint format lock
+.PHONY: test-containers chaos chaos-bystanders chaos-once chaos-network mutants bench bench-quick docs screenshots dist lint format lock
 .DELETE_ON_ERROR:
 
 # Without bytecode each of the hundreds of processes that tests start would recompile every module.
@@ -114,6 +114,12 @@ chaos-bystanders: chaos
 # Checks that `run_once` writes once to PostgreSQL while workers are killed and frozen. Takes the options of chaos.
 chaos-once: override APP = once
 chaos-once: chaos
+
+# Checks that a server that goes silent stops only the work that needs it. All faults take about 20 minutes.
+# Options: FAULTS=broker,kill-relay, BROKERS=redis, POOL=gevent, EVENTS=1 (for -E), RESULTS=ignored or redis.
+chaos-network: $(READY)
+	@$(BIN)/python -m tests.chaos.silence $(if $(FAULTS),--faults $(FAULTS)) $(if $(BROKERS),--brokers $(BROKERS)) \
+		$(if $(POOL),--pool $(POOL)) $(if $(EVENTS),-E) $(if $(RESULTS),--results $(RESULTS))
 
 # The published figures, in one run of about 30 minutes on an idle machine. Peers and results go to .bench.
 # CASES=fleet,sql selects cases, ALL=1 adds those that are not published, and ROUNDS=3 repeats each measurement.

@@ -113,7 +113,7 @@ def print_bystanders(console: Console, ledger: BystanderLedger) -> None:
         table.add_row(fault, *map(str, (ledger.thrown[fault], *bystanders, found.own_repeats)))
     console.print(table)
     console.print("A bystander counts for each fault that lasted while it waited. Own repeats are of the fault's work.")
-    _print_violations(console, ledger)
+    print_violations(console, ledger.violations)
 
 
 def once_as_json(ledger: OnceLedger) -> dict[str, Any]:
@@ -124,12 +124,13 @@ def once_as_json(ledger: OnceLedger) -> dict[str, Any]:
 def print_once(console: Console, ledger: OnceLedger) -> None:
     """Print the faults, the figures, and the first violations of each kind."""
     _print_tables(console, ledger, ledger.figures)
-    _print_violations(console, ledger)
+    print_violations(console, ledger.violations)
 
 
-def _print_violations(console: Console, ledger: BystanderLedger | OnceLedger) -> None:
+def print_violations(console: Console, found: list[str]) -> None:
+    """Print the first violations of each kind. The kind is the text before the first colon."""
     by_kind = defaultdict(list)
-    for violation in ledger.violations:
+    for violation in found:
         by_kind[violation.partition(":")[0]].append(violation)
     for kind, violations in by_kind.items():
         for violation in violations[:_SHOWN_OF_A_KIND]:
