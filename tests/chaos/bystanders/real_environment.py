@@ -16,8 +16,8 @@ _ENTRY_TYPES = {entry_type.__name__: entry_type for entry_type in (Call, Start, 
 
 
 class RealEnvironment(Environment):
-    def __init__(self, app, folder):
-        super().__init__(app, Sizes())
+    def __init__(self, app, folder, **sizes):
+        super().__init__(app, Sizes(**sizes))
         self.client_name = "application"
         """Identifies this process's connections to MongoDB."""
         self.errors = []

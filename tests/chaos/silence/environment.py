@@ -16,6 +16,8 @@ ORDINARY_TASK = "ordinary"
 RESULTS = ("mongodb", "ignored", "redis")
 
 _OWN_CLIENT_TIMEOUT_MS = 5_000
+_PACE_S = 10
+"""The pause between two rounds of bystanders. The load is light, so that delays come from the faults."""
 
 
 class SilenceEnvironment(RealEnvironment):
@@ -29,7 +31,7 @@ class SilenceEnvironment(RealEnvironment):
         self.app = Celery("silence", broker=broker_url, backend=backend, task_cls=DurableTask)
         self.app.conf.task_ignore_result = results == "ignored"
         install(self.app)
-        super().__init__(self.app, self.folder)
+        super().__init__(self.app, self.folder, pace_s=_PACE_S)
         self._ordinary_runs = self.folder / "ordinary"
 
         @self.app.task(name=ORDINARY_TASK, base=Task, bind=True, shared=False, ignore_result=True)

@@ -1,6 +1,7 @@
 """One run with one broker: start the servers, workers and senders, and inject the faults one at a time."""
 
 import math
+import os
 import time
 from contextlib import ExitStack, closing, suppress
 
@@ -21,7 +22,7 @@ from tests.oracle.bystander_checks import NO_FAULT
 _WARM_UP_S = 8
 _AFTER_FAULT_S = 10
 """The effects of a fault are observed for at least this long."""
-_CATCH_UP_S = 90
+_CATCH_UP_S = 60
 _UNUSED_BROKER_URL = "redis://unused.invalid"
 """The stack needs a Redis URL for the ready-made app, which is not started here."""
 
@@ -98,7 +99,7 @@ class _Run:
         except Exception as error:  # noqa: BLE001 - it is reported as a violation, and the other faults go on
             outage.troubles.append(f"the fault raised {type(error).__name__}: {error}")
             outage.until = time.time()
-        self._say(f"{name} ended")
+        self._say(f"{name} ended; the load average is {os.getloadavg()[0]:.1f}")
         return outage
 
     def _await_recovery(self, outage):

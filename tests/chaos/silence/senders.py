@@ -12,7 +12,7 @@ from tests.chaos.plan import BYSTANDER_WORKERS
 from tests.chaos.silence.checks import FROM_POSTGRES
 from tests.chaos.silence.environment import ORDINARY_TASK
 
-_PAUSE_S = 0.5
+_PAUSE_S = 1
 
 
 def start_senders(environment, servers):
