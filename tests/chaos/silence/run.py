@@ -19,6 +19,7 @@ from tests.chaos.silence.servers import running_servers
 from tests.cluster.proxy import ProxyThread
 from tests.oracle.bystander_checks import NO_FAULT
 
+_READY_WITHIN_S = 120
 _WARM_UP_S = 8
 _AFTER_FAULT_S = 10
 """The effects of a fault are observed for at least this long."""
@@ -75,6 +76,7 @@ class _Run:
         environment = self._environment
         environment.outbox.declare_subscriptions()
         self._deployment.start()
+        environment.wait_until(self._are_workers_ready, _READY_WITHIN_S, "the workers start")
         senders = [*start_bystanders(environment), *start_senders(environment, servers)]
         time.sleep(_WARM_UP_S)
         for name in names:
@@ -88,6 +90,9 @@ class _Run:
         troubles = [*environment.errors, *self._take_exits()]
         figures[NO_FAULT].violations += [f"process: {trouble}" for trouble in troubles]
         return figures
+
+    def _are_workers_ready(self):
+        return all(seat.ready in seat.alive.log.read_text("utf-8", "replace") for seat in self._deployment.permanent)
 
     def _inject(self, name):
         fault = FAULTS[name]
