@@ -25,8 +25,8 @@ def probe(check: str, max_age: int) -> None:
     current schema, and while a worker's polls of MongoDB fail or get no answer. A restart would not fix those. A
     PostgreSQL that only holds calls for the relay is not checked.
 
-    Both fail if the process has never reached the broker, is frozen or dead, consumes no queue, or is idle while
-    messages wait in its queues. So a worker that has stopped receiving is noticed only once the others fall behind.
+    Both fail if the process is frozen or dead, consumes no queue, or is idle while messages wait in its queues. So a
+    worker that has stopped receiving is noticed only once the others fall behind.
 
     Both also fail if beat's clock has jumped back. A restart resumes the outbox's ticks, but a scheduler that stores
     the last run of your periodic tasks still waits for that time.

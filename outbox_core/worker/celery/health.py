@@ -35,13 +35,16 @@ class HealthFile:
         self._received = False
         self._latest_tick_at: float | None = None
         self._store_checked = False
+        self._is_started = False
         try:
             self._write()
         except (OSError, ValueError) as error:
             raise ConfigurationError(f"OUTBOX_HEALTH_FILE cannot be written: {error}") from None
 
     def watch_worker(self, consumer: Any) -> None:
-        """Start reporting on a worker."""
+        """Start reporting on a worker, unless that has begun."""
+        if self._is_started:
+            return
         signals.task_received.connect(self._note_received, weak=False)
         self._start(lambda connection: self._worker_problem(consumer, connection), lambda: _poll_problem(consumer))
 
@@ -92,6 +95,7 @@ class HealthFile:
         return "it is idle while messages wait in its queues" if stalled else ""
 
     def _start(self, problem_of: Callable[[Any], str], outage_of: Callable[[], str]) -> None:
+        self._is_started = True
         threading.Thread(target=self._run, args=(problem_of, outage_of), name="outbox-health", daemon=True).start()
 
     def _run(self, problem_of: Callable[[Any], str], outage_of: Callable[[], str]) -> None:

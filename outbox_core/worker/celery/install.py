@@ -362,11 +362,15 @@ class Installation:
         if running is self.app:
             self._start()
 
+    def report_health(self, consumer: object) -> None:
+        """Start writing a worker's health file, if it has one."""
+        if self._health:
+            self._health.watch_worker(consumer)
+
     def _on_ready(self, consumer: object) -> None:
         _enable_loggers()
         _report_ready()
-        if self._health:
-            self._health.watch_worker(consumer)
+        self.report_health(consumer)
         if self.in_worker:
             from outbox_core.worker.celery.start_checks import warn_of_mistakes
 

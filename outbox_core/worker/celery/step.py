@@ -65,6 +65,7 @@ class DispatcherStep(bootsteps.StartStopStep):
             _logger.warning("the broker is not ready yet; durable tasks start without it")
             self._feeder.consumer.update_strategies()  # It builds the tasks' tracers.
             self.start(self._feeder.consumer)
+            self._installation.report_health(self._feeder.consumer)
 
     def start(self, consumer: Any) -> None:
         """Start the dispatcher, unless it is running."""
