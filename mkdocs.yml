@@ -91,6 +91,7 @@ nav:
       - Rules for webhooks: reference/webhooks.md
       - reference/observers.md
       - reference/deployment.md
+      - reference/silent-servers.md
       - reference/operating.md
       - reference/cli.md
       - reference/settings.md

@@ -19,10 +19,6 @@ if TYPE_CHECKING:
     from outbox_core import OutboxTransaction
 
 app = Celery("shop", broker="redis://localhost:6379/0")
-# With Celery's defaults, a worker can exit or hang when Redis is full or fails over.
-app.conf.broker_channel_error_retry = True
-app.conf.broker_connection_max_retries = None
-app.conf.broker_transport_options = {"socket_timeout": 5, "socket_connect_timeout": 5, "socket_keepalive": True}
 outbox = install(app, periodic=True, strict=True)
 app.conf.beat_schedule = {"close the day": {"task": "shop.close_day", "schedule": crontab(hour=3, minute=0)}}
 gateway = MongoClient[Any](outbox.settings.mongo_url.get_secret_value(), w="majority", connect=False)

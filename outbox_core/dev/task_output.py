@@ -19,7 +19,7 @@ _BANNER = re.compile(r"\s*$|[- ][-* ]{7}|\[tasks\]$|  \. \S+$")
 _NOISE = re.compile(
     r"Connected to \w+://|mingle: |\S+@\S+ ready\.|Events of group \{task\} |outbox ready: |durable tasks: "
     r"|Task (outbox\.\S+|celery\.backend_cleanup)\[\S+\] (received|succeeded)|worker: Warm shutdown"
-    r"|Restoring \d+ unacknowledged|this worker can exit or hang when Redis fails"
+    r"|Restoring \d+ unacknowledged|this worker can exit when Redis fails"
     # Celery's warning to the root user, who is the usual one in a container.
     r"|.*SecurityWarning: You're running the worker with superuser|absolutely not recommended!$"
     r"|Please specify a different user using the --uid|User information: uid=|  _warn_or_raise_security_error\("

@@ -182,7 +182,7 @@ class Doctor:
             yield "relay", self._relay()
         yield "queues", self._queues(named_queues)
         if missing := self._missing_settings():
-            text = "workers can exit or hang when Redis fails"
+            text = "workers can exit when Redis fails"
             yield "broker settings", CheckResult("warning", text, f"set {', '.join(missing)}")
 
     def title(self, name: str) -> str:

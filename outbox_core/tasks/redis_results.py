@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import logging
-import math
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -21,9 +20,8 @@ from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
 from outbox_core.common.process import PerProcess
-from outbox_core.common.system import retry_transient
 from outbox_core.effects.ending import WRITE_RESULT
-from outbox_core.effects.flow import BACKFILL_RANK, broker_queue
+from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.running import assigned, current_tenant
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.current import current_attempt
@@ -31,7 +29,7 @@ from outbox_core.tasks.deadlines import Deadline, NoAnswerError, deadline_s, tra
 from outbox_core.tasks.internals import has_own_redis_commands, redis_client
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import RANK, build_call
-from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.tasks.sending.postponed import may_postpone, own_queue, store_postponed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -116,12 +114,9 @@ class RedisResults(Backend):
             return super().store_result(task_id, result, state, *args, **options)
 
     def _may_defer(self, request: Any) -> bool:
-        """An ordinary task in a worker would hold a pool process too. Its chord, if it has one, reads its result."""
-        if current_attempt.get() is None:
-            is_worker = self.app.outbox_installation.in_worker and self.app.outbox.settings.uses_mongo
-            if not is_worker or getattr(request, "chord", None):
-                return False
-        return self._is_apps_own()
+        """The chord of an ordinary task reads its result."""
+        is_ordinary_member = current_attempt.get() is None and getattr(request, "chord", None)
+        return may_postpone(self.app) and not is_ordinary_member and self._is_apps_own()
 
     def _is_apps_own(self) -> bool:
         own = self.app.backend
@@ -198,17 +193,13 @@ class RedisResults(Backend):
 
     def _defer(self, key: Any, value: Any, expires: int | None, write: _Write, wait: Callable[[], object]) -> None:
         """Store the write outside any transaction, and before the run's outcome. If that is impossible, call `wait`."""
-        outbox = self.app.outbox
         attempt = current_attempt.get()
-        queue = broker_queue(attempt.run.effect.queue) if attempt else ""
         tenant_id = attempt.run.effect.tenant_id if attempt else current_tenant.get()
         args = (_text(key), _text(value), expires, write.state, write.at.isoformat())
-        options = {"queue": queue or self.app.conf.task_default_queue, "ignore_result": True}
+        options = {"queue": own_queue(self.app), "ignore_result": True}
         options |= {"countdown": FIRST_RETRY_S, RANK: BACKFILL_RANK}  # The application's tasks go first.
         try:
-            call = build_call(self.app.tasks[WRITE_RESULT], tenant_id, args, {}, options)
-            store = partial(enqueue_tasks, outbox.store, outbox.runtime, [call])
-            retry_transient(outbox.runtime.clock, math.inf if attempt else 0, store)
+            store_postponed(self.app, build_call(self.app.tasks[WRITE_RESULT], tenant_id, args, {}, options))
         except OutboxError as error:
             _logger.warning("the result %r cannot be kept in MongoDB, so its task waits for Redis: %s", key, error)
             wait()

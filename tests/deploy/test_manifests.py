@@ -121,7 +121,7 @@ def test_the_sample_app_runs_a_task_from_a_routed_queue(site):
     logs = "".join(log.read_text() for log in site.folder.glob("*.log"))
     assert "outbox ready" in logs
     assert "OUTBOX_BROKER_URL" not in logs
-    assert "can exit or hang" not in logs
+    assert "can exit when" not in logs
 
 
 def test_every_service_uses_the_settings_in_the_apps_code(site):

@@ -17,7 +17,7 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.promise("C03")]
 
-WARNING = "can exit or hang when Redis fails"
+WARNING = "can exit when Redis fails"
 APPLICATION = """
 import os
 from pathlib import Path
@@ -107,12 +107,7 @@ class Relay:
             one.close()
 
 
-def documented_settings():
-    section = (ROOT / "docs/how-to/production.md").read_text().partition("## Settings for Redis")[2]
-    return re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
-
-
-def start(site, settings, **env):
+def start(site, settings="", **env):
     """The application's module is called `tasks`, so it hides the ready-made app."""
     (site.folder / "tasks.py").write_text(APPLICATION + settings)
     site.env["PYTHONPATH"] = os.pathsep.join([str(site.folder), str(ROOT)])
@@ -151,12 +146,9 @@ def client(redis_server):
         yield client
 
 
-def test_with_celerys_defaults_the_worker_warns_once_and_the_doctor_names_the_same_settings(site):
-    worker = start(site, "app.conf.broker_transport_options = {'socket_timeout': 9, 'socket_keepalive': True}")
-    fix = (
-        "set broker_channel_error_retry=True, broker_connection_max_retries=None, "
-        "broker_transport_options['socket_connect_timeout']=5"
-    )
+def test_without_retries_the_worker_warns_once_and_the_doctor_names_the_same_setting(site):
+    worker = start(site, "app.conf.broker_channel_error_retry = False")
+    fix = "set broker_channel_error_retry=True"
     checks = site.run("celery", "-A", "tasks", "outbox", "doctor", "--json", code=None, cwd=site.folder)["checks"]
     assert (checks[-1]["check"], checks[-1]["status"], checks[-1]["fix"]) == ("broker settings", "warning", fix)
     assert re.findall(f"{WARNING}; (.*)", worker.log.read_text()) == [fix]
@@ -165,7 +157,7 @@ def test_with_celerys_defaults_the_worker_warns_once_and_the_doctor_names_the_sa
 @pytest.mark.soak
 @pytest.mark.parametrize("fault", ["read-only", "full"])
 def test_the_worker_outlasts_a_redis_that_refuses_writes_and_stays_live(site, sender, client, fault):
-    worker = start(site, documented_settings(), **health(site, "worker"))
+    worker = start(site, **health(site, "worker"))
     site.beat(cwd=site.folder, **health(site, "beat"))
     sender.send_task("touch", ["later"], countdown=3000)  # The worker holds it unacknowledged.
     assert_works(site, worker, sender, "the start")
@@ -186,7 +178,7 @@ def test_the_worker_outlasts_a_redis_that_refuses_writes_and_stays_live(site, se
 
 
 def test_the_worker_outlasts_a_restart_of_redis_while_it_holds_a_message(site, sender, redis_server):
-    worker = start(site, documented_settings())
+    worker = start(site)
     sender.send_task("touch", ["later"], countdown=3000)
     assert_works(site, worker, sender, "the start")
     redis_server.kill()
@@ -198,7 +190,7 @@ def test_the_worker_outlasts_a_restart_of_redis_while_it_holds_a_message(site, s
 @pytest.mark.soak
 def test_the_worker_replaces_connections_that_fall_silent(site, sender, client):
     relay = site.enter(closing(Relay(client.get_connection_kwargs()["port"])))
-    worker = start(site, documented_settings(), OUTBOX_BROKER_URL=relay.url)
+    worker = start(site, OUTBOX_BROKER_URL=relay.url)
     sender.send_task("touch", ["later"], countdown=3000)
     assert_works(site, worker, sender, "the start")
     relay.silence()

@@ -12,6 +12,7 @@ from celery import chord, group
 from kombu.exceptions import OperationalError
 
 from outbox_core.errors import UnreachableError
+from outbox_core.worker.celery.broker import waiting_in
 from tests.acceptance.test_broker_faults import stopped
 from tests.deploy.test_redis_faults import Relay
 from tests.tasks.test_silent_broker import LATE_S, POOLS, append, ordinary_runs, run_durable, send_ordinary
@@ -26,7 +27,6 @@ TASKS = """
 import time
 from celery import Task, group
 from celery.exceptions import Ignore
-from kombu.exceptions import OperationalError
 
 @app.task(name="early", base=Task, bind=True)
 def early(self, number, seconds=0):
@@ -46,11 +46,16 @@ def reporting(self, result):
 
 @app.task(name="calling", bind=True)
 def calling(self):
-    for call in (lambda: app.send_task("unknown", queue="unused"), group(early.si(-1).set(queue="unused")).delay):
-        try:
-            call()
-        except OperationalError:
-            shop.note(self, "refused")
+    app.send_task("unknown", queue="unused")
+    group(early.si(-1).set(queue="unused")).delay()
+
+@app.task(name="retrying", base=Task, bind=True)
+def retrying(self, number):
+    if not self.request.retries:
+        shop.note(self, "first try")
+        time.sleep(2)
+        raise self.retry(countdown=0)
+    shop.note(self, f"ordinary {number}")
 
 @app.task(name="parked", bind=True)
 def parked(self):
@@ -165,9 +170,25 @@ def test_tasks_that_use_the_broker_do_not_fill_the_pool(prepare, rabbit, pool):
         results += [shop.app.send_task("calling", durable=True) for _ in range(4)]
         run_durable(shop, SILENT_S)
         assert_done_once(shop, results)
-        assert shop.notes().count("refused") == 8
     wait_until(lambda: len(ordinary_runs(shop)) == 12, RETRIED_S, "the follow-on tasks run")
     assert ordinary_runs(shop) == Counter(range(12))
+    wait_until(lambda: not stored(shop, "outbox.publish", state={"$ne": "done"}), RETRIED_S, "all are published")
+    with shop.app.connection_for_write() as connection:
+        assert waiting_in(connection.Producer(), "unused") == 8
+
+
+@BROKERS
+def test_ordinary_tasks_that_retry_or_continue_a_chain_do_not_fill_the_pool(prepare, rabbit):
+    shop = prepare(rabbit=rabbit, backend=None, task_ignore_result=True)
+    shop.worker()
+    (shop.app.signature("early", [0, 2]) | ordinary(shop, 1)).delay()
+    shop.app.send_task("retrying", [2])
+    wait_until(lambda: "first try" in shop.notes() and ordinary_runs(shop), 20, "the ordinary tasks run")
+    with frozen_broker(shop):
+        run_durable(shop, 15)
+        assert stored(shop, "outbox.publish") == 2
+    wait_until(lambda: len(ordinary_runs(shop)) == 3, RETRIED_S, "the retry and the chain continue")
+    assert ordinary_runs(shop) == Counter(range(3))
 
 
 @pytest.mark.parametrize("pool", POOLS)
@@ -220,8 +241,7 @@ def test_a_pause_of_two_seconds_defers_nothing(prepare):
         results = [shop.app.send_task("calling", durable=True), shop.add.delay(1, 2)]
         time.sleep(2)
     assert_done_once(shop, results)
-    assert "refused" not in shop.notes()
-    assert stored(shop, "outbox.write_result") == 0
+    assert stored(shop, "outbox.publish") == stored(shop, "outbox.write_result") == 0
 
 
 @BROKERS

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -10,7 +11,12 @@ from celery import Celery
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import load_settings
 from outbox_core.worker.celery import broker
-from outbox_core.worker.celery.broker import RETRY_SETTINGS, connection_settings, consumed_queues, missing_settings
+from outbox_core.worker.celery.broker import (
+    RETRY_SETTINGS,
+    consumed_queues,
+    keep_reconnecting,
+    missing_settings,
+)
 from tasks.app import app
 from tasks.broker import broker_settings
 from tests.acceptance.stack import refusing_port
@@ -56,16 +62,17 @@ def app_with(url, **settings):
 
 
 @pytest.mark.parametrize("url", ["redis://a", "rediss://a", "sentinel://a;sentinel://b", "redis+socket:///a.sock"])
-def test_a_redis_broker_lacks_five_settings_by_default_and_none_in_the_ready_made_app(url):
-    assert missing_settings(app_with(url)) == [
-        "broker_channel_error_retry=True",
-        "broker_connection_max_retries=None",
-        "broker_transport_options['socket_timeout']=5",
-        "broker_transport_options['socket_connect_timeout']=5",
-        "broker_transport_options['socket_keepalive']=True",
-    ]
-    assert missing_settings(app_with(url, **RETRY_SETTINGS, **connection_settings(url))) == []
-    assert missing_settings(app) == []
+def test_with_celerys_defaults_a_worker_keeps_reconnecting_to_redis(url):
+    own = app_with(url)
+    assert missing_settings(own) == missing_settings(app) == []
+    keep_reconnecting(own)
+    assert {name: own.conf[name] for name in RETRY_SETTINGS} == RETRY_SETTINGS
+
+
+def test_a_worker_keeps_reconnecting_to_rabbitmq_but_exits_for_a_refused_queue():
+    own = app_with("amqp://a")
+    keep_reconnecting(own)
+    assert (own.conf.broker_connection_max_retries, own.conf.broker_channel_error_retry) == (None, False)
 
 
 @pytest.mark.parametrize("url", ["amqp://a", "memory://", None])
@@ -73,14 +80,20 @@ def test_other_brokers_lack_no_settings(url):
     assert missing_settings(app_with(url)) == []
 
 
-def test_disabled_retries_and_sentinel_options_without_timeouts_are_named():
-    own = app_with("sentinel://a", **RETRY_SETTINGS, **connection_settings("sentinel://a"))
-    own.conf.broker_connection_retry = False
-    own.conf.broker_transport_options["sentinel_kwargs"] = {"password": "pw", "socket_connect_timeout": 1}
-    assert missing_settings(own) == [
-        "broker_connection_retry=True",
-        "broker_transport_options['sentinel_kwargs']['socket_timeout']=5",
-    ]
+@pytest.mark.parametrize(
+    ("name", "namespace"),
+    [
+        ("broker_connection_max_retries", None),
+        ("BROKER_CONNECTION_MAX_RETRIES", None),
+        ("CELERY_BROKER_CONNECTION_MAX_RETRIES", "CELERY"),
+    ],
+)
+def test_an_apps_own_limit_is_obeyed_and_named(name, namespace):
+    own = Celery(broker="redis://a", set_as_current=False)
+    own.config_from_object(SimpleNamespace(**{name: 100}), namespace=namespace)
+    keep_reconnecting(own)
+    assert (own.conf.broker_connection_max_retries, own.conf.broker_channel_error_retry) == (100, True)
+    assert missing_settings(own) == ["broker_connection_max_retries=None"]
 
 
 def test_a_broker_that_is_down_is_reported_without_remote_control():

@@ -49,7 +49,7 @@ def send_canvas(canvas: Canvas, session: object, *, follows: bool) -> None:
     if follows or has_chord or transaction_of(session, canvas.app.outbox) is not None:
         store_calls(
             canvas.app,
-            [*without_members_places(canvas.calls), *(_relayed(canvas, one) for one in canvas.messages)],
+            [*without_members_places(canvas.calls), *(relayed(canvas, one) for one in canvas.messages)],
             session,
         )
         return
@@ -84,11 +84,12 @@ def _publish(canvas: Canvas) -> None:
         try:
             message.publish(message.name, message.args, message.kwargs, producer=producer, **message.options)
         except NoAnswerError:
-            store_calls(canvas.app, [_relayed(canvas, one) for one in canvas.messages[index:]])
+            store_calls(canvas.app, [relayed(canvas, one) for one in canvas.messages[index:]])
             return
 
 
-def _relayed(canvas: Canvas, message: Message) -> NewTask:
+def relayed(canvas: Canvas, message: Message) -> NewTask:
+    """Return the call of `outbox.publish` that publishes a message."""
     options = {name: value for name, value in message.options.items() if name not in {"task_type", "result_cls"}}
     for name in {"queue", "exchange"} & options.keys():
         options[name] = getattr(options[name], "name", options[name])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -18,13 +20,14 @@ from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.model import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
 from outbox_core.effects.replaying import is_replaying
 from outbox_core.effects.running import current_tenant
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
 from outbox_core.tasks.builtins import register_builtins
 from outbox_core.tasks.canvas.backend import extend_backend
-from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, store_calls
+from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, relayed, store_calls
 from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, chord_members, require_mappable, with_tenant
-from outbox_core.tasks.current import Message, current_attempt
+from outbox_core.tasks.current import Canvas, Message, current_attempt
+from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.internals import (
     add_async_methods,
     add_attributes,
@@ -42,6 +45,7 @@ from outbox_core.tasks.sending.deferring import note_call
 from outbox_core.tasks.sending.joining import is_in_transaction
 from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.notices import send_sent_event
+from outbox_core.tasks.sending.postponed import may_postpone, own_queue, store_postponed
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected
@@ -54,8 +58,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.effects.model import NewTask
-    from outbox_core.tasks.current import Canvas
     from outbox_core.tasks.task import DurableTask
+
+_logger = logging.getLogger("outbox.run")
 
 _POSITIONAL = ("countdown", "eta", "task_id")
 _NEEDS_STORING = ("session", "ordering_key", "tenant", *UNIQUE_OPTIONS)
@@ -107,7 +112,7 @@ def send_task(
         refuse_unique(name, options)
         if canvas is None:
             _check_ordinary_call(app, name, options)
-            return publish(name, args, kwargs, *rest, **_with_deadline(app, rest, options))
+            return _publish(app, Message(name, args, kwargs, options, publish), rest)
     options = {**dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
     if task is None and canvas is not None:
         return _defer(canvas, Message(name, args, kwargs, options, publish))
@@ -119,14 +124,28 @@ def send_task(
             raise
         detail = str(error)
     checks_of(app).fail(Check.TASK_STAYS_ORDINARY, name, detail)
-    return publish(name, args, kwargs, **_with_deadline(app, (), options))
+    return _publish(app, Message(name, args, kwargs, options, publish))
 
 
-def _with_deadline(app: Any, rest: Sequence[Any], options: dict[str, Any]) -> dict[str, Any]:
-    """Give a durable run's ordinary call a producer with a deadline, unless it passes one by position."""
-    if current_attempt.get() is None or len(rest) > len(_POSITIONAL):
-        return options
-    return {**options, "producer": bounded_producer(app, options.get("producer") or options.get("publisher"))}
+def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
+    """Publish an ordinary call. A running task does not wait for a silent broker, but leaves it to `outbox.publish`."""
+    publish = partial(message.publish, message.name, message.args, message.kwargs)
+    is_in_task = current_attempt.get() is not None or calling_task(app) is not None
+    if len(positional) > len(_POSITIONAL) or not is_in_task or not may_postpone(app):
+        return publish(*positional, **message.options)
+    options = {**dict(zip(_POSITIONAL, positional, strict=False)), **message.options}
+    options["task_id"] = options.get("task_id") or uuid()
+    producer = bounded_producer(app, options.get("producer") or options.get("publisher"), verify=True)
+    with suppress(NoAnswerError):
+        return publish(**{**options, "producer": producer})
+    canvas = Canvas(app, own_queue(app))
+    try:
+        result = _defer(canvas, replace(message, options={**options, "producer": producer, "publisher": None}))
+        store_postponed(app, relayed(canvas, canvas.messages[0]))
+    except OutboxError as error:
+        _logger.warning("a call of %s cannot be kept in MongoDB, so it waits for the broker: %s", message.name, error)
+        return publish(**options)
+    return result
 
 
 def _should_send(name: str, task: DurableTask | None, options: dict[str, Any]) -> bool:

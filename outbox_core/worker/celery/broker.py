@@ -5,10 +5,13 @@ from __future__ import annotations
 import re
 import ssl
 from importlib.metadata import version
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from outbox_core.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 _TIMEOUTS = {"socket_timeout": 5, "socket_connect_timeout": 5}  # Otherwise a publish to a hung broker never returns.
 _SOCKET_OPTIONS = {**_TIMEOUTS, "socket_keepalive": True}
@@ -80,24 +83,29 @@ def check_writable(connection: Any) -> None:
         connection.default_channel.client.set("_kombu.binding.outbox-probe", "", xx=True)
 
 
+def keep_reconnecting(app: Any) -> None:
+    """Change those of Celery's defaults with which a worker would exit, although its durable tasks need no broker."""
+    names = RETRY_SETTINGS if is_redis(app.connection_for_read()) else ["broker_connection_max_retries"]
+    app.conf.update({name: RETRY_SETTINGS[name] for name in _unconfigured(app, names)})
+
+
 def missing_settings(app: Any) -> list[str]:
-    """Return the settings, as assignments, that an app's workers lack to outlast a fault of a Redis broker."""
+    """Return the settings, as assignments, that an app has changed so that its workers can exit when Redis fails."""
     if not is_redis(app.connection_for_read()):
         return []
-    missing = [f"{name}={value}" for name, value in RETRY_SETTINGS.items() if _differs(app.conf[name], value)]
-    options = app.conf.broker_transport_options
-    missing += _missing_options("broker_transport_options", options, _SOCKET_OPTIONS)
-    if (sentinel := options.get("sentinel_kwargs")) is not None:  # Otherwise the options above apply to Sentinel too.
-        missing += _missing_options("broker_transport_options['sentinel_kwargs']", sentinel, _TIMEOUTS)
-    return missing
+    unconfigured = _unconfigured(app, RETRY_SETTINGS)
+    configured = {name: value for name, value in RETRY_SETTINGS.items() if name not in unconfigured}
+    return [f"{name}={value}" for name, value in configured.items() if _differs(app.conf[name], value)]
+
+
+def _unconfigured(app: Any, names: Iterable[str]) -> list[str]:
+    """An app can write a setting in capitals, and after a namespace."""
+    given = [key.lower() for key in app.conf.without_defaults()]
+    return [name for name in names if not any(key.endswith(name) for key in given)]
 
 
 def _differs(given: object, wanted: object) -> bool:
     return given is not None if wanted is None else not given
-
-
-def _missing_options(setting: str, given: dict[str, Any], wanted: dict[str, Any]) -> list[str]:
-    return [f"{setting}[{name!r}]={value}" for name, value in wanted.items() if not given.get(name)]
 
 
 def waiting_in(producer: Any, queue: str) -> int:

@@ -36,7 +36,7 @@ def warn_of_mistakes(installation: Installation) -> None:
     for pattern in unused_patterns(installation.app):
         _logger.warning("durable=%r matches none of this worker's tasks", pattern)
     if missing := installation.missing_settings():
-        _logger.warning("this worker can exit or hang when Redis fails; set %s", ", ".join(missing))
+        _logger.warning("this worker can exit when Redis fails; set %s", ", ".join(missing))
     _entries, reasons = installation.read_entries()
     for name, reason in reasons.items():
         level = logging.INFO if reason in {NOT_DURABLE, LEFT_TO_BEAT} else logging.WARNING

@@ -13,7 +13,7 @@ from celery.worker import state
 from outbox_core.handlers import registry
 from outbox_core.outbox import Outbox
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
-from outbox_core.worker.celery.broker import trim_queue
+from outbox_core.worker.celery.broker import keep_reconnecting, trim_queue
 from outbox_core.worker.celery.control import extend_panel
 from outbox_core.worker.celery.feeder import PoolFeeder, is_requested
 from outbox_core.worker.celery.guard import BrokerGuard
@@ -55,6 +55,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         """Adapt the consumer's other steps, which all exist now, before the first of them starts."""
         consumer = self._feeder.consumer
         consumer.blueprint.on_start = None
+        keep_reconnecting(consumer.app)
         survive_outages(consumer, self._feeder.flush_pool)
         BrokerGuard(self._feeder)
         ConsumerStart(self._feeder, self._start_without_broker)
