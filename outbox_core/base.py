@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.common.ids import Id, as_id
@@ -59,9 +60,9 @@ class OutboxBase(ABC):
     def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
         """Add rows to the table of calls and return True, unless a write in this transaction belongs in the store."""
 
-    @abstractmethod
     def _limited_waits(self) -> AbstractContextManager[None]:
-        """Return the wait budget of one call."""
+        """Return the wait budget of one call. By default it has none."""
+        return nullcontext()
 
     @abstractmethod
     def _rows_wait(self, texts: Sequence[str]) -> bool | None:

@@ -128,9 +128,9 @@ class RedisResults(Backend):
             super().fail_chain(*args)
 
     def encode(self, data: Any) -> Any:
-        """Give a durable run's state its time."""
+        """Give a durable run's state its time. Celery also passes the arguments of an exception, to test them."""
         write = _current_write.get()
-        if write is not None and current_attempt.get() is not None:
+        if write is not None and current_attempt.get() is not None and isinstance(data, dict):
             name = "date_done" if write.state in states.READY_STATES else STORED_AT
             data = {**data, name: write.at.astimezone(self.app.timezone).isoformat()}
         return super().encode(data)

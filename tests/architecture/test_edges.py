@@ -79,6 +79,7 @@ NAMED_EDGES = {
     "outbox_core/worker/celery/intake.py",
     "outbox_core/worker/celery/pool_check.py",
     "outbox_core/worker/celery/pool_process.py",
+    "outbox_core/worker/celery/publishing.py",
     "outbox_core/worker/celery/receiving.py",
     "outbox_core/worker/celery/request.py",
     "outbox_core/worker/celery/silence.py",

@@ -109,6 +109,8 @@ class Database:
         return Database(self.client, options.get("codec_options", self.codec_options))
 
     def aggregate(self, pipeline: list[Document], **options: Any) -> Cursor:
+        if "$currentOp" in pipeline[0]:  # No client in memory says which worker it belongs to.
+            pipeline = [{"$match": {"_id": {"$in": []}}}]
         return self[""].aggregate(pipeline, **options)
 
     def command(self, name: str, collection: str = "", **options: Any) -> Document:
