@@ -8,9 +8,10 @@ resolve races.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.hints import hint_effects
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.store import EffectWriter
     from outbox_core.events.matching import MatchedEvents
     from outbox_core.events.model import LogEntry
-    from outbox_core.events.store import Cursor
+    from outbox_core.events.store import Cursor, Head
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantGroup, TenantStore, Undrained
 
@@ -155,11 +156,24 @@ def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequ
     missing = list(islice((seq for first, last in gaps for seq in range(first, last + 1)), _FILL_CHUNK))
     if missing:
         return DrainReport(_tombstone_gaps(store, runtime, missing), cursor.seq)
+    if seqs and (unused := _left_by_moves(head, range(cursor.seq + 1, seqs[0]))):
+        with suppress(TransientError):
+            store.log.fill(unused, check_first=True)
+            return DrainReport(Step.AGAIN, cursor.seq)
     mark = Mark(head.last_seq, head.now)
     marks = with_mark(cursor.marks, mark, cursor.seq, limits.mark_interval, limits.gap_grace)
     if marks != cursor.marks:
         store.progress.commit(cursor, seq=cursor.seq, marks=marks, poison=cursor.poison, entry=None)
     return DrainReport(Step.WAITING, cursor.seq)
+
+
+def _left_by_moves(head: Head, gap: range) -> list[int]:
+    """Return the numbers that were allocated for staged events. Later events need not wait for those.
+
+    A staged event stays stored until it is in the log, and a move that finds its number taken starts again.
+    """
+    overlaps = (range(max(gap.start, moved.start), min(gap.stop, moved.stop)) for moved in head.moved)
+    return list(islice(chain.from_iterable(overlaps), _FILL_CHUNK))
 
 
 def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]) -> Step:

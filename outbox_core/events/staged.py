@@ -2,7 +2,7 @@
 
 The move takes no lock, so any number of processes can make it at once, and a crash may follow any of its writes:
 
-1. Allocate the numbers. Those that a crash leaves unused are a gap, as after any append.
+1. Allocate the numbers. If a crash leaves them unused, a drain tombstones them as soon as a later event waits.
 2. Insert the events in order, and stop at the first whose id or number is taken. So each event follows the earlier
    ones, whichever process has stored those.
 3. Mark the staged effects as done. Otherwise the next move finds their events in the log, and only marks them.

@@ -42,6 +42,8 @@ class Head:
 
     last_seq: int
     now: datetime
+    moved: tuple[range, ...] = ()
+    """The numbers of the latest allocations for staged events."""
 
 
 class EventRange(NamedTuple):

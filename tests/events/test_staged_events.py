@@ -10,6 +10,7 @@ import pytest
 from outbox_core.effects.staged import EVENTS_KEY, StagedKey
 from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events, new_event
+from outbox_core.events.drain import drain_tenant
 from outbox_core.events.model import Event, TenantEvent
 from outbox_core.events.staged import relay_tenant, staging_calls
 from outbox_core.events.transaction import run_in_transaction, store_events
@@ -192,6 +193,31 @@ def test_a_move_that_fails_at_any_call_stores_each_event_once(harness, error):
         relay_all(harness, StagedKey(tenant))
         assert log_of(harness, tenant) == ["a", "b", "c"]
         assert not harness.store.tenant(tenant).staged.exist()
+
+
+def drained_to_the_end(harness, tenant):
+    store = harness.store.tenant(tenant)
+    return drain_tenant(store, harness.runtime()).reached_seq == store.log.head().last_seq
+
+
+def test_a_move_that_dies_at_any_call_leaves_no_gap_to_wait_for(harness):
+    for tenant in struck_moves(harness, Death):
+        stage(harness, "c", tenant=tenant)
+        relay_all(harness, StagedKey(tenant))
+        assert drained_to_the_end(harness, tenant)
+
+
+def test_a_move_whose_numbers_a_drain_has_tombstoned_starts_again(harness):
+    def overtake():
+        store = harness.store.tenant("acme")
+        store.log.fill(store.log.allocate(1).seqs)
+        assert drained_to_the_end(harness, "acme")
+
+    stage(harness, "a", "b")
+    fault = Fault("staged.insert", When.BEFORE, None, then=overtake)
+    assert relay_staged(FaultyStore(harness.store, fault), harness.runtime(), [ACME]) == {ACME}
+    relay_all(harness)
+    assert log_of(harness) == ["a", "b"]
 
 
 def test_two_moves_keep_the_order_wherever_one_overtakes_the_other(harness):

@@ -170,10 +170,10 @@ class MongoEventLog:
 
     def head(self) -> Head:
         with translated():
-            found = self._sequences.find_one({"_id": self._tenant}, {"last_seq": 1, "now": "$$NOW"})
+            found = self._sequences.find_one({"_id": self._tenant}, {"last_seq": 1, "moved": 1, "now": "$$NOW"})
             if found is None:
                 return Head(0, self._database.command("hello")["localTime"].replace(tzinfo=UTC))
-        return Head(whole_number(found.get("last_seq")) or 0, found["now"])
+        return Head(whole_number(found.get("last_seq")) or 0, found["now"], _moved_ranges(found.get("moved")))
 
     def horizon(self, after: int) -> Horizon:
         query = {"tenant_id": self._tenant, "seq": {"$gt": after}}
@@ -213,6 +213,14 @@ def update_counter(sequences: Collection[dict[str, Any]], tenant_id: str, fields
     """Set fields of a tenant's counter, which is created if necessary, and return it."""
     (counter,) = upserted(sequences, {tenant_id: [{"$set": fields}]})
     return dict(counter)
+
+
+def _moved_ranges(stored: Any) -> tuple[range, ...]:  # noqa: ANN401 - a stored value
+    """Read a counter's `moved`, which may be damaged."""
+    try:
+        return tuple(range(last - count + 1, last + 1) for last, count in stored)
+    except (TypeError, ValueError):
+        return ()
 
 
 def _id_hint(event_ids: Sequence[str]) -> str | None:
