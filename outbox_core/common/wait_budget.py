@@ -39,6 +39,7 @@ class _Budget:
 
 _budget: ContextVar[_Budget | None] = ContextVar("outbox_wait_budget", default=None)
 _queued_s: ContextVar[float] = ContextVar("outbox_queued_s", default=0.0)
+_is_callers: ContextVar[bool] = ContextVar("outbox_callers_commands", default=False)
 _failed_at = -math.inf
 """When a call of this process last failed."""
 
@@ -113,11 +114,21 @@ def counted_wait() -> Iterator[None]:
     free_s = 0.0
     try:
         yield
-        free_s = _PROMPT * budget.op_timeout_s
+        free_s = math.inf if _is_callers.get() else _PROMPT * budget.op_timeout_s
     finally:
         taken_s = time.monotonic() - started
         if taken_s > free_s:
             budget.left_s -= taken_s
+
+
+@contextmanager
+def callers_commands() -> Iterator[None]:
+    """Count only the commands that fail in the block, which runs the application's code."""
+    token = _is_callers.set(True)
+    try:
+        yield
+    finally:
+        _is_callers.reset(token)
 
 
 def reserve_pause(seconds: float) -> bool:

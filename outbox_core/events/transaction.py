@@ -12,7 +12,7 @@ from outbox_core.common.reused_ids import failing_last
 from outbox_core.common.system import retry_transient
 from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
-from outbox_core.common.wait_budget import reserve_pause
+from outbox_core.common.wait_budget import callers_commands, reserve_pause
 from outbox_core.effects.batch_writes import note_batch_write
 from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES
@@ -268,7 +268,8 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
     while True:
         try:
             with open_transaction(store, runtime) as outbox_transaction:
-                result = body(outbox_transaction)
+                with callers_commands():
+                    result = body(outbox_transaction)
                 # The caller consumes a lazy view of results, but an unstarted function body has written nothing.
                 if not is_lazy_view(result):
                     require_finished(result, "body", InvalidInputError)

@@ -77,7 +77,7 @@ from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.redis_results import FIRST_RETRY_S, RedisResults
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.claimed import UNKNOWN
-from outbox_core.tasks.sending.broker import bounded_producer
+from outbox_core.tasks.sending.broker import SENT_HEADERS, bounded_producer
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.selection import can_run_stored
@@ -372,7 +372,11 @@ def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[s
     if first_durable(self.app, options.get("chain")) is None:
         ids = [one["options"].get("task_id") for one in walk({"options": options})]
         close_replaced(self.attempt.run.store, list(filter(None, ids)))
-    options = {**options, "producer": bounded_producer(self.app, verify=True)}
+    producer = bounded_producer(self.app, verify=True)
+    options = {**options, "producer": producer}
+    sent_headers = options.pop(SENT_HEADERS, {})
+    if producer is not None:
+        producer.fixed_headers = sent_headers
     request = self.request
     request.called_directly = True  # Otherwise Celery records this task as the parent.
     try:

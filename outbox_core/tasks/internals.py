@@ -62,6 +62,11 @@ def publisher(app: Any) -> Callable[..., Any]:
     return partial(_divert(), app)
 
 
+def is_pooled_producer(app: Any, producer: object) -> bool:
+    """Return whether a producer has been taken from the app's pool, as Celery's canvases do."""
+    return producer in app.producer_pool._dirty
+
+
 def _send_task(self: Any, /, *args: Any, **options: Any) -> Any:
     """This code runs with the globals of Celery's module."""
     return self.outbox_send_task(*args, **options)

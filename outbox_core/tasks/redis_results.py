@@ -21,7 +21,6 @@ from kombu.utils.encoding import ensure_bytes
 
 from outbox_core.common.process import PerProcess
 from outbox_core.effects.ending import WRITE_RESULT
-from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.running import assigned, current_tenant
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.current import current_attempt
@@ -43,6 +42,7 @@ _logger = logging.getLogger("outbox.results")
 
 STORED_AT = "outbox_stored_at"
 FIRST_RETRY_S = 4
+_BEFORE_EVERY_PRIORITY = -256
 _MAX_CONNECTIONS = 2**31
 """All threads share one client, whereas Celery gives each its own."""
 
@@ -128,26 +128,23 @@ class RedisResults(Backend):
             super().fail_chain(*args)
 
     def encode(self, data: Any) -> Any:
-        """Give a durable run's state its time. Celery also passes the arguments of an exception, to test them."""
+        """Give a state its time. Celery also passes the arguments of an exception, to test them."""
         write = _current_write.get()
-        if write is not None and current_attempt.get() is not None and isinstance(data, dict):
+        if write is not None and isinstance(data, dict):
             name = "date_done" if write.state in states.READY_STATES else STORED_AT
             data = {**data, name: write.at.astimezone(self.app.timezone).isoformat()}
         return super().encode(data)
 
     def get(self, key: Any) -> Any:
-        """Return a value. In a durable run, raises NoAnswerError after the deadline."""
+        """Return a value. A task that reads a result waits for Redis, as in Celery."""
         if _current_write.get() is not None:
             return None  # `set` reads it.
-        if current_attempt.get() is None or not self._is_apps_own():
+        if not _is_failing_chain.get() or current_attempt.get() is None or not self._is_apps_own():
             return super().get(key)
         server = self._outbox_server()
-        try:
+        with suppress(NoAnswerError):
             return server.deadline.call(lambda _require_caller: server.client.get(key))
-        except NoAnswerError:
-            if _is_failing_chain.get():
-                return None
-            raise
+        return None
 
     def set(self, key: Any, value: Any, *args: Any, **options: Any) -> Any:
         """Store a value. A result is deferred if Redis does not take it in time."""
@@ -160,7 +157,11 @@ class RedisResults(Backend):
             attempt.unwritten_states.pop(key, None)
         try:
             self._write(key, value, expires, _is_success)
-        except (NoAnswerError, OSError, self.redis.RedisError):
+        except self.redis.AuthenticationError:  # Waiting would not correct a password.
+            raise
+        except (NoAnswerError, OSError, self.redis.RedisError) as error:
+            if not isinstance(error, NoAnswerError):  # The silence has been logged once.
+                _logger.warning("the result %r will be written later, because Redis has failed: %r", key, error)
             defer = partial(self._defer, key, value, expires, write, partial(super().set, key, value, *args, **options))
             if attempt is None or write.state in states.READY_STATES:
                 defer()
@@ -177,8 +178,8 @@ class RedisResults(Backend):
         """WATCH makes Redis refuse a write that has timed out, if it arrives after a later one."""
         server = self._outbox_server()
 
-        def write(require_caller: Callable[[], None], pipe: Any) -> None:
-            stored = pipe.get(key)
+        def write(require_caller: Callable[[], None], reader: Any, pipe: Any) -> None:
+            stored = reader.get(key)
             require_caller()
             if stored and must_stay(self.decode(stored)):
                 return
@@ -187,7 +188,13 @@ class RedisResults(Backend):
             pipe.publish(key, value)
 
         def transact(require_caller: Callable[[], None]) -> None:
-            server.client.transaction(partial(write, require_caller), key)
+            client = server.client
+            try:
+                client.transaction(lambda pipe: write(require_caller, pipe, pipe), key)
+            except self.redis.exceptions.NoPermissionError:  # Celery itself needs no WATCH.
+                with client.pipeline() as pipe:
+                    write(require_caller, client, pipe)
+                    pipe.execute()
 
         server.deadline.call(transact, transfer_s(len(value)))
 
@@ -197,7 +204,7 @@ class RedisResults(Backend):
         tenant_id = attempt.run.effect.tenant_id if attempt else current_tenant.get()
         args = (_text(key), _text(value), expires, write.state, write.at.isoformat())
         options = {"queue": own_queue(self.app), "ignore_result": True}
-        options |= {"countdown": FIRST_RETRY_S, RANK: BACKFILL_RANK}  # The application's tasks go first.
+        options |= {"countdown": FIRST_RETRY_S, RANK: _BEFORE_EVERY_PRIORITY, "argsrepr": f"({key!r}, ...)"}
         try:
             store_postponed(self.app, build_call(self.app.tasks[WRITE_RESULT], tenant_id, args, {}, options))
         except OutboxError as error:
@@ -233,4 +240,4 @@ def _is_later(write: _Write, stored: Any) -> bool:
     with suppress(TypeError, ValueError):
         at = datetime.fromisoformat(str(stored.get("date_done") or stored.get(STORED_AT)))
         return at.replace(tzinfo=at.tzinfo or UTC) > write.at
-    return write.state not in states.READY_STATES  # An ordinary task or an earlier release has stored no time.
+    return write.state not in states.READY_STATES  # An earlier release or an application has stored no time.

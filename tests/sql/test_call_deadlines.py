@@ -176,12 +176,13 @@ def test_slow_commands_in_a_row_share_the_limit(shops, proxies):
     assert not succeeded
 
 
-def test_prompt_commands_and_the_callers_own_time_do_not_count(shops):
+def test_prompt_commands_and_the_callers_own_time_do_not_count(shops, proxies):
     def body(opened):
         until = time.monotonic() + 2 * TIMEOUT_S
         while time.monotonic() < until:
             opened.database.orders.find_one({}, session=opened.session)
-            time.sleep(0.01)
+            with proxies["mongo"].delaying(TIMEOUT_S / 8):
+                opened.database.orders.find_one({}, session=opened.session)
         opened.append(type="placed")
 
     shops[0].outbox.run_in_transaction("default", body)

@@ -25,7 +25,8 @@ CALL_S = 20
 RETRIED_S = 45
 TASKS = """
 import time
-from celery import Task, group
+from contextvars import ContextVar
+from celery import Task, group, signals
 from celery.exceptions import Ignore
 
 @app.task(name="early", base=Task, bind=True)
@@ -56,6 +57,30 @@ def retrying(self, number):
         time.sleep(2)
         raise self.retry(countdown=0)
     shop.note(self, f"ordinary {number}")
+
+@app.task(name="fanning", bind=True)
+def fanning(self):
+    group(early.si(0), early.si(1)).delay()
+    return app.AsyncResult("unknown").state
+
+request_id = ContextVar("request_id", default=None)
+signals.before_task_publish.connect(lambda headers, **_: headers.update(request_id=request_id.get()), weak=False)
+
+@app.task(name="mail", base=Task, bind=True)
+def mail(self, to, password):
+    shop.note(self, f"mail to {to} for {self.request.request_id}")
+
+@app.task(name="mailing", bind=True)
+def mailing(self):
+    token = request_id.set("request-1")
+    mail.apply_async(("late", "hunter2"), expires=1)
+    mail.delay("ann", "hunter2")
+    request_id.reset(token)
+
+@app.task(name="billing")
+def billing():
+    with app.connection_for_write(transport_options={"global_keyprefix": "billing:"}) as connection:
+        app.send_task("unknown", queue="charges", producer=connection.Producer())
 
 @app.task(name="parked", bind=True)
 def parked(self):
@@ -209,6 +234,8 @@ def test_results_are_stored_later_if_the_silent_redis_is_also_the_backend(prepar
         assert_done_once(shop, [progress, parked, large])
         wait_until(lambda: shop.notes().count("after_return") == 3, 30, "the retries end")
         worker.kill()
+        erased = shop.app.outbox.find_tasks(progress.id).change("erase", by="ops", why="a request")
+        assert (erased.settled, erased.failed) == (0, 1)
     shop.worker("-P", pool)
     pending = {"state": {"$ne": "done"}}
     wait_until(lambda: not stored(shop, "outbox.write_result", **pending), 120, "the results are written")
@@ -219,6 +246,48 @@ def test_results_are_stored_later_if_the_silent_redis_is_also_the_backend(prepar
     assert (failed.state, type(failed.result)) == ("FAILURE", OSError)
     assert later_step.state == "FAILURE"
     assert [one.result for one in ordinary_results if shop.notes(one)][:2] == [0, 1]
+
+
+def test_a_task_whose_own_code_needs_the_backend_waits_for_it(prepare):
+    shop = prepare()
+    shop.worker()
+    with stopped(shop.redis.pid):
+        result = shop.app.send_task("fanning", durable=True)
+        time.sleep(SILENT_S)
+    assert result.get(timeout=RETRIED_S) == "PENDING"
+    wait_until(lambda: ordinary_runs(shop) == Counter([0, 1]), RETRIED_S, "both members run")
+
+
+def test_a_stored_ordinary_call_keeps_its_headers_and_its_expiry_and_hides_its_secrets(prepare):
+    shop = prepare(backend=None, task_ignore_result=True)
+    shop.worker()
+    with stopped(shop.redis.pid):
+        assert_done_once(shop, [shop.app.send_task("mailing", durable=True)])
+        calls = list(shop.app.outbox.find_tasks(name="outbox.publish"))
+        assert len(calls) == 2
+        assert not any("hunter2" in repr(shop.app.outbox.task(call.task_id)) for call in calls)
+        time.sleep(2)
+    wait_until(lambda: stored(shop, "outbox.publish", state="done") == 2, RETRIED_S, "both are published")
+    wait_until(lambda: "mail to ann for request-1" in shop.notes(), 20, "the mail")
+    assert "mail to late for request-1" not in shop.notes()
+
+
+def test_a_tasks_own_producer_is_used(prepare):
+    shop = prepare()
+    shop.worker()
+    shop.app.send_task("billing", durable=True).get(timeout=20)
+    assert (shop.app.backend.client.llen("billing:charges"), shop.app.backend.client.llen("charges")) == (1, 0)
+
+
+def test_results_are_stored_by_a_user_that_may_not_watch(prepare):
+    shop = prepare()
+    shop.worker()
+    shop.app.backend.client.execute_command("ACL", "SETUSER", "default", "-watch")
+    try:
+        assert shop.add.delay(1, 2).get(timeout=20) == 3
+    finally:
+        shop.app.backend.client.execute_command("ACL", "SETUSER", "default", "+watch")
+    assert stored(shop, "outbox.write_result") == 0
 
 
 def test_results_are_stored_although_the_old_connections_never_answer_again(prepare):

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
 from outbox_core.effects.dead_letters import SettleReport, operator_request
-from outbox_core.effects.ending import ending_relatives
+from outbox_core.effects.ending import WRITE_RESULT, ending_relatives
 from outbox_core.effects.flow import is_queue_name
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+from outbox_core.operations.tasks.changes import UNFINISHED_STATES, TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState
@@ -34,6 +34,7 @@ _REVIEWED_ROWS = 1_000
 _DISCARDED_ROWS = 100
 _IDLE_S = 60.0
 _NEEDED = "an unfinished or failed workflow needs it; find that with `outbox tasks show`, and retry or cancel it"
+_UNWRITTEN = f"results still wait for Redis; try again when the calls of {WRITE_RESULT} have ended, or cancel those"
 
 
 def require_queue(name: object) -> str:
@@ -85,6 +86,8 @@ class DataChanger:
 
     def _erase(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
         """Copies go first, because a repeated command finds only the tasks that have not been erased."""
+        if self._has_unwritten_results(tenant.tenant_id):
+            return SettleReport(failed=len(rows), failures={row.effect_id: _UNWRITTEN for row in rows})
         needed = tenant.task_data.not_erasable(rows)
         report = SettleReport(failed=len(needed), failures=dict.fromkeys(needed, _NEEDED))
         rows = [row for row in rows if row.effect_id not in needed]
@@ -108,6 +111,12 @@ class DataChanger:
 
         count = retry_transaction(tenant, self._runtime, write)
         return replace(report, settled=count, taken=len(rows) - count)
+
+    def _has_unwritten_results(self, tenant_id: str) -> bool:
+        """Such a result would reach Redis after the erasure."""
+        now = self._store.maintenance.estimated_now()
+        scan = TaskScan(now=now, states=UNFINISHED_STATES, tenant_id=tenant_id, name=WRITE_RESULT)
+        return bool(self._store.search.tasks(scan, 1))
 
 
 class Retention:

@@ -95,7 +95,7 @@ class DurableBackend(FailureHooks):
         subscribe = partial(super().add_pending_result, result, *args, **options)
         canvas = canvas_of(self.app)
         if canvas is None or not self.is_async:
-            return self._bounded_in_run(subscribe)
+            return subscribe()
         if canvas.subscribes:
             canvas.subscriptions.setdefault(self, []).append(subscribe)
         return result
@@ -104,9 +104,6 @@ class DurableBackend(FailureHooks):
         """Call a function that may wait for the backend. It has a deadline if that is Redis or the broker."""
         broker = broker_of(self.app) if replies_by_message(self) else None
         return function() if broker is None else broker.deadline.call(lambda _require_caller: function())
-
-    def _bounded_in_run(self, function: Callable[[], _T]) -> _T:
-        return function() if current_attempt.get() is None else self.call_with_deadline(function)
 
     def on_task_call(self, producer: Any, task_id: str) -> Any:
         """Prepare for a call's result. With a deadline, Redis is subscribed to only when the result is awaited."""
@@ -177,7 +174,7 @@ class DurableBackend(FailureHooks):
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """A stored chord knows its members' ids instead."""
         if canvas_of(self.app) is None:
-            self._bounded_in_run(partial(super().set_chord_size, group_id, chord_size))
+            super().set_chord_size(group_id, chord_size)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """Add members. A durable task adds them with its outcome, so a run that is repeated adds them once."""

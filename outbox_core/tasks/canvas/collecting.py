@@ -8,12 +8,15 @@ from __future__ import annotations
 import logging
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from datetime import timedelta
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from celery.canvas import group
 
 from outbox_core.common.ids import as_id
+from outbox_core.common.redaction import REDACTED, redact_arguments
+from outbox_core.common.user_code import positional_parameters
 from outbox_core.effects.model import PUBLISH
 from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
@@ -93,12 +96,21 @@ def relayed(canvas: Canvas, message: Message) -> NewTask:
     options = {name: value for name, value in message.options.items() if name not in {"task_type", "result_cls"}}
     for name in {"queue", "exchange"} & options.keys():
         options[name] = getattr(options[name], "name", options[name])
+    if isinstance(options.get("expires"), int | float):
+        options["expires"] = (canvas.app.now() + timedelta(seconds=options["expires"])).isoformat()
     kwargs = {"name": message.name, "kwargs": message.kwargs, "options": options}
     own_options = {"queue": canvas.queue, "serializer": _serializer(canvas, message), "ignore_result": True}
-    if "argsrepr" in options or "kwargsrepr" in options:
+    if "argsrepr" in options or "kwargsrepr" in options or _has_secret_argument(canvas.app, message):
         own_options |= {"argsrepr": "(...)", "kwargsrepr": repr({"name": message.name})}
     call = build_call(canvas.app.tasks[PUBLISH], current_tenant.get(), message.args, kwargs, own_options)
     return replace(call, place=place_of_message(canvas.app, message.name, message.options))
+
+
+def _has_secret_argument(app: Any, message: Message) -> bool:
+    """Listings would mask a positional argument only by the parameters of `outbox.publish`."""
+    task = app.tasks.get(message.name)
+    parameters = positional_parameters(task.run) if task else ()
+    return REDACTED in redact_arguments(["value"] * len(message.args or ()), parameters)
 
 
 def _serializer(canvas: Canvas, message: Message) -> str:

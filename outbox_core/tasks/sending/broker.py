@@ -14,11 +14,15 @@ from kombu.messaging import Producer
 from kombu.serialization import dumps
 
 from outbox_core.tasks.deadlines import Deadline, deadline_s, transfer_s
+from outbox_core.tasks.internals import is_pooled_producer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
 _T = TypeVar("_T")
+
+SENT_HEADERS = "outbox_sent_headers"
+"""The option of a stored message that holds the headers of its first attempt, including its ETA and expiry."""
 
 _DRIVERS = frozenset({"redis", "amqp"})
 _SOCKET_TIMEOUTS = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
@@ -117,8 +121,19 @@ class Broker:
         self._close_idle()
         connection = self._template.clone()
         connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
+        if self.driver == "amqp":
+            self._require_no_alarm(connection)
         self._template = connection.clone()
         self._keep(connection)
+
+    def _require_no_alarm(self, connection: Any) -> None:
+        """During a resource alarm, RabbitMQ answers on a connection until that publishes. This message has no queue."""
+        try:
+            with suppress(*connection.channel_errors), connection.channel() as channel:
+                Producer(channel, auto_declare=False).publish("", routing_key="outbox.probe")  # type: ignore[no-untyped-call]
+        except BaseException:
+            connection.collect()
+            raise
 
 
 class BoundedProducer(Producer):
@@ -132,6 +147,10 @@ class BoundedProducer(Producer):
         self.broker = broker
         self._verify = verify or (retry and broker.driver == "amqp")
         self._retry = retry
+        self.headers: dict[str, Any] = {}
+        """The headers of its message, once the publish signal's receivers have run."""
+        self.fixed_headers: Mapping[str, Any] = {}
+        """The headers of an earlier attempt, which replace those that the receivers set this time."""
 
     def publish(self, body: Any, **options: Any) -> Any:  # type: ignore[override]
         """Publish a message. Raises OperationalError, which is a NoAnswerError after the deadline."""
@@ -139,6 +158,7 @@ class BoundedProducer(Producer):
             serialized = dumps(body, options.pop("serializer", None))  # type: ignore[no-untyped-call]
             options["content_type"], options["content_encoding"], body = serialized
         may_retry = options.pop("retry", False)
+        self.headers = options["headers"] = {**(options.get("headers") or {}), **self.fixed_headers}
 
         def send(connection: Any) -> Any:
             try:
@@ -169,10 +189,10 @@ def broker_of(app: Any) -> Broker | None:
 
 
 def bounded_producer(app: Any, given: Any = None, *, verify: bool = False, retry: bool = True) -> Any:
-    """Return a producer with a deadline in place of `given`, unless that has one, or is for another broker."""
+    """Return a producer with a deadline in place of `given`, unless that has one, or is the caller's own."""
     broker = broker_of(app)
     if broker is None or isinstance(given, BoundedProducer):
         return given
-    if given is not None and given.connection.as_uri() != broker.connection.as_uri():
+    if given is not None and not is_pooled_producer(app, given):
         return given
     return BoundedProducer(broker, verify=verify, retry=retry)
