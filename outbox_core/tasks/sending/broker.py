@@ -5,15 +5,17 @@ The app's pool has no timeouts by default, and its ordinary calls may hold all o
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 from kombu.serialization import dumps
 
-from outbox_core.tasks.deadlines import Deadline, deadline_s, transfer_s
+from outbox_core.tasks.deadlines import Deadline, NoAnswerError, deadline_s, transfer_s
 from outbox_core.tasks.internals import is_pooled_producer
 
 if TYPE_CHECKING:
@@ -28,6 +30,8 @@ _DRIVERS = frozenset({"redis", "amqp"})
 _SOCKET_TIMEOUTS = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
 _RECONNECT = {"interval_start": 0.2, "interval_step": 0.2}
 _MAX_IDLE = 10
+_VERIFIED_S = 0.1
+"""An answer counts for this long, so that a loop of calls does not wait for one before each."""
 
 
 class Broker:
@@ -88,8 +92,8 @@ class Broker:
     def _open(self, require_caller: Callable[[], None], *, verify: bool, retry: bool) -> Any:
         while (connection := self._take()) is not None:
             try:
-                if verify:
-                    self._ping(connection)
+                if verify and time.monotonic() - getattr(connection, "outbox_answered_at", 0) > _VERIFIED_S:
+                    self.ping(connection)
             except connection.connection_errors + connection.channel_errors:
                 connection.collect()
                 require_caller()
@@ -110,11 +114,13 @@ class Broker:
         else:
             connection.collect()
 
-    def _ping(self, connection: Any) -> None:
+    def ping(self, connection: Any) -> None:
+        """Wait for an answer on a connection."""
         if self.driver == "redis":
             connection.default_channel.client.ping()
         else:
             connection.default_channel.basic_qos(0, 0, a_global=False)  # It has an answer, and changes nothing.
+        connection.outbox_answered_at = time.monotonic()
 
     def _probe(self) -> None:
         """Replace the idle connections, which may never answer again. With several URLs, try each."""
@@ -147,6 +153,8 @@ class BoundedProducer(Producer):
         self.broker = broker
         self._verify = verify or (retry and broker.driver == "amqp")
         self._retry = retry
+        self.must_arrive = False
+        """Whether a message counts as published only once the broker has it."""
         self.headers: dict[str, Any] = {}
         """The headers of its message, once the publish signal's receivers have run."""
         self.fixed_headers: Mapping[str, Any] = {}
@@ -162,18 +170,24 @@ class BoundedProducer(Producer):
 
         def send(connection: Any) -> Any:
             try:
-                return connection.Producer(auto_declare=False).publish(body, **options)
+                sent = connection.Producer(auto_declare=False).publish(body, **options)
+                if self.must_arrive and self.broker.driver == "amqp":
+                    self.broker.ping(connection)  # RabbitMQ answers only after it has read the message.
+            except TimeoutError as error:
+                raise NoAnswerError(str(error)) from error
             except connection.recoverable_connection_errors + connection.recoverable_channel_errors as error:
                 raise _InterruptedError(str(error)) from error
+            return sent
 
-        extra_s = transfer_s(len(body))
-        try:
-            return self.broker.call(send, verify=self._verify, retry=self._retry, extra_s=extra_s)
-        except _InterruptedError as error:
-            if not may_retry:
-                raise OperationalError(str(error)) from error.__cause__
         # Kombu's own retries would continue after the deadline, and publish a message that was reported as failed.
-        return self.broker.call(send, verify=True, retry=self._retry, extra_s=extra_s)
+        call = partial(self.broker.call, send, retry=self._retry, extra_s=transfer_s(len(body)))
+        try:
+            if may_retry:
+                with suppress(_InterruptedError):
+                    return call(verify=self._verify)
+            return call(verify=self._verify or may_retry)
+        except _InterruptedError as error:
+            raise OperationalError(str(error)) from error.__cause__
 
 
 class _InterruptedError(OperationalError):
