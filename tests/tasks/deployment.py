@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import socket
+import subprocess
 import sys
 import uuid
 from contextlib import ExitStack, contextmanager, suppress
@@ -114,13 +115,14 @@ class Deployment:
         home.mkdir()
         self.start(["epmd", "-address", "127.0.0.1", "-port", str(epmd)], lambda: port_is_open(epmd))
         files = ("MNESIA_BASE", "LOG_BASE", "ENABLED_PLUGINS_FILE", "CONFIG_FILE", "CONF_ENV_FILE")
+        node = {"HOME": str(home), "ERL_EPMD_PORT": str(epmd), "ERL_EPMD_ADDRESS": "127.0.0.1"}
+        control = [str(Path(server).with_name("rabbitmqctl")), "--quiet", "--node=test@localhost"]
+        self.rabbitmqctl = lambda *words: subprocess.run([*control, *words], env=os.environ | node, check=True)
         self.start(
             [server],
             "completed with",
             within=timedelta(minutes=2),
-            HOME=str(home),
-            ERL_EPMD_PORT=str(epmd),
-            ERL_EPMD_ADDRESS="127.0.0.1",
+            **node,
             RABBITMQ_NODENAME="test@localhost",
             RABBITMQ_NODE_IP_ADDRESS="127.0.0.1",
             RABBITMQ_NODE_PORT=str(port),

@@ -337,3 +337,16 @@ def test_beat_sends_durable_entries_and_each_overdue_ordinary_one_once(prepare, 
     runs = ordinary_runs(shop)[0]
     wait_until(lambda: ordinary_runs(shop)[0] > runs + 2, 20, "beat sends ordinary entries again")
     assert stored(shop, "outbox.publish") == 1
+
+
+def test_a_stored_call_outlasts_a_memory_alarm_of_rabbitmq(prepare):
+    shop = prepare(rabbit=True, backend=None, task_ignore_result=True)
+    shop.worker()
+    shop.rabbitmqctl("set_vm_memory_high_watermark", "0")
+    for number in range(4):
+        padded = ordinary(shop, number).set(headers={"padding": "x" * 100_000})
+        shop.add.apply_async((1, 2), link=padded)
+    run_durable(shop, SILENT_S)
+    assert stored(shop, "outbox.publish", state="done") == 0
+    shop.rabbitmqctl("set_vm_memory_high_watermark", "0.6")
+    wait_until(lambda: len(ordinary_runs(shop)) == 4, RETRIED_S, "the follow-on tasks run")
