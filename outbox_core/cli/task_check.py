@@ -73,7 +73,7 @@ def _print_report(report: CheckReport, *, as_json: bool) -> None:
         return
     if groups:
         rows = [(group.name, group.wait, group.place, group.count, group.task_ids[0]) for group in groups]
-        print_table(("name", "waits in", "would first come to", "tasks", "example"), rows)
+        print_table(("name", "waits in", "would first reach", "tasks", "example"), rows)
     leaving = sum(group.count for group in groups)
     summary = f"{leaving} would not return to the open wait" if leaving else "no problem found"
     echo(f"{counted(report.checked, 'task')} checked; {summary}")

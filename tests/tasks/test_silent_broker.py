@@ -163,7 +163,7 @@ def test_a_worker_recovers_although_its_old_connections_never_answer_again(prepa
     with closing(Relay(shop.redis.port)) as relay:
         append(shop, f"app.conf.broker_url = {relay.url!r}\n")
         worker = shop.worker("-P", pool, "-E")
-        assert shop.app.control.ping(timeout=10, limit=1)
+        wait_until(lambda: shop.app.control.ping(timeout=2, limit=1), 20, "remote control")
         relay.silence()
         with stopped(shop.redis.pid):
             run_durable(shop, SILENT_S)

@@ -103,7 +103,14 @@ class DurableBackend(FailureHooks):
     def call_with_deadline(self, function: Callable[[], _T]) -> _T:
         """Call a function that may wait for the backend. It has a deadline if that is Redis or the broker."""
         broker = broker_of(self.app) if replies_by_message(self) else None
-        return function() if broker is None else broker.deadline.call(lambda _require_caller: function())
+        if broker is None:
+            return function()
+        self._choose_reply_queue()
+        return broker.deadline.call(lambda _require_caller: function())
+
+    def _choose_reply_queue(self) -> None:
+        """Celery names the queue after the first thread that asks for it, which must be the caller's."""
+        getattr(self, "oid", None)
 
     def on_task_call(self, producer: Any, task_id: str) -> Any:
         """Prepare for a call's result. With a deadline, Redis is subscribed to only when the result is awaited."""
@@ -116,6 +123,7 @@ class DurableBackend(FailureHooks):
             return prepare(producer, task_id)
         if task_join_will_block():  # Celery then declares no queue.
             return None
+        self._choose_reply_queue()
         return producer.broker.call(lambda connection: prepare(connection.Producer(auto_declare=False), task_id))
 
     def iter_native(self, result: Any, *args: Any, **options: Any) -> Any:
