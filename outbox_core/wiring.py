@@ -433,15 +433,6 @@ class Wiring(OutboxBase):
             Check.UNVERIFIED_SESSION, "", "a session's client cannot be compared with the outbox's"
         )
 
-    def _reporting_pid(self) -> int | None:
-        """Return the process whose reports show that this client's transactions are in use, if there is one.
-
-        A task in the main process can stop the reports by blocking it, so its transaction must not depend on them.
-        """
-        if self.dispatches:
-            return os.getpid()
-        return None if self.worker_pid == os.getpid() else self.worker_pid
-
     def _open(self) -> ProcessResources:
         from outbox_core.stores.mongo.abandoned import driver_info
         from outbox_core.stores.mongo.client import POOL_SIZE, connect, may_interrupt
@@ -462,8 +453,9 @@ class Wiring(OutboxBase):
             url = settings.mongo_url.get_secret_value()
             least_pool = POOL_SIZE if self.dispatches else 2  # A change stream occupies one connection.
             is_default = not settings.has_mongo_url
-            pid = self._reporting_pid()
-            driver = None if pid is None else driver_info(settings.mongo_db, _process_name(pid))
+            pid = os.getpid() if self.dispatches else self.worker_pid
+            runs_tasks = not self.dispatches and pid == os.getpid()
+            driver = None if pid is None else driver_info(settings.mongo_db, _process_name(pid), runs_tasks=runs_tasks)
             database = connect(
                 url, settings.mongo_db, settings.limits, is_default=is_default, least_pool=least_pool, driver=driver
             )

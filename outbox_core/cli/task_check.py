@@ -75,7 +75,7 @@ def _print_report(report: CheckReport, *, as_json: bool) -> None:
         rows = [(group.name, group.wait, group.place, group.count, group.task_ids[0]) for group in groups]
         print_table(("name", "waits in", "would first reach", "tasks", "example"), rows)
     leaving = sum(group.count for group in groups)
-    summary = f"{leaving} would not return to the open wait" if leaving else "no problem found"
+    summary = f"{leaving} would not reach the waiting step" if leaving else "no problem found"
     echo(f"{counted(report.checked, 'task')} checked; {summary}")
     if any(group.place.startswith("the exception") for group in groups):
         say("handlers such as before_start do not run in a check, so what they set is missing")

@@ -88,6 +88,9 @@ EVENT_BYTES_CEILING = 2 * 1024 * 1024
 MAX_COLUMN_CARDS = 1_000
 """Maximum cards in a column being renamed or removed, because they all move in one transaction."""
 
+DIRECT_GAP_GRACE = timedelta(seconds=3)
+"""How long later events wait for one that is published outside a transaction, and has its number but is not stored."""
+
 RELAY_LEASE = timedelta(seconds=5)
 """A relay that sends PostgreSQL nothing for this long loses its lock."""
 

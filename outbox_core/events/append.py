@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.django_schemas import schema_headers
 from outbox_core.common.ids import Id, as_id
-from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
+from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES, MAX_COMMAND_ROWS
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.causes import current_cause, only_cause
@@ -129,14 +129,16 @@ def publish_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEve
 
 
 def _append(
-    store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], allocate: Callable[[int], Allocation]
+    store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], allocate: Callable[..., Allocation]
 ) -> Sequence[Appended]:
     by_id = first_by_id(events)
     appended: dict[str, Appended] = {}
     needs_hint = False
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     while missing := [event for event_id, event in by_id.items() if event_id not in appended]:
-        allocation = retry_transient(runtime.clock, deadline, lambda: allocate(len(missing)))
+        # Of several commands, only the earlier ones could lose their numbers, which would change the events' order.
+        is_one_command = len(missing) <= MAX_COMMAND_ROWS
+        allocation = retry_transient(runtime.clock, deadline, partial(allocate, len(missing), direct=is_one_command))
         needs_hint = needs_hint or not allocation.was_undrained
         appended |= _insert(store, runtime, number_events(store.tenant_id, missing, allocation), deadline)
     if needs_hint:

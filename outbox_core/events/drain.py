@@ -14,6 +14,7 @@ from enum import Enum
 from itertools import chain, islice
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.common.limits import DIRECT_GAP_GRACE, MAX_MARKS
 from outbox_core.effects.hints import hint_effects
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.errors import OutboxError, RowsRefusedError, TransientError, UnreachableError
@@ -26,7 +27,7 @@ from outbox_core.telemetry.meters import Alarm, Count
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
-    from datetime import datetime
+    from datetime import datetime, timedelta
 
     from outbox_core.effects.model import NewEffect
     from outbox_core.effects.store import EffectWriter
@@ -156,12 +157,14 @@ def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequ
     missing = list(islice((seq for first, last in gaps for seq in range(first, last + 1)), _FILL_CHUNK))
     if missing:
         return DrainReport(_tombstone_gaps(store, runtime, missing), cursor.seq)
-    if seqs and (unused := _left_by_moves(head, range(cursor.seq + 1, seqs[0]))):
+    first_gap = range(cursor.seq + 1, seqs[0] if seqs else 0)
+    if unused := _left_by_moves(head, first_gap):
         with suppress(TransientError):
             store.log.fill(unused, check_first=True)
             return DrainReport(Step.AGAIN, cursor.seq)
     mark = Mark(head.last_seq, head.now)
     marks = with_mark(cursor.marks, mark, cursor.seq, limits.mark_interval, limits.gap_grace)
+    marks = _with_direct_gap(marks, head, first_gap, limits.gap_grace)
     if marks != cursor.marks:
         store.progress.commit(cursor, seq=cursor.seq, marks=marks, poison=cursor.poison, entry=None)
     return DrainReport(Step.WAITING, cursor.seq)
@@ -176,6 +179,20 @@ def _left_by_moves(head: Head, gap: range) -> list[int]:
     return list(islice(chain.from_iterable(overlaps), _FILL_CHUNK))
 
 
+def _with_direct_gap(marks: tuple[Mark, ...], head: Head, gap: range, grace: timedelta) -> tuple[Mark, ...]:
+    """Add a mark that expires after DIRECT_GAP_GRACE, if the gap begins with the numbers of a direct append.
+
+    Such a writer that is only slow takes new numbers, whereas a transaction would fail.
+    """
+    noted = next((one for one in head.direct if gap.start in one), None)
+    if noted is None or not gap:
+        return marks
+    mark = Mark(min(gap.stop, noted.stop) - 1, head.now + DIRECT_GAP_GRACE - grace)
+    if grace <= DIRECT_GAP_GRACE or any(one.last_seq >= mark.last_seq and one.at <= mark.at for one in marks):
+        return marks
+    return (mark, *marks)[:MAX_MARKS]
+
+
 def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]) -> Step:
     """Other tenants' drains share the thread, so this does not wait for a transaction that holds a number."""
     try:
@@ -188,7 +205,7 @@ def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]
     if filled:
         runtime.meters.count(Count.HOLES_FILLED, filled)
         _log.warning(
-            "tenant %s: tombstoned %d sequence numbers starting at %d, missing for longer than OUTBOX_GAP_GRACE",
+            "tenant %s: tombstoned %d sequence numbers starting at %d, whose events were not stored in time",
             store.tenant_id,
             filled,
             missing[0],

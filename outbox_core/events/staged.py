@@ -75,15 +75,15 @@ def staging_calls(tenant_id: str, runtime: Runtime, events: Sequence[NewEvent]) 
     return calls
 
 
-def allocate_after_staged(store: TenantStore, runtime: Runtime, count: int) -> Allocation:
+def allocate_after_staged(store: TenantStore, runtime: Runtime, count: int, *, direct: bool = False) -> Allocation:
     """Allocate sequence numbers above those of every event that has committed, even if it is still staged.
 
     A tenant that has never staged an event pays no command for this.
     """
-    if not store.log.has_staged and (allocation := store.log.allocate_unless_staged(count)):
+    if not store.log.has_staged and (allocation := store.log.allocate_unless_staged(count, direct=direct)):
         return allocation
     relay_tenant(store, runtime)
-    return store.log.allocate(count)
+    return store.log.allocate(count, direct=direct)
 
 
 def relay_tenant(store: TenantStore, runtime: Runtime) -> None:

@@ -44,6 +44,8 @@ class Head:
     now: datetime
     moved: tuple[range, ...] = ()
     """The numbers of the latest allocations for staged events."""
+    direct: tuple[range, ...] = ()
+    """The numbers of the latest allocations that were `direct`."""
 
 
 class EventRange(NamedTuple):
@@ -109,13 +111,14 @@ class EventLog(Protocol):
     has_staged: bool
     """Whether this handle has learned that the tenant stages events."""
 
-    def allocate_unless_staged(self, count: int) -> Allocation | None:
+    def allocate_unless_staged(self, count: int, *, direct: bool = False) -> Allocation | None:
         """Like `allocate`. If the tenant has ever staged an event, set `has_staged` and return None instead."""
 
-    def allocate(self, count: int) -> Allocation:
+    def allocate(self, count: int, *, direct: bool = False) -> Allocation:
         """Allocate `count` sequence numbers and set the undrained flag in one write, outside any transaction.
 
-        A retry allocates new ones. The first become a gap, which is filled after the grace period.
+        A retry allocates new ones. The first become a gap, which is filled after the grace period. That is
+        shorter with `direct`, which means that one command outside a transaction inserts the events.
         The flag lets polls and ticks find the tenant after a crash, without reading idle tenants (E16).
         """
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     contextmanager,
@@ -13,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.base import OutboxBase
+from outbox_core.common.ids import as_id
 from outbox_core.common.reused_ids import failing_last
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.running import assigned, current_transaction
@@ -43,7 +43,7 @@ from outbox_core.tasks.sql.rows import (
 from outbox_core.tasks.steps.outside import should_send
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.common.ids import Id
     from outbox_core.effects.model import Revoked
@@ -211,8 +211,11 @@ class TaskMethods(OutboxBase):
 
 def _require_ids(task_ids: Sequence[Id]) -> Sequence[Id]:
     for task_id in task_ids:
-        if isinstance(task_id, list | tuple | set | frozenset | Iterator):
-            raise InvalidInputError("revoke takes each id as an argument of its own, as in `outbox.revoke(*task_ids)`")
+        if not isinstance(as_id(task_id), str | None):
+            raise InvalidInputError(
+                f"revoke takes ids, not a {type(task_id).__name__}; give each id as an argument of its own,"
+                " as in `outbox.revoke(result.id)` or `outbox.revoke(*task_ids)`"
+            )
     return task_ids
 
 

@@ -377,7 +377,6 @@ def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[s
     sent_headers = options.pop(SENT_HEADERS, {})
     if producer is not None:
         producer.fixed_headers = sent_headers
-        producer.must_arrive = True
     request = self.request
     request.called_directly = True  # Otherwise Celery records this task as the parent.
     try:

@@ -96,7 +96,7 @@ class Deadline:
                 return
             self.is_silent = True
             self.silences += 1
-        _logger.warning("%s has not answered in time; the outbox stops waiting for it", self._server)
+        _logger.warning("%s has not answered in time; further calls to it fail at once until it answers", self._server)
         in_background(f"probing {self._server}", self._await_answer)
         if self.twin is not None:
             self.twin._note_silence()  # noqa: SLF001 - the same class

@@ -24,7 +24,6 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import as_id, join_key, require_id
 from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
-from outbox_core.common.wait_budget import wait_budget
 from outbox_core.effects.chunks import is_large, split
 from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.flow import broker_queue
@@ -191,7 +190,7 @@ class OutboxBackend(KeyValueHooks):
     def read_result(self, task_id: Any) -> Meta:
         """Return the state and result of a task."""
         task_id = as_id(task_id)
-        with wait_budget(self._outbox.runtime.limits.op_timeout):
+        with self._outbox._limited_waits():  # noqa: SLF001 - it is not for applications
             return self._read([task_id])[task_id]
 
     def task_result_exists(self, task_id: Any) -> bool:

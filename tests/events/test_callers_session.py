@@ -128,7 +128,7 @@ def test_an_event_id_that_the_transaction_sees_gives_its_number_and_takes_none(c
 def test_a_transaction_that_goes_on_to_see_what_another_wrote_has_the_higher_number(caller: Caller) -> None:
     """The other one commits right after our number was taken; our first read, before that, keeps it out of sight."""
     with caller.client.start_session() as session, session.start_transaction():
-        hidden = with_calls(caller.store, "log", allocate_unless_staged=lambda count: _then(caller, count))
+        hidden = with_calls(caller.store, "log", allocate_unless_staged=lambda count, **_: _then(caller, count))
         (ours,) = append_in_session(hidden, caller.runtime, [new_event("ours")], session)
         seen = caller.orders.find_one({"_id": "shared"}, session=session)
     assert caller.log() == ["ours", "theirs"]
@@ -148,7 +148,7 @@ def _then(caller: Caller, count: int) -> Any:
 @pytest.mark.promise("E02")
 def test_a_transaction_that_would_overwrite_what_another_wrote_meanwhile_is_rolled_back(caller: Caller) -> None:
     def appends_and_writes(session: ClientSession) -> None:
-        hidden = with_calls(caller.store, "log", allocate_unless_staged=lambda count: _then(caller, count))
+        hidden = with_calls(caller.store, "log", allocate_unless_staged=lambda count, **_: _then(caller, count))
         append_in_session(hidden, caller.runtime, [new_event("ours")], session)
         caller.orders.update_one({"_id": "shared"}, {"$inc": {"version": 1}}, session=session)
 
@@ -212,7 +212,7 @@ def test_with_transaction_runs_again_by_itself_after_a_duplicate_that_raced_past
     """The other append comes after our read, before our insert."""
     runs = []
 
-    def raced(count: int) -> Any:
+    def raced(count: int, **_) -> Any:
         allocation = caller.store.log.allocate(count)
         append(caller.store, caller.runtime, "twice")
         return allocation
@@ -264,7 +264,7 @@ def test_a_failed_number_allocation_leaves_the_callers_transaction_as_it_was(cal
     assert caller.log() == []
 
 
-def _silent(count: int) -> object:
+def _silent(count: int, **_) -> object:
     raise TransientError(f"no answer to {count}")
 
 

@@ -69,6 +69,25 @@ def test_a_writer_that_arrives_within_the_grace_keeps_its_place(harness: Harness
     assert {name: row["seq"] for name, row in rows.items()} == {"a|s": 1, "b|s": 2}
 
 
+def test_later_events_wait_only_briefly_for_a_writer_outside_a_transaction(harness: Harness) -> None:
+    store, runtime = harness.acme, harness.runtime()
+    add_subscription(store, subscription("s"))
+    store.log.allocate(1, direct=True)
+    store.log.allocate(2, direct=True)
+    store.log.allocate(1)
+    append(store, runtime, "a")
+    assert store.log.head().direct == (range(1, 4), range(5, 6))
+    assert drain(store, runtime).step is Step.WAITING
+    harness.advance(timedelta(seconds=1))
+    assert drain(store, runtime).reached_seq == 0
+    harness.advance(timedelta(seconds=3))
+    drain(store, runtime)
+    assert drain(store, runtime).reached_seq == 3, "the transaction's number has the whole grace period"
+    harness.advance(GRACE)
+    drain_whole(store, runtime)
+    assert list(rows_of(harness, ACME)) == ["a|s"]
+
+
 @pytest.mark.promise("E05")
 @pytest.mark.scenario(2)
 def test_the_age_of_a_gap_counts_from_first_sight_whatever_an_event_says(harness: Harness) -> None:

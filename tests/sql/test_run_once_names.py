@@ -159,7 +159,7 @@ def test_a_later_run_that_gets_the_receipt_for_another_item_is_reported(flows, l
         return task.request.retries or task.retry(countdown=0)
 
     install(flows.app, strict=True)
-    with pytest.warns(OutboxWarning, match="run_once 'book' for other arguments.*result-of-other-arguments"):
+    with pytest.warns(OutboxWarning, match="run_once 'book' with new arguments.*result-of-other-arguments"):
         outcome(flows, pay)
     assert ledger.count() == 1
 

@@ -65,3 +65,19 @@ def test_a_tasks_transaction_is_aborted_and_a_live_workers_is_not(shop, proxy, r
         record_property("delay_s", time.monotonic() - cut_at)
         live.get(40)
     assert len([note for note in shop.notes(live) if isinstance(note, int)]) == 1
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent"])
+def test_a_transaction_in_the_main_process_is_aborted_within_a_lease(tmp_path, mongo_server, proxy, pool):
+    with deployment(tmp_path, mongo_server) as shop:
+        shop.use_default_limits()
+        shop.app.outbox.ensure_schema()
+        shop.worker("-P", pool, OUTBOX_MONGO_URL=f"mongodb://{proxy.address}/?directConnection=true")
+        shop.insert.delay(60)
+        wait_until(lambda: open_transactions(shop))
+        (abandoned,) = open_transactions(shop)
+        with proxy.hanging():
+            cut_at = time.monotonic()
+            shop.worker()
+            wait_until(lambda: abandoned not in open_transactions(shop), LEASE_S + 5)
+            assert 15 < time.monotonic() - cut_at < LEASE_S + 5

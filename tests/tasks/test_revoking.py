@@ -95,6 +95,11 @@ def test_a_list_of_ids_is_refused(flows):
         flows.app.outbox.revoke(["one"])
 
 
+def test_a_result_is_refused_in_place_of_its_id(flows):
+    with pytest.raises(InvalidInputError, match="revoke takes ids, not a"):
+        flows.app.outbox.revoke(flows.value.delay("kept"))
+
+
 def test_a_revocation_spares_later_calls_and_other_tenants(shop, begin):
     shop.app.outbox.revoke("one")
     shop.app.outbox.runtime.clock.sleep(0.05)

@@ -14,6 +14,7 @@ from kombu.exceptions import OperationalError
 from outbox_core.errors import UnreachableError
 from outbox_core.worker.celery.broker import waiting_in
 from tests.acceptance.test_broker_faults import stopped
+from tests.cluster.proxy import Proxy, ProxyThread
 from tests.deploy.test_redis_faults import Relay
 from tests.tasks.test_silent_broker import LATE_S, POOLS, append, ordinary_runs, run_durable, send_ordinary
 from tests.waiting import wait_until
@@ -337,6 +338,33 @@ def test_beat_sends_durable_entries_and_each_overdue_ordinary_one_once(prepare, 
     runs = ordinary_runs(shop)[0]
     wait_until(lambda: ordinary_runs(shop)[0] > runs + 2, 20, "beat sends ordinary entries again")
     assert stored(shop, "outbox.publish") == 1
+
+
+def test_beat_keeps_an_ordinary_call_while_mongodb_is_silent_too(prepare, mongo_server):
+    shop = prepare()
+    shop.app.outbox.ensure_schema()
+    append(shop, "app.conf.beat_schedule = {'ordinary': {'task': 'early', 'schedule': 2, 'args': [0]}}\n")
+    with ProxyThread() as thread, closing(Proxy(thread, lambda: urlsplit(mongo_server.url).port)) as proxy:
+        shop.environment["OUTBOX_MONGO_URL"] = f"mongodb://{proxy.address}/?directConnection=true"
+        beat = shop.beat()
+        wait_until(lambda: "ordinary (early)" in beat.log.read_text(), 20, "beat sends its entry")
+        with frozen_broker(shop):
+            with proxy.hanging():
+                wait_until(lambda: "neither the broker nor MongoDB" in beat.log.read_text(), 90, "both time out")
+            wait_until(lambda: stored(shop, "outbox.publish"), 40, "the call is stored")
+    assert "Message Error" not in beat.log.read_text()
+
+
+def test_a_canvas_keeps_the_eta_of_an_ordinary_member_that_is_stored(prepare):
+    shop = prepare(backend=None, task_ignore_result=True)
+    with frozen_broker(shop):
+        sent_at = time.monotonic()
+        group(shop.add.s(1, 2), ordinary(shop, 0).set(countdown=20)).delay()
+        time.sleep(15)
+    assert stored(shop, "outbox.publish") == 1
+    shop.worker()
+    wait_until(lambda: ordinary_runs(shop), 40, "the ordinary member runs")
+    assert 19 < time.monotonic() - sent_at < 35
 
 
 def test_a_stored_call_outlasts_a_memory_alarm_of_rabbitmq(prepare):

@@ -143,7 +143,7 @@ def test_tasks_are_grouped_and_those_without_an_open_wait_do_not_run(service, cl
         ("cool-off", ["three"]),
     ]
     assert service.done.count("outside") == 3
-    assert "3 tasks checked; 3 would not return" in cli("tasks", "check", "--yes", code=1)
+    assert "3 tasks checked; 3 would not reach" in cli("tasks", "check", "--yes", code=1)
     assert places(cli, "new", code=0) == places(cli, "--tenant", "acme", code=0) == []
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from celery import group
+from celery import current_task, group
 
 from outbox_core import OutboxWarning
 from outbox_core.tasks.steps.arguments import by_name, hash_arguments
@@ -183,9 +183,19 @@ def charge_and_pause(service, step):
 
 def test_result_of_other_arguments_fires_for_a_loop_with_one_item_left(service, kit):
     service.start(partial(charge_and_pause, service))
-    with pytest.warns(OutboxWarning, match="step 'charge' for other arguments.*result-of-other-arguments:process"):
+    with pytest.warns(OutboxWarning, match="step 'charge' with new arguments.*result-of-other-arguments:process"):
         kit.run_to_the_end()
     assert (service.state, service.done) == ("succeeded", ["a"])
+
+
+def test_result_of_other_arguments_fires_before_a_replacement(service, kit):
+    def charge_and_replace(step):
+        charge_and_pause(service, step)
+        current_task.replace(service.flows.value.si("replacement"))
+
+    service.start(charge_and_replace)
+    with pytest.warns(OutboxWarning, match="step 'charge' with new arguments"):
+        kit.run_to_the_end()
 
 
 def test_result_of_other_arguments_passes_for_a_time(service, kit, recwarn):

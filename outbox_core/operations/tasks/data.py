@@ -34,7 +34,7 @@ _REVIEWED_ROWS = 1_000
 _DISCARDED_ROWS = 100
 _IDLE_S = 60.0
 _NEEDED = "an unfinished or failed workflow needs it; find that with `outbox tasks show`, and retry or cancel it"
-_UNWRITTEN = f"results still wait for Redis; try again when the calls of {WRITE_RESULT} have ended, or cancel those"
+_UNWRITTEN = f"results still wait for Redis; try again when the calls of {WRITE_RESULT} have succeeded, or cancel those"
 
 
 def require_queue(name: object) -> str:
@@ -115,7 +115,7 @@ class DataChanger:
     def _has_unwritten_results(self, tenant_id: str) -> bool:
         """Such a result would reach Redis after the erasure."""
         now = self._store.maintenance.estimated_now()
-        scan = TaskScan(now=now, states=UNFINISHED_STATES, tenant_id=tenant_id, name=WRITE_RESULT)
+        scan = TaskScan(now=now, states=(*UNFINISHED_STATES, TaskState.FAILED), tenant_id=tenant_id, name=WRITE_RESULT)
         return bool(self._store.search.tasks(scan, 1))
 
 

@@ -74,6 +74,10 @@ def _switch(operand: Document, document: Document, variables: Variables) -> Any:
     return evaluate(operand["default"], document, variables)
 
 
+def _let(operand: Document, document: Document, variables: Variables) -> Any:
+    return evaluate(operand["in"], document, {**variables, **evaluate(operand["vars"], document, variables)})
+
+
 def _map(operand: Document, document: Document, variables: Variables) -> Any:
     items = evaluate(operand["input"], document, variables)
     if is_null(items):
@@ -117,6 +121,7 @@ _LAZY: dict[str, Callable[[Any, Document, Variables], Any]] = {
     "$convert": _convert,
     "$dateDiff": _date_diff,
     "$filter": _filter,
+    "$let": _let,
     "$literal": lambda operand, *_scope: operand,
     "$map": _map,
     "$or": lambda operands, *scope: any(is_true(evaluate(item, *scope)) for item in operands),

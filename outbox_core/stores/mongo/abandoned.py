@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from pymongo.driver_info import DriverInfo
 
 from outbox_core.effects.revocations import LONGEST_TRANSACTION
-from outbox_core.effects.workers import PEER_FOR, RECORD_INTERVAL
+from outbox_core.effects.workers import PEER_FOR, RECORD_INTERVAL, SILENT_AFTER
 from outbox_core.stores.codec.workers import WORKERS
 from outbox_core.stores.mongo.client import LOCAL, server_now
 from outbox_core.stores.mongo.errors import translated
@@ -31,13 +31,16 @@ _OWN_USERS_IDLE_TRANSACTIONS: list[dict[str, Any]] = [
 ]
 
 
-def driver_info(db_name: str, process: str) -> DriverInfo:
-    """Return what the clients of a worker say of themselves. `process` is its id without the last part."""
-    return DriverInfo(name="outbox", platform=_label(db_name, process))
+def driver_info(db_name: str, process: str, *, runs_tasks: bool = False) -> DriverInfo:
+    """Return what the clients of a worker say of themselves. `process` is its id without the last part.
+
+    If that process `runs_tasks`, one of them can delay its reports. Their transactions then last as long as a lease.
+    """
+    return DriverInfo(name="outbox", platform=_label(db_name, process, runs_tasks=runs_tasks))
 
 
-def _label(db_name: str, process: str) -> str:
-    return f"worker {process} of {db_name}"
+def _label(db_name: str, process: str, *, runs_tasks: bool) -> str:
+    return f"{'pool' if runs_tasks else 'worker'} {process} of {db_name}"
 
 
 def abort_abandoned(database: Database[dict[str, Any]]) -> int:
@@ -64,7 +67,14 @@ def _silences(database: Database[dict[str, Any]]) -> dict[str, timedelta]:
     workers = database.get_collection(WORKERS, read_concern=LOCAL)
     with translated():
         found = list(workers.find(overdue, ["seen_at"], sort=[("seen_at", 1)]))
-    return {_label(database.name, str(one["_id"]).rpartition(":")[0]): now - one["seen_at"] for one in found}
+    silences = {}
+    for worker in found:
+        process = str(worker["_id"]).rpartition(":")[0]
+        silence = now - worker["seen_at"]
+        silences[_label(database.name, process, runs_tasks=False)] = silence
+        if silence >= SILENT_AFTER:
+            silences[_label(database.name, process, runs_tasks=True)] = silence
+    return silences
 
 
 def _is_abandoned(operation: Mapping[str, Any], silences: Mapping[str, timedelta]) -> bool:

@@ -49,6 +49,11 @@ _BY_SEQ = ("tenant_id", "seq")
 _MAX_UNHINTED_IDS = 100
 """Lookups of more ids need a hint: they exceed the planner's trial size, so it may choose to scan the whole log."""
 
+MOVED = "moved"
+DIRECT = "direct"
+_NOTED_RANGES = 32
+"""A counter lists this many of the ranges that `Head` describes, so that a drain can tell what has left a gap."""
+
 CURSOR_FIELDS = {
     **dict.fromkeys(("seq", "rev", "marks", "poison", "poison_at", "entry_id", "journal_items", "floor"), 1),
     "paused": {"$eq": [{"$type": "$paused_at"}, "date"]},
@@ -66,12 +71,13 @@ class MongoEventLog:
         self._events = database["board_events"]
         self.has_staged = False
 
-    def allocate(self, count: int) -> Allocation:
-        counter = update_counter(self._sequences, self._tenant, allocating(self._tenant, count))
+    def allocate(self, count: int, *, direct: bool = False) -> Allocation:
+        fields = allocating(self._tenant, count, DIRECT if direct else "")
+        counter = update_counter(self._sequences, self._tenant, fields)
         return decode_allocation(self._tenant, counter, count)
 
-    def allocate_unless_staged(self, count: int) -> Allocation | None:
-        fields = allocating(self._tenant, count)
+    def allocate_unless_staged(self, count: int, *, direct: bool = False) -> Allocation | None:
+        fields = allocating(self._tenant, count, DIRECT if direct else "")
         unless_staged = {name: {"$cond": ["$staged", f"${name}", value]} for name, value in fields.items()}
         counter = update_counter(self._sequences, self._tenant, unless_staged)
         if counter.get("staged"):
@@ -170,10 +176,13 @@ class MongoEventLog:
 
     def head(self) -> Head:
         with translated():
-            found = self._sequences.find_one({"_id": self._tenant}, {"last_seq": 1, "moved": 1, "now": "$$NOW"})
+            found = self._sequences.find_one(
+                {"_id": self._tenant}, {"last_seq": 1, MOVED: 1, DIRECT: 1, "now": "$$NOW"}
+            )
             if found is None:
                 return Head(0, self._database.command("hello")["localTime"].replace(tzinfo=UTC))
-        return Head(whole_number(found.get("last_seq")) or 0, found["now"], _moved_ranges(found.get("moved")))
+        last_seq = whole_number(found.get("last_seq")) or 0
+        return Head(last_seq, found["now"], _ranges(found.get(MOVED)), _ranges(found.get(DIRECT)))
 
     def horizon(self, after: int) -> Horizon:
         query = {"tenant_id": self._tenant, "seq": {"$gt": after}}
@@ -198,15 +207,31 @@ class MongoEventLog:
         return flagged.modified_count == 1
 
 
-def allocating(tenant_id: str, count: int) -> dict[str, Any]:
-    """Return the fields that allocate sequence numbers in a tenant's counter."""
-    return {
+def allocating(tenant_id: str, count: int, noted_in: str = "") -> dict[str, Any]:
+    """Return the fields that allocate sequence numbers in a tenant's counter, and may note them in one of its lists."""
+    last_seq = {"$add": [{"$ifNull": ["$last_seq", 0]}, count]}
+    fields = {
         "tenant_id": tenant_id,
-        "last_seq": {"$add": [{"$ifNull": ["$last_seq", 0]}, count]},
+        "last_seq": last_seq,
         "was_undrained": {"$eq": ["$undrained", True]},
         "undrained": True,
         "numbered_at": "$$NOW",
     }
+    if noted_in:
+        fields[noted_in] = _with_range(f"${noted_in}", last_seq, count)
+    return fields
+
+
+def _with_range(field: str, last_seq: object, count: int) -> dict[str, Any]:
+    """Return a list of ranges with one more, or with its latest extended. Each is a last number and a count."""
+    latest = {"$last": "$$earlier"}
+    is_adjacent = {"$eq": [{"$cond": [{"$isArray": latest}, {"$first": latest}, False]}, "$last_seq"]}
+    latest_count = {"$convert": {"input": {"$last": latest}, "to": "long", "onError": 0, "onNull": 0}}
+    others = {"$slice": ["$$earlier", {"$subtract": [{"$size": "$$earlier"}, 1]}]}
+    extended = {"$concatArrays": [others, [[last_seq, {"$add": [latest_count, count]}]]]}
+    appended = {"$slice": [{"$concatArrays": ["$$earlier", [[last_seq, count]]]}, -_NOTED_RANGES]}
+    earlier = {"$cond": [{"$isArray": field}, field, []]}
+    return {"$let": {"vars": {"earlier": earlier}, "in": {"$cond": [is_adjacent, extended, appended]}}}
 
 
 def update_counter(sequences: Collection[dict[str, Any]], tenant_id: str, fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -215,8 +240,8 @@ def update_counter(sequences: Collection[dict[str, Any]], tenant_id: str, fields
     return dict(counter)
 
 
-def _moved_ranges(stored: Any) -> tuple[range, ...]:  # noqa: ANN401 - a stored value
-    """Read a counter's `moved`, which may be damaged."""
+def _ranges(stored: Any) -> tuple[range, ...]:  # noqa: ANN401 - a stored value
+    """Read one of a counter's lists of ranges, which may be damaged."""
     try:
         return tuple(range(last - count + 1, last + 1) for last, count in stored)
     except (TypeError, ValueError):

@@ -23,7 +23,7 @@ from outbox_core.stores.codec.staged import first_batch, next_positions, relayed
 from outbox_core.stores.codec.transitions import NOW, edge_filter
 from outbox_core.stores.mongo.client import LINEARIZABLE, LOCAL, TOLERANT
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.events import allocating, update_counter
+from outbox_core.stores.mongo.events import MOVED, allocating, update_counter
 from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all, insert_in_order
@@ -44,9 +44,6 @@ _SNAPSHOT = ReadConcern("snapshot")
 
 _RESERVATIONS = 8
 """A counter remembers this many grouped allocations, each until its worker has read it back."""
-
-_MOVES = 32
-"""A counter remembers the numbers of this many moves, so that a drain can tell which gaps they have left."""
 
 _FIELDS = dict.fromkeys(("tenant_id", "message", "created_at", "key_held"), 1)
 
@@ -144,7 +141,7 @@ class MongoStagedEvents:
         if len(counts) > 1:
             return self._allocate_together(counts)
         ((tenant_id, count),) = counts.items()
-        counter = update_counter(self._sequences, tenant_id, _moving(tenant_id, count))
+        counter = update_counter(self._sequences, tenant_id, allocating(tenant_id, count, MOVED))
         return {tenant_id: decode_allocation(tenant_id, counter, count)}
 
     def _allocate_together(self, counts: Mapping[str, int]) -> dict[str, Allocation]:
@@ -153,7 +150,7 @@ class MongoStagedEvents:
         reservations = {"$concatArrays": [{"$ifNull": ["$reserved", []]}, [[{"$literal": token}, "$last_seq"]]]}
         noting = {"$set": {"reserved": {"$slice": [reservations, -_RESERVATIONS]}}}
         writes = [
-            UpdateOne({"_id": tenant_id}, [{"$set": _moving(tenant_id, count)}, noting], upsert=True)
+            UpdateOne({"_id": tenant_id}, [{"$set": allocating(tenant_id, count, MOVED)}, noting], upsert=True)
             for tenant_id, count in counts.items()
         ]
         with translated():
@@ -194,13 +191,6 @@ class MongoStagedEvents:
         with translated():
             self._effects.update_one(edge_filter(UNSTAGE, self._tenants, [effect_id]), unstage_update(), hint=BY_ID)
             self._effects.update_one(holder, {"$unset": {"ordering_key": "", "key_held": ""}}, hint=BY_ID)
-
-
-def _moving(tenant_id: str, count: int) -> dict[str, Any]:
-    """Return the fields that allocate numbers for staged events. Each entry of `moved` is a last number and a count."""
-    fields = allocating(tenant_id, count)
-    earlier = {"$cond": [{"$isArray": "$moved"}, "$moved", []]}
-    return {**fields, "moved": {"$slice": [{"$concatArrays": [earlier, [[fields["last_seq"], count]]]}, -_MOVES]}}
 
 
 def staged_event(effect: Mapping[str, Any]) -> StagedEvent:

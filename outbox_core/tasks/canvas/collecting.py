@@ -82,13 +82,15 @@ def _publish(canvas: Canvas) -> None:
     if not canvas.messages:
         return
     is_bounded = canvas.calls or current_attempt.get()
-    producer = bounded_producer(canvas.app, verify=True) if is_bounded else None
-    for index, message in enumerate(canvas.messages):
+    producer: Any = bounded_producer(canvas.app, verify=True) if is_bounded else None
+    unpublished = []
+    for message in canvas.messages:
         try:
             message.publish(message.name, message.args, message.kwargs, producer=producer, **message.options)
         except NoAnswerError:
-            store_calls(canvas.app, [relayed(canvas, one) for one in canvas.messages[index:]])
-            return
+            unpublished.append(replace(message, options={**message.options, **producer.stored_options()}))
+    if unpublished:
+        store_calls(canvas.app, [relayed(canvas, message) for message in unpublished])
 
 
 def relayed(canvas: Canvas, message: Message) -> NewTask:
@@ -109,8 +111,9 @@ def relayed(canvas: Canvas, message: Message) -> NewTask:
 def _has_secret_argument(app: Any, message: Message) -> bool:
     """Listings would mask a positional argument only by the parameters of `outbox.publish`."""
     task = app.tasks.get(message.name)
-    parameters = positional_parameters(task.run) if task else ()
-    return REDACTED in redact_arguments(["value"] * len(message.args or ()), parameters)
+    if task is None or not message.args:
+        return False
+    return REDACTED in redact_arguments(["value"] * len(message.args), positional_parameters(task.run))
 
 
 def _serializer(canvas: Canvas, message: Message) -> str:

@@ -58,7 +58,7 @@ class _ReplayedSteps(CheckedStepLog):
 
     def before_work(self) -> None:
         """End the replay at a step that may precede the wait, because its function must not run."""
-        self._end_branch("a step that is not stored, in a branch beside the wait")
+        self._end_branch("a step that is not stored, in a parallel branch")
 
     def check_call(self, what: str, *, has_id: bool) -> None:
         """The replay's own end is no suspension."""

@@ -29,6 +29,7 @@ SENT_HEADERS = "outbox_sent_headers"
 _DRIVERS = frozenset({"redis", "amqp"})
 _SOCKET_TIMEOUTS = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
 _RECONNECT = {"interval_start": 0.2, "interval_step": 0.2}
+_SHOWN_ARGUMENTS = ("argsrepr", "kwargsrepr")
 _MAX_IDLE = 10
 _VERIFIED_S = 0.1
 """An answer counts for this long, so that a loop of calls does not wait for one before each."""
@@ -146,6 +147,7 @@ class BoundedProducer(Producer):
     """Publishes through `Broker.call`. Celery's signals and the serializer still run in the caller's thread.
 
     RabbitMQ does not answer a message, so its connection is always verified, except for notices, which have no `retry`.
+    With `verify`, a message also counts as published only once RabbitMQ has read it.
     """
 
     def __init__(self, broker: Broker, *, verify: bool = False, retry: bool = True) -> None:
@@ -153,12 +155,15 @@ class BoundedProducer(Producer):
         self.broker = broker
         self._verify = verify or (retry and broker.driver == "amqp")
         self._retry = retry
-        self.must_arrive = False
-        """Whether a message counts as published only once the broker has it."""
+        self._confirms = verify and broker.driver == "amqp"
         self.headers: dict[str, Any] = {}
         """The headers of its message, once the publish signal's receivers have run."""
         self.fixed_headers: Mapping[str, Any] = {}
         """The headers of an earlier attempt, which replace those that the receivers set this time."""
+
+    def stored_options(self) -> dict[str, Any]:
+        """Return the options with which `outbox.publish` repeats the last message's headers, including its eta."""
+        return {SENT_HEADERS: {name: value for name, value in self.headers.items() if name not in _SHOWN_ARGUMENTS}}
 
     def publish(self, body: Any, **options: Any) -> Any:  # type: ignore[override]
         """Publish a message. Raises OperationalError, which is a NoAnswerError after the deadline."""
@@ -171,7 +176,7 @@ class BoundedProducer(Producer):
         def send(connection: Any) -> Any:
             try:
                 sent = connection.Producer(auto_declare=False).publish(body, **options)
-                if self.must_arrive and self.broker.driver == "amqp":
+                if self._confirms:
                     self.broker.ping(connection)  # RabbitMQ answers only after it has read the message.
             except TimeoutError as error:
                 raise NoAnswerError(str(error)) from error

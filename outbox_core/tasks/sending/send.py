@@ -39,7 +39,7 @@ from outbox_core.tasks.internals import (
     wrap_backends,
 )
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.sending.broker import SENT_HEADERS, BoundedProducer, Broker, bounded_producer
+from outbox_core.tasks.sending.broker import BoundedProducer, Broker, bounded_producer
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
 from outbox_core.tasks.sending.joining import is_in_transaction
@@ -63,7 +63,6 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("outbox.run")
 
 _POSITIONAL = ("countdown", "eta", "task_id")
-_SHOWN_ARGUMENTS = ("argsrepr", "kwargsrepr")
 _NEEDS_STORING = ("session", "ordering_key", "tenant", *UNIQUE_OPTIONS)
 _MAPS = {"celery.map": MAP, "celery.starmap": STARMAP}
 
@@ -141,8 +140,7 @@ def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
     with suppress(NoAnswerError):
         return publish(**{**options, "producer": producer})
     canvas = Canvas(app, own_queue(app))
-    headers = {name: value for name, value in producer.headers.items() if name not in _SHOWN_ARGUMENTS}
-    stored_options = {**options, "producer": producer, "publisher": None, SENT_HEADERS: headers}
+    stored_options = {**options, "producer": producer, "publisher": None, **producer.stored_options()}
     try:
         result = _defer(canvas, replace(message, options=stored_options))
         store_postponed(app, relayed(canvas, canvas.messages[0]))

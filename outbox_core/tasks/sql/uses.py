@@ -103,7 +103,8 @@ class Use:
             detail = f"task {self.task_name}: run_once {self.receipt.name!r} is repeated after its write in one run"
             self.checks.report(Check.RUN_ONCE_REPEATED, self.task_name, detail, example=self.task_id)
         elif written.own_arguments not in {None, self.receipt.own_arguments}:
-            detail = f"task {self.task_name} got the result of run_once {self.receipt.name!r} for other arguments"
+            detail = f"task {self.task_name} called run_once {self.receipt.name!r} with new arguments"
+            detail += ", and got the result that was stored for the old ones"
             self.checks.report(Check.RESULT_OF_OTHER_ARGUMENTS, self.task_name, detail, example=self.task_id)
 
     def _fingerprints(self) -> tuple[Fingerprint, ...]:
@@ -123,9 +124,8 @@ class Use:
     def _check_task_arguments(self, written: Written) -> None:
         hashes = {written.task_arguments, self.receipt.task_arguments}
         if None not in hashes and len(hashes) > 1:
-            detail = (
-                f"task {self.task_name}: run_once {self.receipt.name!r} has run for other arguments of the task or step"
-            )
+            detail = f"task {self.task_name}: run_once {self.receipt.name!r} has already run"
+            detail += ", when the task or step had different arguments"
             self.checks.fail(Check.RECEIPT_ARGUMENTS_CHANGED, self.task_name, detail, example=self.task_id)
 
     def _keep(self, error: InvalidInputError) -> None:

@@ -36,7 +36,7 @@ class CheckedStepLog(StoredStepLog):
         self._held: PathChange | None = None
         self._arguments = ArgumentChanges(self._workflow)
         self._repeatable: set[StepKey] = set()
-        """The steps that could run again before the open wait, because they are in a branch beside it."""
+        """The steps that could run again before the open wait, because they are in a parallel branch."""
         self._refused: dict[StepKey, InvalidInputError] = {}
 
     # The path
@@ -108,6 +108,8 @@ class CheckedStepLog(StoredStepLog):
         if self.stopped is not None:
             raise Suspension
         self.leave_path(REPLACEMENT)
+        self._fail_arguments(self._arguments.take_shortened())
+        self._report_single_uses()
 
     def _report_departure(self, place: str, wait: str) -> None:
         self._report(Check.WORKFLOW_CHANGED, f"reached {place} before its wait {wait!r}")
@@ -133,7 +135,10 @@ class CheckedStepLog(StoredStepLog):
 
     def _fail_arguments(self, name: str) -> None:
         if name:
-            self._fail(Check.STEP_ARGUMENTS_CHANGED, f"step {name!r} was stored for other arguments")
+            self._fail(
+                Check.STEP_ARGUMENTS_CHANGED,
+                f"step {name!r} has a stored result, but is now called with different arguments",
+            )
 
     def _check_handled(self, name: str, number: int) -> None:
         failed = self._set_aside.get((name, number))
@@ -196,8 +201,13 @@ class CheckedStepLog(StoredStepLog):
             raise self.refusal
         if is_complete and (left := self.path.left_behind()):
             self._report(Check.STEP_NOT_REACHED, f"has run a new step, and did not reach step {left[0].label!r}")
-        if has_succeeded and (names := self._arguments.single_uses()):
-            self._report(Check.RESULT_OF_OTHER_ARGUMENTS, f"got the result of step {names[0]!r} for other arguments")
+        if has_succeeded:
+            self._report_single_uses()
+
+    def _report_single_uses(self) -> None:
+        if names := self._arguments.single_uses():
+            what = f"called step {names[0]!r} with new arguments, and got the result that was stored for the old ones"
+            self._report(Check.RESULT_OF_OTHER_ARGUMENTS, what)
 
     def _report(self, check: Check, what: str) -> None:
         name = self.task.name

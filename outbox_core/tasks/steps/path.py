@@ -101,7 +101,7 @@ class RunPath:
             self._has_other_branches = True
 
     def note_failed_branch(self) -> None:
-        """Note that the run has raised although it was stopped. A branch beside the wait has then not finished."""
+        """Note that the run has raised although it was stopped. A parallel branch has then not finished."""
         if self._waiting is not None and not self._waiting[1].is_body:
             self._has_other_branches = True
 

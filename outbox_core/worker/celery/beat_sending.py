@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import logging
+import time
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.beat import SchedulingError
 
 from outbox_core.common.ids import is_built_in
+from outbox_core.errors import TransientError
 from outbox_core.tasks.canvas.collecting import collected
 from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.sending.broker import BoundedProducer
@@ -19,13 +22,15 @@ if TYPE_CHECKING:
     from outbox_core.tasks.sending.broker import Broker
 
 _logger = logging.getLogger("tasks.beat")
+_RETRY_S = 1.0
 
 
 class BeatSending:
     """Gives a scheduler's producer a deadline.
 
-    Celery would wait, and then send each overdue entry once. So the first call of an ordinary entry in each silence is
-    stored for `outbox.publish`, and its further calls are skipped. Ticks are skipped, because workers run overdue ones.
+    Celery would wait, and then send each overdue entry once. So for an entry of an ordinary task, the first call in
+    each silence is stored for `outbox.publish`, and further calls are skipped. Ticks are skipped, because workers run
+    overdue ones. If MongoDB is unavailable too, beat tries both until one takes the call.
     """
 
     def __init__(self, app: Any, broker: Broker) -> None:
@@ -47,16 +52,25 @@ class BeatSending:
         advance: bool = True,  # noqa: FBT001, FBT002 - Celery's signature
         **options: Any,
     ) -> Any:
-        try:
-            return original(entry, producer=producer, advance=advance, **options)
-        except SchedulingError as error:
-            if not isinstance(error.__context__, NoAnswerError):
-                raise
+        while True:
+            try:
+                return original(entry, producer=producer, advance=advance, **options)
+            except SchedulingError as error:
+                if not isinstance(error.__context__, NoAnswerError):
+                    raise
+            advance = False
+            try:
+                return self._store(entry, partial(original, entry, producer=producer, advance=False, **options))
+            except TransientError as error:
+                _logger.warning("neither the broker nor MongoDB takes the entry %s: %s", entry.name, error)
+                time.sleep(_RETRY_S)
+
+    def _store(self, entry: Any, send: Callable[[], Any]) -> Any:
         silence = self._broker.deadline.silences
         if is_built_in(entry.task) or self._stored_in.get(entry.name) == silence:
-            return self._app.AsyncResult("skipped")
+            return self._app.AsyncResult("skipped")  # Beat only logs the id.
         with collected(self._app, self._app.conf.task_default_queue, follows=True):
-            result = original(entry, producer=producer, advance=False, **options)
+            result = send()
         self._stored_in[entry.name] = silence
         _logger.warning("the broker does not answer, so a worker will publish the entry %s", entry.name)
         return result

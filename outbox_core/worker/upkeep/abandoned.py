@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.workers import PEER_FOR, SILENT_AFTER
 from outbox_core.errors import AccessDeniedError
 from outbox_core.worker.loop import IDLE, Loop
 
@@ -14,10 +15,9 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("outbox.dispatcher")
 
-_SEARCHES = 3
-"""A transaction that is running a command at one search is idle at a later one."""
-
 _GAP_S = 2.0
+_SEARCHES = 3 + round((SILENT_AFTER - PEER_FOR).total_seconds() / _GAP_S)
+"""Some transactions are kept until SILENT_AFTER. One that is running a command at one search is idle at a later one."""
 
 
 class AbandonedTransactions:
