@@ -4,6 +4,7 @@ BIN := .venv/bin
 READY := .venv/.ready
 
 .PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-guarantees soak test-deploy
+.PHONY: compare-histories
 .PHONY: test-containers chaos chaos-bystanders chaos-once chaos-network mutants bench bench-quick docs screenshots dist lint format lock
 .DELETE_ON_ERROR:
 
@@ -93,6 +94,11 @@ test-deploy: servers
 # Builds the image, and runs the services of compose.yaml with Docker or podman. See docs/how-to/containers.md.
 test-containers: servers
 	$(BIN)/pytest -v tests/containers/check_compose.py
+
+# Lists the simulated tests whose workers behave differently than at the commit BASE. STAGE=simulation has more seeds.
+BASE ?= HEAD
+compare-histories: $(READY)
+	@$(BIN)/python -m tests.simulation.digests $(BASE) --stage=$(or $(STAGE),quick)
 
 # Applies each deliberate fault to a copy of the tree and reports those that no test detects.
 mutants: servers postgres
