@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulation.workers.server import Server
+
 FILES = ("claim_path", "backfill", "fleet_cost", "announcements", "unwritten_outcomes", "workers", "deploys")
 _OUTPUT = "OUTBOX_TEST_DIGESTS"
 
 
 @pytest.fixture(autouse=True)
 def _write_digest(request, monkeypatch):
-    from tests.simulation.workers.server import Server
-
     servers = []
     initialize = Server.__init__
     monkeypatch.setattr(Server, "__init__", lambda server, *args: servers.append(server) or initialize(server, *args))
@@ -50,14 +50,16 @@ def compare(base, options):
     """Run the tests in the working tree and at `base`, and return the exit status."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        archive = subprocess.run(["git", "archive", "--prefix=base/", base], check=True, capture_output=True).stdout
-        subprocess.run(["tar", "-x", "-C", name], input=archive, check=True)
+        export = ["git", "archive", "--prefix=base/", f"--output={folder}/base.tar", base]
+        for command in (export, ["tar", "-x", "-C", name, "-f", f"{folder}/base.tar"]):
+            subprocess.run(command, check=True)
         runs = [_start(folder / "base", folder / "before", options), _start(Path.cwd(), folder / "after", options)]
         statuses = [run.wait() for run in runs]
         before = _read(folder / "before")
         after = _read(folder / "after")
     changed = sorted(test for test in before.keys() | after.keys() if before.get(test) != after.get(test))
-    print(*changed, f"{len(changed)} of {len(after)} histories differ from those at {base}", sep="\n")
+    summary = f"{len(changed)} of {len(after)} histories differ from those at {base}"
+    sys.stdout.writelines(f"{line}\n" for line in (*changed, summary))
     return int(bool(changed) or any(statuses))
 
 

@@ -65,7 +65,7 @@ class Worker:
     def work(self):
         """Run everything that was announced, and return the effects in the order of their starts."""
         started = []
-        while self.claimer.planner.due:
+        while self.claimer.planner.has_due:
             self.claimer.step()
             for job in self.jobs:
                 assert self.held.start(job)
@@ -82,7 +82,7 @@ def test_a_shared_claim_skips_paused_and_unnamed_tenants(harness):
     enqueue_tasks(harness.store, worker.runtime, [call(tenant) for tenant in tenants])
     for scope in (Scope(PauseKind.TENANT, "paused"), Scope(PauseKind.BOT, "bot-paused", "task")):
         harness.store.pauses.pause(scope, OperatorRequest(by="me", why="test", operation="o"))
-    worker.claimer.planner.due.add("", tenants[:-1])
+    worker.claimer.planner._due.add("", tenants[:-1])
     worker.work()
     states = [harness.row(f"{tenant}|#task|t")["state"] for tenant in tenants]
     assert states == ["done", "done", "paused", "pending", "pending"]
@@ -94,7 +94,7 @@ def test_an_older_backlog_delays_another_tenant_by_one_claim(harness):
     enqueue_tasks(harness.store, worker.runtime, [call("busy", f"t{number}") for number in range(40)])
     harness.advance(timedelta(seconds=1))
     enqueue_tasks(harness.store, worker.runtime, [call("quiet")])
-    worker.claimer.planner.due.add("", ["busy", "quiet"])
+    worker.claimer.planner._due.add("", ["busy", "quiet"])
     tenants = [effect.tenant_id for effect in worker.work()]
     assert (tenants.index("quiet"), len(tenants)) == (4, 41)
 
@@ -103,13 +103,13 @@ def worker_with_waiting_backlog(harness, **options):
     """Return a worker that has claimed quick jobs of the tenant `busy` ahead, and wants no more."""
     worker = Worker(harness, 2, queues=("", "mail"), **options)
     enqueue_tasks(harness.store, worker.runtime, [call("busy", f"t{number}") for number in range(60)])
-    worker.claimer.planner.due.add("", ["busy"])
+    worker.claimer.planner._due.add("", ["busy"])
     worker.claimer.step()
     for _ in range(5):
         worker.claimer.post(RunEnded(0.001, ""))
     worker.claimer.step()
     assert len(worker.jobs) > 2
-    assert worker.claimer.planner.capacity.wanted() == 0
+    assert worker.claimer.planner._capacity.wanted() == 0
     return worker
 
 
@@ -173,7 +173,7 @@ def test_only_consumed_queues_are_claimed_in_the_workers_order(harness, in_order
     worker = Worker(harness, 1, queues=("high", "low"), in_order=in_order)
     for queue in ("other", "low", "high"):
         enqueue_tasks(harness.store, worker.runtime, [call("acme", f"{queue}{n}", queue=queue) for n in range(3)])
-        worker.claimer.planner.due.add(queue, ["acme"])
+        worker.claimer.planner._due.add(queue, ["acme"])
     assert "".join(effect.queue[0] for effect in worker.work()) == expected
 
 
@@ -185,7 +185,7 @@ def test_a_call_is_one_command_and_many_tenants_share_five(counting_harness):
     assert harness.sent() == 32 + 1  # And one reading of the server's clock.
     worker = Worker(harness, 32)
     worker.runtime.controls.update(Controls(), harness.store.maintenance.estimated_now())  # As its first poll does.
-    worker.claimer.planner.due.add("", tenants)
+    worker.claimer.planner._due.add("", tenants)
     worker.work()
     assert harness.sent() == 33 + 5
     assert len(harness.raw("trigger_effects", state="done")) == 32

@@ -214,7 +214,7 @@ def test_a_full_worker_notifies_the_others_a_few_times_and_then_leaves_it_to_the
     monkeypatch.setattr("outbox_core.worker.timings.ANSWER_WAIT_S", 600)
     mongo_harness.store.workers.record(report(worker_id="other", topics=["effects:"]))
     worker, announced_at = Worker(mongo_harness, 0), {}
-    monkeypatch.setattr(worker.claimer.planner.overflow, "_clock", clock)
+    monkeypatch.setattr(worker.claimer.planner._overflow, "_clock", clock)
     for number in range(40):
         elapsed_s = number / 16
         worker.send(call(f"t{number}"))
@@ -248,7 +248,7 @@ def test_the_tasks_of_a_paused_tenant_cost_an_idle_worker_no_claim(mongo_harness
     worker.parts.poller.poll_now()
     worker.poll()
     worker.claimer.read_messages()
-    assert not worker.claimer.planner.due
+    assert not worker.claimer.planner.has_due
     resume_work(mongo_harness.store, worker.runtime, tenant, request("resume"))
     worker.parts.poller.poll_now()
     worker.poll()

@@ -69,12 +69,10 @@ class AdmittedClaims:
             known=known,
         )
         claimed = len(claim.effects) if claim else 0
-        if claim is not None:
-            used_s = self._runtime.clock.monotonic() - started_at
-            self._planner.capacity.note_permitted(turn.queue, used_s, more=claim.more)
+        used_s = self._runtime.clock.monotonic() - started_at
         has_own_share = takes_only_announced and claimed >= len(turn.announced)
         again = [] if has_own_share else [limit.tenant_id for limit in admission.limits if limit.more]
-        self._planner.due.add_again(turn.queue, again, claim)
+        self._planner.note_admitted(turn.queue, again, claim, used_s)
         self._plan_later_claims(admission, again, competitors=0 if claimed else others)
         return claim
 
@@ -108,4 +106,4 @@ class AdmittedClaims:
             message = Expected(effect, cause="turn") if turn.wait_s else Expected(effect)
             self._planner.receive(message)
         elif not turn.is_timed:
-            self._planner.overflow.notices.append(turn.queue)
+            self._planner.ask_others(turn.queue)

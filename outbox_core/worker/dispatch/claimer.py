@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 
 class Claimer:
-    """Other threads call only `post`, `room` and `take_room`.
+    """Other threads use only `post`, `room`, `take_room`, `loop`, `endpoints` and what `planner` allows them.
 
     The worker is crowded for a moment after another one took effects that it had chosen from a backlog, and then
     samples its candidates instead of taking the oldest.
@@ -88,7 +88,7 @@ class Claimer:
         """Queue messages. The end of a run wakes the thread only if that can lead to a claim."""
         self._inbox.extend(messages)
         has_news = not all(isinstance(message, RunEnded) for message in messages)
-        if has_news or self._held.unfinished <= self.planner.capacity.refill_at:
+        if has_news or self.planner.wants_more:
             self.loop.wake()
 
     def room(self) -> int:
@@ -109,12 +109,11 @@ class Claimer:
 
     def read_messages(self) -> None:
         """Apply the messages that have arrived."""
-        capacity = self.planner.capacity
-        capacity.reserved -= self._take_offer()
+        self.planner.return_room(self._take_offer())
         for _ in range(len(self._inbox)):
             match self._inbox.popleft():
                 case Claimed(room, claim, contexts):
-                    capacity.reserved -= room
+                    self.planner.return_room(room)
                     # A drain, which has contexts, has seen that its tenants and their own subscriptions are not paused.
                     self._accept(claim, dict.fromkeys(contexts, frozenset()), contexts)
                 case notice:
@@ -136,23 +135,11 @@ class Claimer:
             self._claim(decision)
             wait_s = 0.0
         else:
-            self._offer_unused_room()
+            self._offer.extend([None] * planner.offer_room())
             wait_s = decision.wait_s
-        self._announce_overflow()
+        for queue in planner.queues_for_others():
+            self._wakeups.ask_some_to_poll(self._peers.queue_topic(queue))
         return wait_s
-
-    def _offer_unused_room(self) -> None:
-        if self.planner.due:
-            return
-        capacity = self.planner.capacity
-        room = capacity.wanted()
-        capacity.reserved += room
-        self._offer.extend([None] * room)
-
-    def _announce_overflow(self) -> None:
-        notices = self.planner.overflow.notices
-        while notices:
-            self._wakeups.ask_some_to_poll(self._peers.queue_topic(notices.pop()))
 
     def _claim(self, decision: NextClaim) -> None:
         _planned, wanted, admission, starts_first = decision
@@ -181,7 +168,7 @@ class Claimer:
             self.planner.note_started_first(len(claim.effects) if claim else 0)
         if claim is not None:
             self._accept(claim, pauses, starts_first=starts_first)
-            self._backfills.note(turn.queue, claim)
+            self.planner.note_backfill(turn.queue, claim)
 
     def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], announced: Sequence[DueEffect]) -> Claim:
         runtime = self._runtime
@@ -195,7 +182,7 @@ class Claimer:
             default_queue=runtime.default_queue,
             reserved=Reservation(runtime.entropy.token(), rows, self._finder.now()),
         )
-        planner.capacity.backlog = queue in planner.due or (planner.capacity.backlog and bool(planner.due))
+        planner.note_claimed_by_id(queue)
         return claim
 
     def _claim_in_order(
@@ -204,7 +191,7 @@ class Claimer:
         runtime = self._runtime
         planner = self.planner
         tenant_ids, postponed = self._unrunnable.split(self._slowed.choose(queue, tenant_ids, slowed))
-        planner.due.add(queue, postponed, this_round=True)
+        planner.pass_over(queue, postponed)
         if not tenant_ids:
             return None
         slowed = [work for work in slowed if work.tenant_id in tenant_ids]
@@ -221,17 +208,9 @@ class Claimer:
                 skipped=[one for one in self._unrunnable.skipped if runtime.named_queue(one.queue) == queue],
                 slowed=slowed,
             )
-        if claim.effects:
-            planner.capacity.claim_size.note_claim(len(claim.effects), runtime.clock.monotonic() - started_at)
         if claim.lost:
             self._crowded_until = runtime.clock.monotonic() + POLL_S
-        planner.capacity.backlog = claim.more or queue in planner.due
-        if claim.more or claim.dead_lettered:
-            planner.due.add_again(queue, tenant_ids, claim)
-            return claim
-        if planner.found_by_poll and claim.effects:
-            self._poller.note_found()
-        planner.found_by_poll = False
+        planner.note_claimed_in_order(queue, tenant_ids, claim, runtime.clock.monotonic() - started_at)
         return claim
 
     def _accept(
@@ -265,7 +244,7 @@ class Claimer:
         self.planner.note_submitted(jobs)
         self._submit(jobs, starts_first=starts_first)
         if skipped := len(claim.effects) - sum(len(job.members) for job in jobs):
-            self.planner.capacity.note_skipped(skipped, len(claim.effects))
+            self.planner.note_skipped(skipped, len(claim.effects))
             self._settler.write_soon()
             self._unrunnable.note(claim, pauses)
         self._unrunnable.return_if_known(claim)

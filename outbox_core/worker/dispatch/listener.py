@@ -103,7 +103,7 @@ class QueueListener:
             watch=lambda selection: announcing.watch_effects(selection.queues, events=selection.events),
             on_inserts=self._note_inserts,
             on_missed=self._note_missed,
-            is_busy=lambda: peers.is_alone and bool(claimer.planner.due),
+            is_busy=lambda: peers.is_alone and claimer.planner.has_due,
             spacing=Spacing(runtime, timings.FREQUENT_EFFECTS_PER_S, timings.EFFECTS_GAP_S),
         )
         wakeups.on_received.append(self._note_wakeup)
@@ -158,8 +158,7 @@ class QueueListener:
             self._wakeups.ask_some_to_poll(self._peers.queue_topic(queue))
 
     def _note_wakeup(self, wakeup: Wakeup) -> None:
-        planner = self._claimer.planner
-        if wakeup.poll and not (planner.capacity.backlog and planner.due):
+        if wakeup.poll and not self._claimer.planner.has_backlog:
             self._poller.poll_now()
         if wakeup.effects:
             self._poller.note_work()

@@ -35,7 +35,7 @@ class SlowedSearches:
         others = [tenant_id for tenant_id in tenant_ids if tenant_id not in affected]
         wait_s = self._search_at - self._clock.monotonic()
         if searched and wait_s <= 0:
-            self._planner.due.add(queue, others, this_round=True)
+            self._planner.pass_over(queue, others)
             return searched
         for tenant_id in searched:
             self._planner.receive(Expected(DueEffect(tenant_id, queue, wait_s), cause="slowed"))
