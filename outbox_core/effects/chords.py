@@ -9,7 +9,7 @@ and the stored call runs only if that worker fails to.
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from enum import StrEnum
 from hashlib import sha256
@@ -71,6 +71,8 @@ class Part:
     value: str = ""
     reason: str = ""
     root_id: str = ""
+    caller_id: str = field(default="", compare=False)
+    """The task whose `step.call` has only this member, if `value` can be that step's value. It is not stored."""
 
 
 @dataclass(frozen=True, slots=True)

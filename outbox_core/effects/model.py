@@ -206,6 +206,7 @@ class NewEffect:
     A launch has a `sub_id` and a `bot_id`; a projection has neither. A dead event has an error and is created failed.
     With `paused`, it waits to be resumed. `again` means that it may have existed and run before, so its first claim
     checks for a finished run. `not_before` is the end of its subscription's delay. With `holder`, it is claimed.
+    Its subscriber's `call` is then stored under the same claim, if all effects of the insert are new.
     """
 
     tenant_id: str
@@ -223,6 +224,7 @@ class NewEffect:
     again: bool = False
     placement: Placement | None = None
     not_before: datetime | None = None
+    call: NewTask | None = None
     holder: Holder | None = None
     is_match: bool = field(default=False, compare=False)
     """Whether it is known to be the launch of a task."""

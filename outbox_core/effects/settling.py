@@ -9,14 +9,17 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
 from outbox_core.effects.chords import ChordState, ending_call, with_deferred_checks
+from outbox_core.effects.combined import CombinedCommit, Committed, StartReading
 from outbox_core.effects.ending import (
     follow_ons_of_revoked,
     storing_revoked,
 )
 from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot
-from outbox_core.effects.hints import hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
+from outbox_core.effects.hints import hint_due, hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
+from outbox_core.effects.model import DueEffect
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.refusals import REFUSALS, cause_of, fail_refused
+from outbox_core.effects.starting import Starting, start_none, startable_calls
 from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
 from outbox_core.effects.unread import log_unread
 from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, UnstorableRowError
@@ -30,27 +33,20 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Finished, Job, Stores
     from outbox_core.effects.model import Claim, Enqueued, NewTask
-    from outbox_core.effects.outcomes import Settlement
-    from outbox_core.effects.store import EffectWriter
+    from outbox_core.effects.resuming import Resumption
+    from outbox_core.effects.store import Claims, EffectWriter
     from outbox_core.runtime import Runtime
 
 _log = logging.getLogger("outbox.slice")
-
-
-def commit_calls(effects: EffectWriter, calls: Sequence[NewTask], transaction: Transaction | None) -> Enqueued:
-    """Store calls as the last write of a transaction, if there is one."""
-    stored = effects.enqueue(calls, transaction)
-    if transaction is not None:
-        transaction.commit()
-    return stored
 
 
 class OutcomeWriter:
     """Writes outcomes under their fences, and counts those that were `settled` and `fenced_out`.
 
     Only the fence decides whether an outcome is too late, so a write can be retried for any length of time. A
-    worker replaces `commit_calls`, to start follow-on tasks in its free processes. It also replaces `time_limit`, which
-    is given the seconds that a write took, and limits the commands that follow it. Others repeat those if they fail.
+    worker replaces `starting`, to start follow-on tasks in its free processes, and `start_reading`, to read during a
+    write. It also replaces `time_limit`, which is given the seconds that a write took, and limits the commands that
+    follow it. Others repeat those if they fail.
     """
 
     def __init__(
@@ -61,7 +57,8 @@ class OutcomeWriter:
         self._effects_of = effects_of
         self.settled = 0
         self.fenced_out = 0
-        self.commit_calls = commit_calls
+        self.starting: Starting = start_none
+        self.start_reading: StartReading = lambda read: read
         self.time_limit: Callable[[float], AbstractContextManager[None]] = lambda _: nullcontext()
         self.unblocked_queues: set[str] = set()
 
@@ -132,24 +129,43 @@ class OutcomeWriter:
         return {}
 
     def _commit(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
-        runtime = self._runtime
-        effects = self.effects_of(one.job for one in finished)
         ids = {(call.tenant_id, call.task_id) for one in finished for call in one.follow_ons}
         if len({task_id for _, task_id in ids}) < len(ids):
             raise InvalidInputError("the calls of two tenants have one id, so they cannot be stored together")
-        with self._stores(finished[0].job.effect.tenant_id).transactions.begin() as transaction:
-            calls, checks = with_deferred_checks(settle_with(effects, runtime, transaction, finished))
-            # Second, because a replacement takes over the id of the task that it replaces.
-            stored = self.commit_calls(effects, calls, transaction)
+        effects = self.effects_of(one.job for one in finished)
+        begin = self._stores(finished[0].job.effect.tenant_id).transactions.begin
+        combined = CombinedCommit(effects, finished)
+        committed = None
+        if combined.is_possible():
+            with begin() as transaction:
+                committed = combined.commit(transaction, _claims(finished), self.starting, self.start_reading)
+        if committed is None:
+            with begin() as transaction:
+                calls, checks = with_deferred_checks(settle_with(effects, self._runtime, transaction, finished))
+                # Second, because a replacement takes over the id of the task that it replaces.
+                committed = Committed(calls, checks, self._commit_calls(effects, calls, transaction))
         for one in finished:
             one.follow_ons = ()
             self._note_settled(one)
-        self._announce(calls, stored)
-        return checks
+        self._announce(committed.calls, committed.stored, committed.resumptions)
+        return committed.checks
 
-    def _announce(self, calls: Sequence[NewTask], stored: Enqueued) -> None:
+    def _commit_calls(
+        self, effects: EffectWriter, calls: Sequence[NewTask], transaction: Transaction | None
+    ) -> Enqueued:
+        """Store calls as the last write of a transaction, if there is one."""
+        with self.starting(startable_calls(calls)) as start:
+            stored = effects.enqueue(calls, transaction, start.holders)
+            start.claimed = stored.claimed
+            if transaction is not None:
+                transaction.commit()
+        return stored
+
+    def _announce(self, calls: Sequence[NewTask], stored: Enqueued, resumptions: Sequence[Resumption] = ()) -> None:
         started = {effect.task_id for effect in stored.claimed}
         hint_tasks(self._runtime.hints, [call for call in calls if call.task_id not in started], stored.at)
+        callers = [one.caller.effect for one in resumptions if one.caller.effect.task_id not in started]
+        hint_due(self._runtime.hints, [DueEffect(one.tenant_id, one.queue, effect_id=one.effect_id) for one in callers])
 
     def _check_chords(self, effects: EffectWriter, checks: Mapping[tuple[str, str], NewTask]) -> None:
         """Do what these stored checks would. A chord that has ended is left to its check."""
@@ -162,7 +178,7 @@ class OutcomeWriter:
             if one.state is not ChordState.WAITING
         ]
         if ends:
-            self._announce(ends, self.commit_calls(effects, ends, None))
+            self._announce(ends, self._commit_calls(effects, ends, None))
         effects.end_checks([task_key(checks[key].tenant_id, checks[key].task_id) for key in found])
 
     def _note_settled(self, one: Finished) -> None:
@@ -202,7 +218,7 @@ class OutcomeWriter:
                 hint_queue(runtime.hints, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
             if settled.placement and one.committed:  # A backfill's launch has passed its former key to the next one.
                 hint_queue(runtime.hints, effect.tenant_id)
-            if settled.edge is SUSPEND:  # A signal may have arrived during the run.
+            if settled.wait and not settled.wait.new_step:  # What it waits for may have arrived during the run.
                 hint_queue(runtime.hints, effect.tenant_id, effect.queue)
             if one.follow_ons:
                 hint_tasks(runtime.hints, one.follow_ons, one.job.now())
@@ -225,7 +241,7 @@ class OutcomeWriter:
             log_unread(self.effects_of(jobs), [job.effect.effect_id for job in jobs])
 
 
-def _claims(finished: Sequence[Finished]) -> list[tuple[Claim, dict[str, Settlement]]]:
+def _claims(finished: Sequence[Finished]) -> Claims:
     settlements = {one.job: one.settlement for one in finished}
     return [(claim, {job.effect.effect_id: settlements[job] for job in jobs}) for claim, jobs in by_claim(settlements)]
 

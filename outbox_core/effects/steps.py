@@ -7,7 +7,7 @@ as the task, and no signal can arrive unnoticed between a wait and the suspensio
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime  # noqa: TC003 - the store validates these classes at run time
 from enum import StrEnum
 from typing import TYPE_CHECKING
@@ -113,6 +113,10 @@ class StoredStep:
         """The characters that count toward MAX_STEP_BYTES."""
         return len(self.value) + len(self.error) + sum(map(len, self.children))
 
+    def with_call_value(self, value: str) -> StoredStep:
+        """Return a call as it is once its tasks have given it a value."""
+        return replace(self, value=value, call_id="", children=(), digests=())
+
 
 @dataclass(frozen=True)
 class Signal:
@@ -200,6 +204,8 @@ class Wait:
     until: datetime
     received: int
     is_held: bool = False
+    new_step: tuple[int, StoredStep] | None = None
+    """The position and the step that waits, if that is stored together with the suspension."""
 
 
 @dataclass(frozen=True)

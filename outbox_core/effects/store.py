@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from outbox_core.effects.chunks import CHUNK_CHECK
 
@@ -36,10 +36,14 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Settlement, TransitionValues
     from outbox_core.effects.paths import PathChange
     from outbox_core.effects.pauses import Scope, Unrunnable
+    from outbox_core.effects.resuming import Resumption, SuspendedTask
     from outbox_core.effects.staged import StagedKey
     from outbox_core.effects.steps import Caller, Recipient, Signal, StoredStep
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.work_kind import WorkKind
+
+Claims: TypeAlias = "Sequence[tuple[Claim, Mapping[str, Settlement]]]"
+"""Some claims, each with the settlements of its effects by their ids."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +93,7 @@ class EffectWriter(Protocol):
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         """Insert effects with creation time `now` and return the new ids. Idempotent.
 
+        These include the ids of the effects' calls that were stored.
         Existing effects are unchanged, in any state. Returns only once every effect is durable on a majority. Raises
         RowsRefusedError if the store permanently rejects some, and TransientError for any other failure, including a
         write concern error: the cursor moves next, and must not pass effects that a failover could roll back (E12).
@@ -184,9 +189,7 @@ class EffectWriter(Protocol):
         It treats locked effects as `settle_claims` does.
         """
 
-    def settle_claims(
-        self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]], *, had_conflict: bool = False
-    ) -> Settled:
+    def settle_claims(self, claims: Claims, *, had_conflict: bool = False) -> Settled:
         """Write the run records, then the effects. An effect must appear only once.
 
         On a retry after a lost response, an effect already in its target state under its claim counts as owned. A run
@@ -201,13 +204,34 @@ class EffectWriter(Protocol):
     def end_checks(self, effect_ids: Collection[str]) -> None:
         """Mark the stored checks of chords as done, unless they have been claimed."""
 
-    def settle_in(
-        self, transaction: Transaction, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]
-    ) -> Collection[str]:
+    def settle_in(self, transaction: Transaction, claims: Claims) -> Collection[str]:
         """Like `settle_claims`, in a transaction. Returns the ids of the tasks that have been revoked.
 
         Raises ClaimLostError if a claim no longer holds its effect. The caller must then abort the transaction.
         """
+
+    def settle_with_calls(
+        self,
+        transaction: Transaction,
+        claims: Claims,
+        calls: Sequence[NewTask],
+        resumptions: Sequence[Resumption],
+        holders: Mapping[str, Holder],
+    ) -> Enqueued | None:
+        """Settle effects, insert calls and resume callers in one command. Tasks in `holders` are stored as claimed.
+
+        Returns None if an effect was revoked or lost, a call exists or is refused, or a caller has changed. The
+        transaction must then be aborted.
+        """
+
+    def write_chords(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> None:
+        """Apply the writes to chords that these calls carry, if any."""
+
+    def revocations_of(self, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
+        """Return the remembered revocations that `NewTask.is_revoked` needs."""
+
+    def suspended_tasks(self, effect_ids: Collection[str]) -> Mapping[str, SuspendedTask]:
+        """Read those of these tasks that are pending with steps, and are not revoked, unique or malformed."""
 
     def unread_signals(self, effect_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
         """Return the names of the signals that each of these tasks has ended without reading, if there are any."""

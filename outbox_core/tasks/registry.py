@@ -68,6 +68,10 @@ class TaskHandler(Protocol):
     def keep(self) -> timedelta:
         """How long a finished call is kept."""
 
+    @property
+    def needs_application_code(self) -> bool:
+        """Whether `call` may run code of the application, which a worker's main process must not."""
+
     def call(
         self, tenant_id: str, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: dict[str, str]
     ) -> NewTask:

@@ -89,8 +89,8 @@ class Dispatcher:
         )
         self._distributor = listener.distributor
         self.inserting_runtime = replace(runtime, hints=InsertHints(runtime.hints, listener.note_stored))
-        self.direct = DirectClaims(self.claimer, poller, finder.now, self.held, runtime, pool)
-        self.held.writer.commit_calls = self.direct.commit_calls
+        self.direct = DirectClaims(store, self.claimer, self._settler, poller, finder.now, self.held, runtime, pool)
+        self.held.writer.starting = self.direct.starting
         self.drainer = Drainer(
             store,
             finder.announcing,

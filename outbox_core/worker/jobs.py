@@ -85,7 +85,7 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
         apply_subscriptions(stores, jobs, pauses, group)
         if unchecked := jobs_to_check(jobs, last_revoked_at):
             apply_revocations((group or stores(unchecked[0].effect.tenant_id)).effects, unchecked)
-        outcomes = [_outcome_without_run(runtime, job, pauses[job.effect.tenant_id], leaving) for job in jobs]
+        outcomes = [outcome_without_run(runtime, job, pauses[job.effect.tenant_id], leaving) for job in jobs]
     except BaseException:
         held.give_up(jobs)
         raise
@@ -106,7 +106,7 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
     return [first for batch in batches.values() for first in held.join(batch)]
 
 
-def _outcome_without_run(
+def outcome_without_run(
     runtime: Runtime, job: Job, pauses: frozenset[Scope], leaving: Leaving | None
 ) -> Outcome | None:
     """Return the outcome of a job that this worker must not run, or None if it must."""

@@ -1,4 +1,4 @@
-"""A background thread that repeats one step."""
+"""The dispatcher's threads: one that repeats a step, and one that makes a single read."""
 
 from __future__ import annotations
 
@@ -6,13 +6,16 @@ import logging
 import math
 import threading
 import time
+from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+_T = TypeVar("_T")
 
 POLL_S = 1.0
 IDLE = math.inf
@@ -123,3 +126,25 @@ class Loop:
             _log.warning("%s failed and will be retried: %s", self._activity, error)
         else:
             _log.error("%s failed and will be retried", self._activity, exc_info=error)
+
+
+def start_reading(read: Callable[[], _T]) -> Callable[[], _T]:
+    """Start a read in another thread. Returns a function that waits for its result, or raises its error."""
+    future: Future[_T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(read())
+        except Exception as error:  # noqa: BLE001 - `result` raises it
+            future.set_exception(error)
+
+    def result() -> _T:
+        thread.join()
+        return future.result()
+
+    thread = threading.Thread(target=run, name="outbox: reading", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # The process is exiting, or has too many threads.
+        return read
+    return result

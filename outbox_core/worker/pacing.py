@@ -74,32 +74,45 @@ class Rate:
         return len(self._times)
 
 
-class Spacing:
-    """Delays a step only while it would be very frequent, so that each run then handles several items."""
+class LeastGap:
+    """Keeps a step's runs apart, so that each handles several items. After a quiet moment, it delays nothing."""
 
-    def __init__(self, runtime: Runtime, threshold_per_s: int = 120, gap_s: float = timings.GROUP_GAP_S) -> None:
-        """From `threshold_per_s` items a second on, the step runs about every `gap_s`."""
-        self._runtime = runtime
-        self._clock = runtime.clock
+    def __init__(self, clock: Clock, gap_s: float) -> None:
+        self._clock = clock
         self._gap_s = gap_s
+        self._next_at = 0.0
+
+    def note(self, items: int) -> None:
+        """Record that the step has just taken everything that was waiting."""
+        if items:
+            self._next_at = self._clock.monotonic() + self._gap_s
+
+    def wait(self) -> None:
+        """Sleep until the step may run again."""
+        wait_s = self._next_at - self._clock.monotonic()
+        if wait_s > 0:
+            self._clock.sleep(wait_s)
+
+
+class Spacing(LeastGap):
+    """Keeps a gap only from `threshold_per_s` items a second on, for a step that takes several commands."""
+
+    def __init__(self, runtime: Runtime, threshold_per_s: int = 120) -> None:
+        super().__init__(runtime.clock, timings.GROUP_GAP_S)
+        self._entropy = runtime.entropy
         self._frequent = int(threshold_per_s * timings.GROUP_WINDOW_S)
         self._items = Rate(runtime.clock, timings.GROUP_WINDOW_S, self._frequent)
-        self._ran_at = 0.0
         self._frequent_until = 0.0
 
     def note(self, items: int) -> None:
-        """Record that the step has just handled everything that was waiting."""
-        self._ran_at = self._clock.monotonic()
+        """The gap varies, so that workers do not all run at the same moment."""
+        now = self._clock.monotonic()
         self._items.note(items)
         if self._items.recent() >= self._frequent:
-            self._frequent_until = self._ran_at + POLL_S
+            self._frequent_until = now + POLL_S
+        if self.is_frequent():
+            self._next_at = now + self._gap_s * self._entropy.jitter()
 
     def is_frequent(self) -> bool:
         """Return whether the step is delayed at the moment."""
         return self._clock.monotonic() < self._frequent_until
-
-    def wait(self) -> None:
-        """Sleep until the step may run again. The gap varies, so that workers do not all run at the same moment."""
-        if self.is_frequent():
-            gap_s = self._gap_s * self._runtime.entropy.jitter()
-            self._clock.sleep(max(0.0, self._ran_at + gap_s - self._clock.monotonic()))

@@ -42,6 +42,9 @@ STANDBY_CHECK_S = 1.25
 BUSY_CHECK_S = 0.05
 """How often a full pool is checked, because nothing announces the end of an ordinary task."""
 
+ROOM_WAIT_S = 0.005
+"""How long another thread waits for the claim in progress, to learn how much room is left."""
+
 RUNNING_CHECK_S = 0.25
 """The same while tasks run and nothing is due, to report whether the worker is full."""
 
@@ -73,16 +76,13 @@ LONGEST_SLOWED_GAP_S = 2.0
 """A search may have been slow only because MongoDB was."""
 
 GROUP_GAP_S = 0.08
-"""The gap between frequent drains, relays or reads of a stream. It trades their delay for fewer commands."""
+"""The gap between frequent drains, relays or reads of new events. It trades their delay for fewer commands."""
 
 GROUP_WINDOW_S = 0.25
 """Their frequency is measured over this time, so that a small burst is not delayed."""
 
-FREQUENT_EFFECTS_PER_S = 72
-"""From this rate on, a listener reads new effects in groups. Below it, that would save few commands."""
-
-EFFECTS_GAP_S = 0.05
-"""The gap between those reads. Each group costs one claim, however many workers there are."""
+STREAM_GAP_S = 0.015
+"""The least time between two reads of new effects, so that frequent ones share their claims."""
 
 SLOW_CLAIM_S = 0.05
 """A claim that takes this much longer than the quickest recent one is slow because of its size or of MongoDB's load."""

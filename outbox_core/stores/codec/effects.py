@@ -245,6 +245,12 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
     return document
 
 
+def claimed_task_document(task: NewTask, holder: Holder, now: datetime) -> dict[str, Any]:
+    """Build the document for a new task that waits for nothing, and is stored as claimed."""
+    document = task_document(task, now, {}, 0)
+    return document | claimed_fields(document, holder, now)
+
+
 def _task_attributes() -> dict[str, Any]:
     return {"source": TASK, "type": TASK, "snapshot": {"labels": []}}
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.paths import PathChange
-    from outbox_core.effects.steps import FailedSteps
+    from outbox_core.effects.steps import FailedSteps, Wait
 
 WORKFLOW_FIELDS = (
     "steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay", "error_step", "patches",
@@ -86,7 +86,18 @@ def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:
     return fields
 
 
-def delivery_update(queue: str, received: int, position: int, item: StoredStep | Signal) -> list[dict[str, Any]]:
+def wait_fields(wait: Wait) -> dict[str, Any]:
+    """Return the fields of a pipeline that suspends a task."""
+    fields: dict[str, Any] = {"waits_for": {"$literal": wait.target}} if wait.target else {}
+    if wait.new_step is not None:
+        position, step = wait.new_step
+        fields |= {f"steps.{position}": {"$literal": _step_document(step)}, "attempts": 0}
+    return fields
+
+
+def delivery_update(
+    queue: str, received: int, position: int, item: StoredStep | Signal, *, announces: bool = True
+) -> list[dict[str, Any]]:
     """Return the update that stores a signal or an ended call, and makes the task due if it waits for that."""
     entry: dict[str, Any]
     large: dict[str, Any] = {}
@@ -104,8 +115,9 @@ def delivery_update(queue: str, received: int, position: int, item: StoredStep |
         **large,
         "received": received + 1,
         "not_before": {"$cond": [waits, {"$min": ["$not_before", "$$NOW"]}, "$not_before"]},
-        WOKEN: {"$cond": [waits, {"$literal": woken_value(received + 1, queue)}, f"${WOKEN}"]},
     }
+    if announces:
+        fields[WOKEN] = {"$cond": [waits, {"$literal": woken_value(received + 1, queue)}, f"${WOKEN}"]}
     if isinstance(item, StoredStep) and item.is_progress:
         fields["retries_base"] = {"$cond": ["$retries", "$retries", "$$REMOVE"]}
     # Two stages, because an object would be merged into the one that it replaces.

@@ -33,7 +33,7 @@ from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.base import with_chunks
 from outbox_core.stores.codec.effects import call_fields
 from outbox_core.stores.codec.paths import PATH_FIELDS, claimed_open_wait, path_fields
-from outbox_core.stores.codec.steps import failed_steps_fields
+from outbox_core.stores.codec.steps import failed_steps_fields, wait_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -104,6 +104,16 @@ def edge_filter(
     if edge.guard is Guard.MALFORMED and not claim_id:
         query |= MALFORMED
     return query
+
+
+def claims_filter(edge: Edge, tenant_id: str | dict[str, Any], claim_ids: Mapping[str, str]) -> dict[str, Any]:
+    """Like `edge_filter`, given the claim of each effect. Each effect is compared with its own."""
+    first, *others = dict.fromkeys(claim_ids.values())
+    query = edge_filter(edge, tenant_id, claim_ids, first)
+    if not others:
+        return query
+    is_own = {"$eq": ["$claim_id", own_entry(claim_ids)]}
+    return {**query, "claim_id": {"$in": [first, *others]}, "$and": [{"$expr": is_own}]}
 
 
 def edge_update(
@@ -242,8 +252,8 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         fields["replaced_by"] = {"$literal": list(values.replaced_by)}
         fields["outcome"] = {"$cond": ["$revoked", DropReason.REVOKED.value, fields["outcome"]]}
         fields["done_at"] = {"$cond": ["$revoked", NOW, "$$REMOVE"]}
-    if values.wait is not None and values.wait.target:
-        fields["waits_for"] = {"$literal": values.wait.target}
+    if values.wait is not None:
+        fields |= wait_fields(values.wait)
     if values.retry is not None:
         fields |= _retry_fields(values.retry)
     if ids := chunk_ids(values.result):

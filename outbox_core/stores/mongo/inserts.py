@@ -82,14 +82,17 @@ def insert_in_order(collection: Collection[dict[str, Any]], documents: Sequence[
     return rejections
 
 
+def insert_if_missing(document: Mapping[str, Any]) -> UpdateOne:
+    """Return the statement that inserts a tenant's document, unless its id exists."""
+    key = {"_id": document["_id"], "tenant_id": document["tenant_id"]}
+    return UpdateOne(key, {"$setOnInsert": document}, upsert=True)
+
+
 def insert_missing(
     effects: Collection[dict[str, Any]], documents: Sequence[dict[str, Any]], session: ClientSession
 ) -> Container[int]:
     """Insert tasks without a duplicate key error, which would abort the transaction. Returns the new ones' indexes."""
-    writes = [
-        UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, {"$setOnInsert": one}, upsert=True)
-        for one in documents
-    ]
+    writes = list(map(insert_if_missing, documents))
     with translated():
         try:
             return effects.bulk_write(writes, session=session).upserted_ids or {}

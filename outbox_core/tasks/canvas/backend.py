@@ -25,6 +25,7 @@ from outbox_core.tasks.canvas.collecting import canvas_of, store_calls
 from outbox_core.tasks.canvas.placing import place_of_chord
 from outbox_core.tasks.canvas.signatures import (
     CHORD_MARK,
+    SOLE_MEMBER,
     ChordMark,
     chord_mark,
     chord_members,
@@ -40,7 +41,7 @@ from outbox_core.tasks.sending.block import current_batch
 from outbox_core.tasks.sending.broker import BoundedProducer, broker_of
 from outbox_core.tasks.sending.calls import check_follow_ons
 from outbox_core.tasks.sending.uncommitted import require_committed
-from outbox_core.tasks.serialization import encode_call, encode_message, without_object_ids
+from outbox_core.tasks.serialization import encode_call, encode_message, require_shallow, without_object_ids
 from outbox_core.tasks.steps.errors import encode_error
 from outbox_core.tasks.task import calling_task, is_durable
 
@@ -218,7 +219,8 @@ class DurableBackend(FailureHooks):
             if attempt is not None:
                 raise
             raise EncodeError(str(error)) from error  # Celery's tracer then fails the task.
-        part = Part(mark.chord_id, request.id, True, value, root_id=request.root_id or request.id)
+        caller_id = "" if chunks or is_large(value) else _caller_id(request.chord, result)
+        part = Part(mark.chord_id, request.id, True, value, root_id=request.root_id or request.id, caller_id=caller_id)
         return replace(self._call(mark, part, inherited_headers(request)), chunks=chunks)
 
     def fail_members(self, signatures: Any, error: BaseException) -> bool:
@@ -280,6 +282,17 @@ class DurableBackend(FailureHooks):
             if live and not any(worker.consumes(broker_queue(mark.queue)) for worker in live):
                 return own
         return mark.queue
+
+
+def _caller_id(body: Any, result: object) -> str:
+    """Return the task whose `step.call` has only this member and accepts this result, or ""."""
+    if not body["options"].get(SOLE_MEMBER):
+        return ""
+    try:
+        require_shallow([result])
+    except InvalidInputError:
+        return ""
+    return str(body["args"][0])
 
 
 def _require_stored(result: Any) -> None:

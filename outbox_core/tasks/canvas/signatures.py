@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 CHORD_MARK = "outbox_chord"
 """The option of a chord's body that tells the members to report to the outbox instead of the result backend."""
 
+SOLE_MEMBER = "outbox_sole_member"
+"""The option that marks the chord of a `step.call` of one task. The first argument of its body is the caller's id."""
+
 HELD_KEYS = "outbox_held_keys"
 """The option of a chord's body that lists the ordering keys of the tasks that wait for the chord in a step."""
 

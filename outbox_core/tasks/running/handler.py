@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import signals
 from celery.app import trace
+from celery.app.routes import MapRoute
 from celery.app.task import Context
 from celery.utils.collections import ConfigurationView
 from celery.utils.functional import maybe_list
@@ -38,7 +39,7 @@ from outbox_core.tasks.running.claimed import drop_reason, has_expired
 from outbox_core.tasks.running.logs import adjust_tracer_record
 from outbox_core.tasks.running.named import KeyGiver, report_unmarked
 from outbox_core.tasks.sending.calls import build_call, rank_of
-from outbox_core.tasks.sending.publishing import argument_reprs, protocol_headers
+from outbox_core.tasks.sending.publishing import Publication, argument_reprs, protocol_headers
 from outbox_core.tasks.sending.routing import default_queue_of, usual_route
 from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
 from outbox_core.tasks.task import overrides
@@ -138,6 +139,14 @@ class Handler:
                 )
                 checks_of(task.app).fail(Check.OVERRIDE_SKIPPED, task.name, detail, example=task_id)
         return build_call(task, tenant_id, args, kwargs, {**default_options(task), **options})
+
+    @property
+    def needs_application_code(self) -> bool:
+        """Whether `call` may run an override, a router, a key function, a receiver or a serializer."""
+        task = self.task
+        has_router = not all(type(route) is MapRoute for route in task.app.amqp.router.routes or ())
+        has_hooks = overrides(task, "apply_async") or Publication(task).is_observed or task.serializer != "json"
+        return has_router or has_hooks or self.has_keys
 
     def _through_override(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> NewTask:
         canvas = Canvas(self.task.app, "", subscribes=False, own_id=options["task_id"])

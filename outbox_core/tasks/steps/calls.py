@@ -18,20 +18,23 @@ from outbox_core.effects.chords import stored_members
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.reruns import Rerun
+from outbox_core.effects.running import assigned
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import require_room
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected
-from outbox_core.tasks.canvas.signatures import HELD_KEYS, first_durable, held_keys
+from outbox_core.tasks.canvas.signatures import HELD_KEYS, SOLE_MEMBER, first_durable, held_keys
+from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.steps.arguments import MAX_ITEMS, hash_arguments
 from outbox_core.tasks.steps.errors import encode_error
 from outbox_core.tasks.steps.values import encode_call_result
 from outbox_core.tasks.task import calling_task
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
+    from outbox_core.effects.model import NewTask
     from outbox_core.effects.steps import Caller, StoredStep, Workflow
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running.claimed import ClaimedTask
@@ -67,11 +70,21 @@ def start_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) ->
     request = (calling_task(task.app) or task).request
     held = [*held_keys({"chord": request.chord, "chain": request.chain}), effect.ordering_key]
     options = {"serializer": task.serializer, HELD_KEYS: [key for key in held if key]}
+    if not signature.subtask_type:
+        options[SOLE_MEMBER] = True
     body = Signature(RESUME, (effect.task_id, call_id, is_group), app=task.app, **options)
     with collected(task.app, broker_queue(effect.queue), follows=True):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))
     return replace(step, call_id=call_id, chord_id=result.parent.id, children=children, digests=digests)
+
+
+def build_call(task: Any, run: ClaimedTask, step: StoredStep, signature: Any) -> tuple[StoredStep, Sequence[NewTask]]:
+    """Like `start_call`, but return the calls too, instead of storing them."""
+    canvas = Canvas(task.app, broker_queue(run.effect.queue), subscribes=False)
+    with assigned(current_canvas, canvas):
+        waiting = start_call(task, run, step, signature)
+    return waiting, canvas.calls
 
 
 def digests_of(signature: Any) -> tuple[str, ...]:
@@ -203,7 +216,7 @@ def _ended(app: Any, run: ClaimedTask, serializer: str, step: StoredStep, outcom
         return replace(step, error=encode_error(app, serializer, outcome))
     try:
         value, chunks = encode_call_result(app, serializer, step, outcome, run.effect.tenant_id)
-        ended = replace(step, value=value, call_id="", children=(), digests=())
+        ended = step.with_call_value(value)
         require_room(ended, used)
     except InvalidInputError as error:
         return replace(step, error=encode_error(app, serializer, error))

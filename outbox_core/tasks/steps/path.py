@@ -95,6 +95,11 @@ class RunPath:
         self._waiting = (step, branch)
         self._has_other_branches = beside_steps or branch.has_others
 
+    @property
+    def is_waiting_alone(self) -> bool:
+        """Whether the run has passed its open wait, and nothing runs in parallel with the wait in progress."""
+        return self.expected is None and self._waiting is not None and not self._has_other_branches
+
     def note_branch(self, branch: Branch) -> None:
         """Note that a branch has reached a step, even if the run has stopped."""
         if self._waiting is not None and branch.runner is not self._waiting[1].runner:

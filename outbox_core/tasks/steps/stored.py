@@ -20,7 +20,7 @@ from outbox_core.common.system import retry_transient
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.outcomes import Postponed, Suspended
 from outbox_core.effects.paths import place_of_step
-from outbox_core.effects.running import contended, current_transaction
+from outbox_core.effects.running import contended, current_tenant, current_transaction
 from outbox_core.effects.steps import (
     FailedSteps,
     RevokedError,
@@ -35,7 +35,7 @@ from outbox_core.errors import ClaimLostError, InvalidInputError, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks import framework
 from outbox_core.tasks.steps.call_retries import restart_call
-from outbox_core.tasks.steps.calls import is_empty, start_call
+from outbox_core.tasks.steps.calls import build_call, is_empty, start_call
 from outbox_core.tasks.steps.log import WAITS, StepLog, Suspension
 from outbox_core.tasks.steps.path import RunPath
 from outbox_core.tasks.steps.signalling import undelivered_signals
@@ -172,6 +172,8 @@ class StoredStepLog(StepLog):
             return self.record(self.with_value(step, []))
 
         failed = self._set_aside.get(step.key)
+        if failed is None and self._may_suspend_with(signature):
+            self._suspend_with_call(step, signature)
 
         def body(transaction: OutboxTransaction) -> StoredStep:
             if failed is not None and failed.chord_id:
@@ -183,6 +185,28 @@ class StoredStepLog(StepLog):
             return waiting
 
         return self.transact(step, body, is_quick=not signature.subtask_type)
+
+    def _may_suspend_with(self, signature: Any) -> bool:
+        """Return whether a call can be stored with the run's outcome: it has a new id, and the run ends at once."""
+        is_new_task = not signature.subtask_type and "task_id" not in signature.options
+        return is_new_task and self.path.is_waiting_alone and current_tenant.get() == self.run.effect.tenant_id
+
+    def _suspend_with_call(self, step: StoredStep, signature: Any) -> NoReturn:
+        """End the run. Its outcome stores the step and the called task, which this worker can then start at once."""
+        run = self.run
+        self.before_work()
+        with self.running(step):
+            waiting, calls = build_call(self.task, run, step, signature)
+            require_room(waiting, self._size)
+        if chunks := [chunk for call in calls for chunk in call.chunks]:
+            self._patiently(partial(run.store.effects.store_chunks, chunks))
+        with self._lock:
+            target = wait_target(step.kind, step.name)
+            new_step = (self._position_of(waiting), waiting)
+            if self.stopped is None:
+                self.stopped = Suspended(Wait(target, run.now() + _FOREVER, self._workflow.received, new_step=new_step))
+                run.follow_ons += [replace(call, chunks=()) for call in calls]
+        raise Suspension
 
     def transact(
         self, step: StoredStep, body: Callable[[OutboxTransaction], StoredStep], *, is_quick: bool = False
@@ -276,10 +300,14 @@ class StoredStepLog(StepLog):
         lease_ends: datetime | None = None,
     ) -> None:
         with self._lock:
-            position = self._positions.setdefault(step.key, self._next_position)
-            self._next_position = max(self._next_position, position + 1)
+            position = self._position_of(step)
             path = self.path.change_with(step, self.run.now())
         self.run.store.effects.record_step(self.run.claim, position, step, transaction, lease_ends, path=path)
+
+    def _position_of(self, step: StoredStep) -> int:
+        position = self._positions.setdefault(step.key, self._next_position)
+        self._next_position = max(self._next_position, position + 1)
+        return position
 
     def _patiently(self, call: Callable[[], _T]) -> _T:
         """Retry for as long as MongoDB is down, because only the fence decides whether a write is too late."""

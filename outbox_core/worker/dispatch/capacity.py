@@ -60,7 +60,7 @@ class Capacity:
         """The unfinished jobs when nothing was last due. Their ends do not show that later jobs are quick."""
         self._finished_since_caught_up = 0
         self.reserved = 0
-        """The room that is offered to drains and the settler."""
+        """The room that drains and the settler have taken."""
         self.refill_at = 0
         """Nothing is wanted while more jobs than this are unfinished."""
 

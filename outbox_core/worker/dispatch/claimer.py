@@ -6,9 +6,10 @@ or it does not know the ids, it claims in order.
 
 from __future__ import annotations
 
-import sys
+import threading
 from collections import deque
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import BACKFILL_RANK
@@ -28,7 +29,7 @@ from outbox_core.worker.jobs import accept_claim
 from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
 
 
 class Claimer:
-    """Other threads use only `post`, `room`, `take_room`, `loop`, `endpoints` and what `planner` allows them.
+    """Other threads use only `post`, `post_claimed`, `room`, `take_room`, `loop`, `endpoints` and a part of `planner`.
 
     The worker is crowded for a moment after another one took effects that it had chosen from a backlog, and then
     samples its candidates instead of taking the oldest.
@@ -77,50 +78,62 @@ class Claimer:
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
         self._slowed = SlowedSearches(runtime.clock, self.planner)
         self._backfills = BackfillTurns(store, self.planner, runtime.default_queue)
-        self._inbox: deque[Notice | Claimed] = deque()
-        self._offer: deque[None] = deque()
-        """One item for each effect that other threads may claim. Unlike a counter, a deque needs no lock."""
+        self._inbox: deque[Notice] = deque()
+        self._claimed: deque[Claimed] = deque()
+        self._planning = threading.Lock()
+        """Held for each step. Between the steps, another thread may ask the planner for room."""
         self._admitted = AdmittedClaims(runtime, self.planner, held, pool, peers, poller)
         self._crowded_until = 0.0
         self.loop = Loop("claiming work", self.step, busy_wait_s=timings.RUNNING_CHECK_S)
 
-    def post(self, *messages: Notice | Claimed) -> None:
+    def post(self, *messages: Notice) -> None:
         """Queue messages. The end of a run wakes the thread only if that can lead to a claim."""
         self._inbox.extend(messages)
         has_news = not all(isinstance(message, RunEnded) for message in messages)
         if has_news or self.planner.wants_more:
             self.loop.wake()
 
+    def post_claimed(self, claimed: Claimed) -> None:
+        """Return the room that `take_room` has given, with the effects that were stored as claimed."""
+        self._claimed.append(claimed)
+        self.loop.wake()
+
     def room(self) -> int:
-        """Return how many new effects the worker could claim at once."""
-        return 0 if self._inbox or self._poller.standby.is_active else len(self._offer)
+        """Return how many new effects the worker could claim at once. None would overtake a due one."""
+        return self._ask(self.planner.room)
 
     def take_room(self, wanted: int) -> int:
-        """Return how many new effects the caller may claim, and must post as `Claimed`. None overtakes a due one."""
-        return self._take_offer(wanted) if self.room() else 0
+        """Reserve up to this much of that room, and return how much."""
+        return self._ask(partial(self.planner.reserve_room, wanted))
 
-    def _take_offer(self, wanted: int = sys.maxsize) -> int:
-        taken = 0
-        with suppress(IndexError):
-            while taken < wanted:
-                self._offer.pop()
-                taken += 1
-        return taken
+    def _ask(self, question: Callable[[], int]) -> int:
+        if self.planner.has_due or not self._planning.acquire(timeout=timings.ROOM_WAIT_S):
+            return 0
+        try:
+            self._read_notices()
+            return 0 if self._settler.has_crashes else question()
+        finally:
+            self._planning.release()
+
+    def _read_notices(self) -> None:
+        for _ in range(len(self._inbox)):
+            self.planner.receive(self._inbox.popleft())
 
     def read_messages(self) -> None:
         """Apply the messages that have arrived."""
-        self.planner.return_room(self._take_offer())
-        for _ in range(len(self._inbox)):
-            match self._inbox.popleft():
-                case Claimed(room, claim, contexts):
-                    self.planner.return_room(room)
-                    # A drain, which has contexts, has seen that its tenants and their own subscriptions are not paused.
-                    self._accept(claim, dict.fromkeys(contexts, frozenset()), contexts)
-                case notice:
-                    self.planner.receive(notice)
+        self._read_notices()
+        while self._claimed:
+            room, claim, contexts = self._claimed.popleft()
+            self.planner.return_room(room)
+            # A drain, which has contexts, has seen that its tenants and their own subscriptions are not paused.
+            self._accept(claim, dict.fromkeys(contexts, frozenset()), contexts)
 
     def step(self) -> float:
         """Make at most one claim, and return the seconds until the next step."""
+        with self._planning:
+            return self._step()
+
+    def _step(self) -> float:
         planner = self.planner
         self.read_messages()
         if self._pool.is_stopping():
@@ -135,7 +148,6 @@ class Claimer:
             self._claim(decision)
             wait_s = 0.0
         else:
-            self._offer.extend([None] * planner.offer_room())
             wait_s = decision.wait_s
         for queue in planner.queues_for_others():
             self._wakeups.ask_some_to_poll(self._peers.queue_topic(queue))

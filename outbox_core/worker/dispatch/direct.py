@@ -6,41 +6,49 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from outbox_core.common.ids import task_key
 from outbox_core.effects.flow import limited_bot
-from outbox_core.effects.model import LAUNCH, Claim, Effect, Enqueued, Holder, NewTask
-from outbox_core.effects.settling import commit_calls
+from outbox_core.effects.job import Result
+from outbox_core.effects.model import LAUNCH, Claim, Effect, Holder
+from outbox_core.effects.starting import Start, Startable, startable_calls
 from outbox_core.effects.states import MATERIALIZE
 from outbox_core.effects.work_kind import WorkKind
 from outbox_core.events.launching import ExecutionContext
 from outbox_core.events.model import Event
-from outbox_core.stores.codec.effects import decode_effect, effect_document
+from outbox_core.stores.codec.effects import claimed_task_document, decode_effect, effect_document
 from outbox_core.worker.dispatch.messages import Claimed
+from outbox_core.worker.dispatch.subscribers import Launched, launch_in_drain
 from outbox_core.worker.jobs import new_job
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.model import NewEffect
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
-    from outbox_core.store import Undrained
+    from outbox_core.store import Store, Undrained
     from outbox_core.worker.dispatch.claimer import Claimer
     from outbox_core.worker.dispatch.poller import Poller
+    from outbox_core.worker.dispatch.settler import Settler
     from outbox_core.worker.pool import Duties, Pool
 
 
 @dataclass
 class _Direct:
-    """Up to `room` of an insert's `effects` have this holder. `new_ids` are known to be stored."""
+    """Up to `room` of an insert's `effects` have this holder. `new_ids` are known to be stored.
+
+    `launched` are the launches whose calls are among the effects.
+    """
 
     holder: Holder
+    claim: Claim
     room: int
     effects: Sequence[Effect] = ()
     new_ids: frozenset[str] = frozenset()
     contexts: Mapping[str, ExecutionContext] = field(default_factory=dict)
+    launched: Sequence[Launched] = ()
 
 
 class DirectClaims:
@@ -49,16 +57,20 @@ class DirectClaims:
     If the worker dies after the insert, the effect is reclaimed as after any other claim.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
+        store: Store,
         claimer: Claimer,
+        settler: Settler,
         poller: Poller,
         now: Callable[[], datetime],
         held: HeldJobs,
         runtime: Runtime,
         pool: Pool,
     ) -> None:
+        self._store = store
         self._claimer = claimer
+        self._settler = settler
         self._poller = poller
         self._now = now
         self._held = held
@@ -79,31 +91,45 @@ class DirectClaims:
             own = {one.effect_id: replace(one, holder=direct.holder) for one in startable[: direct.room]}
             direct.effects = [decode_effect(effect_document(one, now)) for one in own.values()]
             direct.contexts = {one: _context(reads[one]) for one in {effect.tenant_id for effect in direct.effects}}
+            direct.launched = self._launch(direct)
+            for job, _outcome, call in direct.launched:
+                own[job.effect.effect_id] = replace(own[job.effect.effect_id], call=call)
+                direct.effects = [*direct.effects, decode_effect(claimed_task_document(call, direct.holder, now))]
             direct.new_ids = writer.materialize([own.get(one.effect_id, one) for one in effects], now)
-        return direct.new_ids
+        return direct.new_ids.intersection(effect.effect_id for effect in effects)
 
-    def commit_calls(
-        self, effects: EffectWriter, calls: Sequence[NewTask], transaction: Transaction | None
-    ) -> Enqueued:
-        """Like the function of this name, and start some of the calls."""
-        queues = self._pool.duties().queues if self._poller.knows_no_paused_tenant() else ()
-        startable = [call for call in calls if call.queue in queues and self._can_start(call)]
-        if not startable or len({(call.queue, call.rank) for call in startable}) > 1:  # Claims keep their order.
-            return commit_calls(effects, calls, transaction)
+    def _launch(self, direct: _Direct) -> list[Launched]:
+        """Run the launches whose calls can take their room."""
+        runtime = self._runtime
+        launches = [effect for effect in direct.effects if runtime.tasks.get(effect.bot_id)]
+        if not launches:
+            return []
+        pauses = self._poller.pauses(list(direct.contexts))
+        jobs = [new_job(runtime, direct.claim, effect) for effect in launches if not pauses.get(effect.tenant_id)]
+        ran = [launch_in_drain(self._store, runtime, job, direct.contexts[job.effect.tenant_id]) for job in jobs]
+        inline = [one for one in ran if one and not one.call.chunks]
+        return [one for one in inline if any(map(self._can_start, startable_calls([one.call])))]
+
+    @contextmanager
+    def starting(self, tasks: Sequence[Startable]) -> Iterator[Start]:
+        """Give some of these tasks a holder. Those that the block has stored as claimed start after it."""
+        may_start = self._poller.knows_no_paused_tenant()
+        startable = [task for task in tasks if may_start and self._can_start(task)]
+        if len({(task.work.queue, task.rank) for task in startable}) != 1:  # Claims keep their order.
+            yield Start()
+            return
         with self._claiming(len(startable), self._runtime.clock.monotonic(), self._now()) as direct:
-            stored = effects.enqueue(
-                calls, transaction, {call.task_id: direct.holder for call in startable[: direct.room]}
-            )
-            direct.effects = stored.claimed
-            if transaction is not None:
-                transaction.commit()
-            direct.new_ids = frozenset(effect.effect_id for effect in stored.claimed)
-        return stored
+            start = Start({task.task_id: direct.holder for task in startable[: direct.room]})
+            try:
+                yield start
+            finally:
+                direct.effects = start.claimed
+            direct.new_ids = frozenset(effect.effect_id for effect in start.claimed)
 
-    def _can_start(self, call: NewTask) -> bool:
-        waits = call.due or call.key or call.unique or call.chord_write or self._runtime.limits.tenant_slots
-        is_slowed = self._is_slowed(WorkKind(call.tenant_id, call.queue, call.bot_id))
-        return not (waits or is_slowed) and self._runtime.tasks.get(call.bot_id) is not None
+    def _can_start(self, task: Startable) -> bool:
+        work = task.work
+        is_served = work.queue in self._pool.duties().queues and self._runtime.tasks.get(work.bot_id) is not None
+        return is_served and not (self._runtime.limits.tenant_slots or self._is_slowed(work))
 
     def _is_slowed(self, work: WorkKind) -> bool:
         return work in self._held.slowdown().kinds
@@ -129,25 +155,34 @@ class DirectClaims:
         runtime = self._runtime
         lease = runtime.limits.effect_lease
         holder = Holder(runtime.entropy.token(), runtime.worker, now + lease)
-        direct = _Direct(holder, self._claimer.take_room(wanted))
+        lease_ends = started_at + lease.total_seconds()
+        claim = Claim(
+            claim_id=holder.claim_id,
+            worker=holder.worker,
+            effects=(),
+            claimed_at=now,
+            lease_ends=lease_ends,
+            more=False,
+        )
+        direct = _Direct(holder, claim, self._claimer.take_room(wanted))
         try:
             yield direct
         finally:
-            claim = Claim(
-                claim_id=holder.claim_id,
-                worker=holder.worker,
-                effects=tuple(effect for effect in direct.effects if effect.effect_id in direct.new_ids),
-                claimed_at=now,
-                lease_ends=started_at + lease.total_seconds(),
-                more=False,
-            )
-            unclear = [
-                new_job(runtime, claim, effect) for effect in direct.effects if effect.effect_id not in direct.new_ids
-            ]
+            unclear = [new_job(runtime, claim, one) for one in direct.effects if one.effect_id not in direct.new_ids]
             self._held.add(unclear)
             self._held.give_up(unclear)
+            ended = [one for one in direct.launched if task_key(one.call.tenant_id, one.call.task_id) in direct.new_ids]
+            self._finish(ended)
+            to_run = direct.new_ids.difference(one.job.effect.effect_id for one in ended)
+            effects = tuple(effect for effect in direct.effects if effect.effect_id in to_run)
             if direct.room:
-                self._claimer.post(Claimed(direct.room, claim, direct.contexts))
+                self._claimer.post_claimed(Claimed(direct.room, replace(claim, effects=effects), direct.contexts))
+
+    def _finish(self, launches: Sequence[Launched]) -> None:
+        for job, outcome, _call in launches:
+            self._held.add([job])
+            self._held.skip(job, Result(outcome))
+            self._settler.write_soon()
 
 
 def _queue_of(effect: NewEffect) -> str:

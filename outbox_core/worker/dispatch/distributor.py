@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import threading
 from collections import defaultdict
-from dataclasses import replace
 from itertools import count
 from typing import TYPE_CHECKING
 
@@ -30,7 +29,7 @@ _UNDIVIDED = 8
 
 
 class Distributor:
-    """An idle listener takes new effects itself. Otherwise the free workers get them in turn. Thread-safe.
+    """The listener keeps the effects for which it has room. The free workers get the rest in turn. Thread-safe.
 
     The effects that arrive together stay together, so claims do not become smaller as workers are added.
     """
@@ -89,37 +88,41 @@ class Distributor:
         return wait_s
 
     def _divide(self, queue: str, inserts: list[Inserted]) -> None:
-        topic = self._peers.queue_topic(queue)
-        room = self._room() if all(map(self.is_known, inserts)) else 0
-        own = replace(self._peers.own, concurrency=room)
         self._arrivals.note(len(inserts))
-        recipients = self._recipients(topic, own)
+        others = self._wakeups.reachable(self._peers.queue_topic(queue))
+        if not others:
+            self._take(inserts)
+            return
+        room = self._room() if all(map(self.is_known, inserts)) else 0
+        recipients = self._recipients(others)
         if not inserts[0].effect_id:  # A delayed call must not always return to a worker that has refused it.
+            recipients = list(dict.fromkeys([*recipients, self._peers.own] if room else recipients))
             recipients.sort(key=lambda _: self._runtime.entropy.jitter())
+        elif room:
+            self._take(inserts[:room])
+            inserts = inserts[room:]
+        self._pass_on(inserts, recipients)
+
+    def _pass_on(self, inserts: list[Inserted], recipients: Sequence[Peer]) -> None:
         equal_part = math.ceil(len(inserts) / len(recipients))
         for peer in recipients:
+            if not inserts:
+                return
             size = max(equal_part, min(peer.concurrency, _UNDIVIDED))
             part, inserts = inserts[:size], inserts[size:]
-            if peer is own:
+            if peer.worker_id == self._runtime.worker:
                 self._take(part)
             else:
                 self._wakeups.send(peer, Wakeup(effects=part))
             self._last_turns[peer.worker_id] = next(self._turn_numbers)
-            if not inserts:
-                return
 
     def is_known(self, inserted: Inserted) -> bool:
         """Return whether this worker has an effect's task or bot. During a deploy, only another one may have it."""
         name = inserted.bot_id
         return not name or bool(self._runtime.tasks.get(name) or self._runtime.bots.get(name))
 
-    def _recipients(self, topic: str, own: Peer) -> list[Peer]:
+    def _recipients(self, others: Sequence[Peer]) -> list[Peer]:
         """Return the workers in the order of their turns. Under a light load, most of a large number stay idle."""
-        others = self._wakeups.reachable(topic)
         needed = max(MAX_RECIPIENTS + self._held.unfinished, self._arrivals.recent())
         free = [peer for peer in others if not peer.full][:needed]
-        if own.concurrency:
-            free.append(own)
-        if own.concurrency and not self._held.unfinished:
-            self._last_turns[own.worker_id] = -1
-        return sorted(free or [own, *others], key=lambda peer: self._last_turns.get(peer.worker_id, 0))
+        return sorted(free or [self._peers.own, *others], key=lambda peer: self._last_turns.get(peer.worker_id, 0))

@@ -82,6 +82,7 @@ class Drainer:
         self._running_in_pool = False
         self._pool_steps: Mapping[str, Step] | None = None
         self._expects_events = any(runtime.bots)
+        self._spacing = Spacing(runtime, threshold_per_s=_FREQUENT_PER_SECOND)
         self.subscriptions = SubscriptionSync(store, runtime, Handovers(store, runtime).carry_out)
         self.loop = Loop("looking for new events", self.step, on_demand=True)
         self.watcher = Watcher(
@@ -91,7 +92,7 @@ class Drainer:
             on_inserts=self._divide,
             on_missed=self._search_now,
             is_busy=lambda: peers.is_alone and bool(self._tenants),
-            spacing=Spacing(runtime, threshold_per_s=_FREQUENT_PER_SECOND),
+            spacing=self._spacing,
         )
         wakeups.on_received.append(self._note_wakeup)
         peers.offer(self._topics)
@@ -133,7 +134,7 @@ class Drainer:
 
     def _drainers(self) -> list[Peer]:
         """The listener drains alone, unless events are frequent."""
-        others = self._wakeups.reachable(EVENTS) if self.watcher.spacing.is_frequent() else []
+        others = self._wakeups.reachable(EVENTS) if self._spacing.is_frequent() else []
         return [self._peers.own, *others][:_MAX_DRAINERS]
 
     def _note_wakeup(self, wakeup: Wakeup) -> None:

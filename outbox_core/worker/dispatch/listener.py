@@ -15,7 +15,7 @@ from outbox_core.worker.dispatch.messages import Expected, Found, Notice, Others
 from outbox_core.worker.dispatch.peers import EVENTS, isolated_topic
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.loop import POLL_S
-from outbox_core.worker.pacing import Spacing
+from outbox_core.worker.pacing import LeastGap
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -104,7 +104,7 @@ class QueueListener:
             on_inserts=self._note_inserts,
             on_missed=self._note_missed,
             is_busy=lambda: peers.is_alone and claimer.planner.has_due,
-            spacing=Spacing(runtime, timings.FREQUENT_EFFECTS_PER_S, timings.EFFECTS_GAP_S),
+            spacing=LeastGap(runtime.clock, timings.STREAM_GAP_S),
         )
         wakeups.on_received.append(self._note_wakeup)
         peers.offer(self._topics)

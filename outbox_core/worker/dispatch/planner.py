@@ -1,4 +1,4 @@
-"""Decide a worker's next claim, without I/O. Only the thread that claims changes this state.
+"""Decide a worker's next claim, without I/O. Only the claimer changes this state, under its lock.
 
 Stored queues take turns, as do the tenants of each. A permit is taken only for a free process, so a queue that needs
 permits keeps its turn until there is one. Otherwise the jobs that other queues claim ahead would leave it none.
@@ -273,16 +273,24 @@ class Planner:
         elif not self._backfills.get(queue):
             self._backfills.pop(queue, None)
 
-    # Room for drains and follow-on tasks
+    # Room for new effects, drains and follow-on tasks
 
-    def offer_room(self) -> int:
-        """Reserve and return the room that no due effect needs."""
-        room = 0 if self._due else self._capacity.wanted()
+    def room(self) -> int:
+        """Return the room that no due effect needs."""
+        is_ready = self._runtime.controls.is_read and not (self._poller.standby.is_active or self._pool.is_stopping())
+        if self._due or self._timers.wait_s() <= 0 or not is_ready:
+            return 0
+        self._capacity.note_caught_up(is_shared=not self._peers.is_alone)
+        return self._capacity.wanted()
+
+    def reserve_room(self, wanted: int) -> int:
+        """Reserve up to this much of that room, and return how much."""
+        room = min(wanted, self.room())
         self._capacity.reserved += room
         return room
 
     def return_room(self, room: int) -> None:
-        """Take back room that was offered."""
+        """Take back room that was reserved."""
         self._capacity.reserved -= room
 
     # Other workers

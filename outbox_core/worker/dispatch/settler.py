@@ -11,7 +11,7 @@ from outbox_core.effects.settling import frees_permit
 from outbox_core.effects.states import DONE
 from outbox_core.stores.mongo.locks import LOCK_WAIT_S, time_limit
 from outbox_core.worker import timings
-from outbox_core.worker.loop import Loop
+from outbox_core.worker.loop import Loop, start_reading
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -34,7 +34,7 @@ class _Crash(NamedTuple):
 
 
 class Settler:
-    """Leaves a gap between writes, so that outcomes share them. Its length depends on what waits for them (E50).
+    """Leaves a gap between writes, so that outcomes share them. There is none if other work waits for one (E50).
 
     A second thread writes the outcomes that are large or have failed alone, so that they delay no others (E59).
     """
@@ -51,6 +51,7 @@ class Settler:
         """When to continue with the groups that the previous write has left."""
         self._crashes: dict[Job, _Crash] = {}
         held.writer.time_limit = self._time_limit
+        held.writer.start_reading = start_reading
         self.loop = Loop("storing outcomes", self.step)
         self._singles = Loop("storing large and delayed outcomes", self.step_singles, on_demand=True)
         self.loops = [self.loop, self._singles]
@@ -67,10 +68,13 @@ class Settler:
         others_wait = settlement.edge is not DONE or result.follow_ons or job.effect.ordering_key
         if has_crashed or frees_permit(self._runtime, job):
             self._write_after(0.0)
-        elif self._gap_s is None and self._holds_other_member(job):
-            self._written_at = self._runtime.clock.monotonic()  # The chord cannot end yet, so both may share a write.
+        elif self._holds_other_member(job):  # The chord cannot end yet, so both may share a write.
+            if self._gap_s is None:
+                self._written_at = self._runtime.clock.monotonic()
             self.write_soon()
-        elif others_wait or self._held.outcomes.new >= self._pool.share():
+        elif others_wait:
+            self._write_after(0.0)
+        elif self._held.outcomes.new >= self._pool.share():
             self.write_soon()
         else:
             self._write_after(self._relaxed_gap_s())
@@ -135,6 +139,11 @@ class Settler:
             if not self._held.is_unsettled(job):
                 self._crashes.pop(job, None)
                 crash.stored.set()
+
+    @property
+    def has_crashes(self) -> bool:
+        """Whether claims wait for a crash to be stored."""
+        return bool(self._crashes)
 
     def await_crashes(self) -> None:
         """Wait briefly for a crash to be stored, so that newer work does not take the process of the crashed task."""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
 
     from outbox_core.stores.mongo.announcing import Inserted, Watched
-    from outbox_core.worker.pacing import Spacing
+    from outbox_core.worker.pacing import LeastGap
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -44,7 +44,7 @@ class Watcher(Generic[_S]):
         on_inserts: Callable[[Sequence[Inserted]], object],
         on_missed: Callable[[], object],
         is_busy: Callable[[], bool],
-        spacing: Spacing,
+        spacing: LeastGap,
     ) -> None:
         self._is_started = False
         self.watched = watched

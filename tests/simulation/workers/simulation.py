@@ -22,7 +22,7 @@ from tests.simulation.workers.server import EFFECTS, Chances, Server
 from tests.simulation.workers.threads import Process, Scheduler
 from tests.simulation.workers.worker import POOL, SimulatedOutbox, Worker
 
-_THREADED = ("loop", "service", "dispatch.settler", "upkeep.consumer_polls")
+_THREADED = ("loop", "service", "dispatch.claimer", "dispatch.settler", "upkeep.consumer_polls")
 _REST_WITHIN_S = 400
 
 

@@ -128,11 +128,12 @@ class Lock:
         self._scheduler = scheduler
         self._held = False
 
-    def acquire(self, *, blocking=True):
+    def acquire(self, *, blocking=True, timeout=math.inf):
+        deadline = self._scheduler.monotonic() + timeout
         while self._held:
-            if not blocking:
+            if not blocking or self._scheduler.monotonic() >= deadline:
                 return False
-            self._scheduler.sleep(0.002)
+            self._scheduler.sleep(0.001)
         self._held = True
         return True
 
@@ -164,5 +165,5 @@ class Thread:
     def is_alive(self):
         return self._started and not self._ended.is_set()
 
-    def join(self, timeout):
+    def join(self, timeout=math.inf):
         self._ended.wait(timeout)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from pymongo import UpdateOne
 
-from outbox_core.common.ids import task_key
+from outbox_core.common.ids import require_own, task_key
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.effects.states import Edge
     from outbox_core.tasks.parameters import KnownParameters
@@ -94,9 +95,9 @@ class EffectCollections:
             return self._effects.update_many(query, edge_update(edge, values), hint=BY_ID).matched_count
 
     def _read(
-        self, query: Mapping[str, Any], fields: Sequence[str], transaction: Transaction | None = None
+        self, query: Mapping[str, Any], fields: Sequence[str] | None, transaction: Transaction | None = None
     ) -> Sequence[Mapping[str, Any]]:
-        """Return fields of the effects that match a filter on `_id`."""
+        """Return some or all fields of the effects that match a filter on `_id`."""
         effects = self._in(transaction, EFFECTS).with_options(codec_options=TOLERANT)
         with translated():
             return list(effects.find(query, fields, hint=BY_ID, session=session_of(transaction)))
@@ -133,6 +134,10 @@ class EffectCollections:
     def _with_parameters(self, document: Mapping[str, Any]) -> StoredEffect:
         effect = StoredEffect(document)
         return self._parameters.in_effect(effect) if self._parameters else effect
+
+    def _require_own(self, task: NewTask) -> None:
+        if task.tenant_id not in self._others:
+            require_own(self._tenant, task.tenant_id, "a task")
 
     def _now(self) -> datetime:
         return estimated_now(self._database)

@@ -18,14 +18,13 @@ from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.effects.base import EffectCollections, first_of_tenant
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.transactions import collection_in, session_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Mapping, Sequence
     from datetime import datetime
 
-    from pymongo.client_session import ClientSession
-    from pymongo.database import Database
-
+    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.chords import Chord
     from outbox_core.effects.model import NewTask
 
@@ -53,6 +52,15 @@ class Chords(EffectCollections):
             for tenant_id, chord_id in chords
             if (own := found.get(chord_key(tenant_id, chord_id)))
         }
+
+    def write_chords(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> None:
+        carrying = [task for task in tasks if task.chord_write]
+        for task in carrying:
+            self._require_own(task)
+        if carrying:
+            chords = collection_in(transaction, self._database[CHORDS])
+            with translated():
+                chords.bulk_write(_chord_writes(carrying, self._now()), session=session_of(transaction))
 
     def end_checks(self, effect_ids: Collection[str]) -> None:
         self._move(CHECKED, effect_ids, TransitionValues(outcome=DELIVERED))
@@ -111,10 +119,7 @@ def _state(own: Mapping[str, Any]) -> ChordState:
     return ChordState.ENDED if ended.get("failed") else ChordState.FAILED
 
 
-def write_chords(
-    database: Database[dict[str, Any]], tasks: Sequence[NewTask], now: datetime, session: ClientSession | None
-) -> None:
-    """Apply the writes to chords that these calls carry."""
+def _chord_writes(tasks: Sequence[NewTask], now: datetime) -> list[UpdateOne | UpdateMany]:
     writes: list[UpdateOne | UpdateMany] = []
     for task in tasks:
         if task.chord_write is None:
@@ -127,5 +132,4 @@ def write_chords(
                 writes.append(UpdateMany(own, update, hint="by_chord"))
             else:
                 writes.append(UpdateOne({"_id": change.key, **own}, update, upsert=True, hint=BY_ID))
-    with translated():
-        database[CHORDS].bulk_write(writes, session=session)
+    return writes

@@ -18,7 +18,7 @@ from outbox_core.effects.store import Settled
 from outbox_core.errors import ClaimLostError, TransientError
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.runs import run_document, run_fields, run_filter
-from outbox_core.stores.codec.transitions import edge_filter, edge_update
+from outbox_core.stores.codec.transitions import claims_filter, edge_filter, edge_update
 from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated
@@ -27,15 +27,15 @@ from outbox_core.stores.mongo.inserts import insert_all, only_duplicates, write_
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import Claim, Effect
     from outbox_core.effects.outcomes import RunPeriod, RunRecord, TransitionValues
     from outbox_core.effects.states import Edge
+    from outbox_core.effects.store import Claims
 
     _Run = tuple[str, Effect, Claim, RunRecord]
-    _Claims = Sequence[tuple[Claim, Mapping[str, Settlement]]]
 
 _SHARED_RESULT_CHARS = 2_000
 
@@ -43,7 +43,7 @@ _SHARED_RESULT_CHARS = 2_000
 class OutcomeWrites(EffectCollections):
     """Settles effects, in batches or inside a transaction."""
 
-    def settle_claims(self, claims: _Claims, *, had_conflict: bool = False) -> Settled:
+    def settle_claims(self, claims: Claims, *, had_conflict: bool = False) -> Settled:
         expected = {
             effect_id: (claim.claim_id, settlement.edge.target)
             for claim, settlements in claims
@@ -53,7 +53,7 @@ class OutcomeWrites(EffectCollections):
             return Settled(frozenset(), frozenset())
         return self._write_claimed(expected, lambda: self._settle(claims, expected), had_conflict=had_conflict)
 
-    def _settle(self, claims: _Claims, expected: Mapping[str, tuple[str, State]]) -> Settled:
+    def _settle(self, claims: Claims, expected: Mapping[str, tuple[str, State]]) -> Settled:
         self._write_runs(claims)
         writes = self._transitions(claims)
         try:
@@ -65,21 +65,23 @@ class OutcomeWrites(EffectCollections):
             return Settled(frozenset(expected), frozenset())
         return self._check_settled(expected, None)
 
-    def _transitions(self, claims: _Claims) -> list[UpdateMany]:
-        groups: dict[tuple[str, Edge, TransitionValues], dict[str, Settlement]] = defaultdict(dict)
-        for claim, settlements in claims:
+    def _transitions(self, claims: Claims, also: Mapping[str, object] | None = None) -> list[UpdateMany]:
+        """Equal outcomes share a statement, whatever their claims. `also` is a further condition."""
+        claim_ids = {effect_id: claim.claim_id for claim, settlements in claims for effect_id in settlements}
+        groups: dict[tuple[Edge, TransitionValues], dict[str, Settlement]] = defaultdict(dict)
+        for _claim, settlements in claims:
             for effect_id, settlement in settlements.items():
                 values = settlement.transition_values()
-                if len(settlements) > 1 and _has_short_result(settlement):
+                if len(claim_ids) > 1 and _has_short_result(settlement):
                     values = replace(values, result="")
-                groups[claim.claim_id, settlement.edge, values][effect_id] = settlement
+                groups[settlement.edge, values][effect_id] = settlement
         return [
             UpdateMany(
-                edge_filter(edge, self._tenants, group, claim_id),
+                {**claims_filter(edge, self._tenants, {one: claim_ids[one] for one in group}), **(also or {})},
                 edge_update(edge, values, _periods(group), {} if values.result else _results(group)),
                 hint={"_id": 1},
             )
-            for (claim_id, edge, values), group in groups.items()
+            for (edge, values), group in groups.items()
         ]
 
     def _check_settled(self, expected: Mapping[str, tuple[str, State]], error: TransientError | None) -> Settled:
@@ -92,14 +94,14 @@ class OutcomeWrites(EffectCollections):
         owned = {effect_id for effect_id, state in current.items() if state == expected[effect_id][1].value}
         return Settled(frozenset(owned), frozenset(expected) - owned)
 
-    def _runs_of(self, claims: _Claims) -> Iterator[_Run]:
+    def _runs_of(self, claims: Claims) -> Iterator[_Run]:
         for claim, settlements in claims:
             for effect in claim.effects:
                 settlement = settlements.get(effect.effect_id)
                 if settlement is not None and settlement.run is not None:
                     yield self._tenant_of(effect), effect, claim, settlement.run
 
-    def _write_runs(self, claims: _Claims) -> None:
+    def _write_runs(self, claims: Claims) -> None:
         inserts: list[_Run] = []
         upserts: list[_Run] = []
         for tenant_id, effect, claim, run in self._runs_of(claims):
@@ -119,12 +121,11 @@ class OutcomeWrites(EffectCollections):
         with translated():
             self._transition_in(transaction, claim, effect_id, Settlement(edge=states.MARK_CONSUMED))
 
-    def settle_in(self, transaction: Transaction, claims: _Claims) -> Collection[str]:
+    def settle_in(self, transaction: Transaction, claims: Claims) -> Collection[str]:
         session = session_of(transaction)
         ids = [effect_id for _, settlements in claims for effect_id in settlements]
         try:
-            if runs := [_run_update(*one) for one in self._runs_of(claims)]:
-                self._runs.bulk_write(runs, session=session)
+            self._write_runs_in(transaction, claims)
             # The state changes come last. If one matches no effect, the transaction must not commit.
             if len(ids) == 1:
                 ((claim, settlements),) = claims
@@ -139,6 +140,10 @@ class OutcomeWrites(EffectCollections):
             raise ClaimLostError("a newer claim has written a run record") from error
         except DRIVER_ERRORS as error:
             raise as_outbox_error(error) from error
+
+    def _write_runs_in(self, transaction: Transaction, claims: Claims) -> None:
+        if runs := [_run_update(*one) for one in self._runs_of(claims)]:
+            self._runs.bulk_write(runs, session=session_of(transaction))
 
     def _transition_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
         """Apply a transition to one effect, and return whether it was revoked. Raises ClaimLostError."""

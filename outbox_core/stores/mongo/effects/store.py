@@ -13,12 +13,19 @@ from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
-from outbox_core.stores.codec.effects import claimed_fields, decode_effect, effect_document, task_document
+from outbox_core.stores.codec.effects import (
+    claimed_fields,
+    claimed_task_document,
+    decode_effect,
+    effect_document,
+    task_document,
+)
 from outbox_core.stores.codec.steps import WORKFLOW_FIELDS
-from outbox_core.stores.mongo.client import database_of, estimated_now, is_stand_in
+from outbox_core.stores.mongo.client import estimated_now, is_stand_in
 from outbox_core.stores.mongo.effects.changes import Changes
-from outbox_core.stores.mongo.effects.chords import Chords, write_chords
+from outbox_core.stores.mongo.effects.chords import Chords
 from outbox_core.stores.mongo.effects.claiming import Claiming
+from outbox_core.stores.mongo.effects.combined import CombinedWrites
 from outbox_core.stores.mongo.effects.listing import Listing
 from outbox_core.stores.mongo.effects.named import NamedCalls
 from outbox_core.stores.mongo.effects.operations import Operations
@@ -26,7 +33,6 @@ from outbox_core.stores.mongo.effects.ordering import Ordering
 from outbox_core.stores.mongo.effects.pausing import Pausing
 from outbox_core.stores.mongo.effects.reclaiming import Reclaiming
 from outbox_core.stores.mongo.effects.revocations import Revocations
-from outbox_core.stores.mongo.effects.settling import OutcomeWrites
 from outbox_core.stores.mongo.effects.staged import StagedCalls
 from outbox_core.stores.mongo.effects.steps import StepWrites
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
@@ -49,7 +55,7 @@ class MongoEffectStore(
     Claiming,
     Reclaiming,
     Revocations,
-    OutcomeWrites,
+    CombinedWrites,
     Ordering,
     NamedCalls,
     Pausing,
@@ -71,17 +77,14 @@ class MongoEffectStore(
         in_application: bool = False,
         marks: bool = True,
     ) -> Enqueued:
-        for tenant_id in {task.tenant_id for task in tasks}.difference(self._others):
-            require_own(self._tenant, tenant_id, "a task")
+        for task in tasks:
+            self._require_own(task)
         if transaction is not None and is_in_memory(transaction) and not is_stand_in(self._database):
             raise InvalidInputError("a task on MongoDB cannot join an in-memory transaction; use OutboxTest(app=app)")
         self.store_chunks(chunk for task in tasks for chunk in task.chunks)
         now = estimated_now(self._database)
-        session = session_of(transaction)
-        database = self._database if session is None else database_of(session.client, self._database.name)
-        if any(task.chord_write for task in tasks):
-            write_chords(database, tasks, now, session)
-            tasks = without_needless_checks(tasks)
+        self.write_chords(tasks, transaction)
+        tasks = without_needless_checks(tasks)
         tasks, merging = self._merge(tasks, now, transaction)
         duplicates: set[str] = set()
         claimed: list[Effect] = []
@@ -110,7 +113,7 @@ class MongoEffectStore(
     ) -> Enqueued:
         session = session_of(transaction)
         effects = collection_in(transaction, self._effects)
-        revocations = self._revocations(tasks)
+        revocations = self.revocations_of(tasks)
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
         if marks:
             for document in documents:
@@ -170,7 +173,8 @@ class MongoEffectStore(
         for effect in effects:
             if effect.tenant_id not in self._others:
                 require_own(self._tenant, effect.tenant_id, "an effect")
-        inserted: set[str] = set()
+        inserted = self._insert_with_calls(effects, now)
+        effects = [effect for effect in effects if effect.effect_id not in inserted]
         refused: dict[str, str] = {}
         stopped: set[str] = set()
         ordered = any(effect.placement and effect.placement.key for effect in effects)
@@ -189,6 +193,19 @@ class MongoEffectStore(
         if refused:
             raise RowsRefusedError(refused, frozenset(inserted))
         return frozenset(inserted)
+
+    def _insert_with_calls(self, effects: Sequence[NewEffect], now: datetime) -> set[str]:
+        """Insert the effects and then their calls, up to the first that exists or is refused. Returns the new ids.
+
+        A launch that was stored earlier may have been paused or cancelled, or have made its call long ago.
+        """
+        calls = [claimed_task_document(one.call, one.holder, now) for one in effects if one.call and one.holder]
+        if not calls or len(effects) + len(calls) > self._limits.command_rows:
+            return set()
+        documents = [*(effect_document(effect, now) for effect in effects), *calls]
+        rejections = insert_all(self._effects, documents, ordered=True)
+        stored = documents[: rejections[0].index] if rejections else documents
+        return {document["_id"] for document in stored}
 
 
 def _insert_new(

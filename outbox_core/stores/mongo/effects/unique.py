@@ -117,14 +117,14 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
             return tasks
         query = {"_id": {"$in": [receipt_key(task.task_id) for task in relayed]}}
         receipts = {one["_id"] for one in self._find_in(transaction, RESULTS, query, ["_id"])}
-        revocations = self._revocations(relayed)
+        revocations = self.revocations_of(relayed)
         return [
             replace(task, unique=None) if task.is_revoked(revocations) else task
             for task in tasks
             if receipt_key(task.task_id) not in receipts
         ]
 
-    def _revocations(self, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
+    def revocations_of(self, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
         keys = [key for task in tasks for key in task.revocation_keys()]
         query = {"_id": {"$in": keys}}
         return revocation_times(self._find(REVOCATIONS, query, hint=BY_ID, batch_size=len(keys) + 1) if keys else ())
