@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -17,12 +18,13 @@ from outbox_core.common.ids import effect_label
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
 from outbox_core.effects.dead_letters import MAX_RATE
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.operations.relay import unknown_task_hint
 from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from outbox_core.cli.options import Decorator
     from outbox_core.effects.dead_letters import SettleReport
@@ -124,8 +126,9 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate)}
         options |= {"from_start": from_start, "from_step": from_step, "to": to, "accept_changes": accept_changes}
         with opened() as outbox:
-            query = filters.query(outbox, *task_ids)
-            named = query.page().tasks if task_ids else ()
+            with _explaining_unknown_ids(outbox):
+                query = filters.query(outbox, *task_ids)
+                named = query.page().tasks if task_ids else ()
             report = counts = query.change(action, **options, dry_run=True)
             if to and not any(worker.alive and worker.consumes(to) for worker in outbox.workers()):
                 say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
@@ -150,6 +153,18 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         ctx.exit(Exit.REFUSED if report.failed or not report.ended or (task_ids and report.taken) else Exit.OK)
 
     return command
+
+
+@contextmanager
+def _explaining_unknown_ids(outbox: Outbox) -> Iterator[None]:
+    """While PostgreSQL cannot be read, a task that is not found may be waiting there."""
+    try:
+        yield
+    except EffectNotFoundError as error:
+        backlog = outbox.relay_backlog()
+        if backlog and backlog.error:
+            raise EffectNotFoundError(f"{error}{unknown_task_hint(backlog)}") from error
+        raise
 
 
 def _confirm(action: TaskAction, count: int, *, accept_changes: bool) -> None:

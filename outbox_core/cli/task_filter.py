@@ -44,9 +44,11 @@ filter_options = stacked(
 
 
 def report_unrelayed(outbox: Outbox) -> None:
-    """Say so if calls wait in PostgreSQL, where no filter finds them."""
+    """Say so if calls wait or may wait in PostgreSQL, where no filter finds them."""
     backlog = outbox.relay_backlog()
-    if backlog and backlog.rows:
+    if backlog and backlog.error:
+        say(f"warning: filters do not find calls that wait in PostgreSQL, and {backlog_text(backlog)}")
+    elif backlog and backlog.rows:
         say(f"warning: {backlog_text(backlog)}; filters do not find such calls")
 
 

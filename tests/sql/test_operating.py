@@ -1,6 +1,7 @@
 """Where consumers live beside the relay, the privileges that it needs, and what operators see of it."""
 
 import json
+import socket
 from contextlib import ExitStack, closing
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -65,6 +66,15 @@ class Site:
 def site(server, admin, mongo_server, mongo_harness):
     with ExitStack() as stack:
         yield Site(stack, server, admin, {"mongo_url": mongo_server.url, "mongo_db": mongo_harness.database.name})
+
+
+@pytest.mark.long
+def test_a_change_says_that_it_may_have_missed_calls_while_postgresql_is_silent(site):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        settings = {"postgres_url": f"postgresql://app@127.0.0.1:{silent.getsockname()[1]}/x", "op_timeout": "2s"}
+        assert "backlog cannot be read" in site.cli("tasks cancel --all --yes --why test", **settings)
+        assert "may not have been relayed yet" in site.cli("tasks cancel absent --why test", code=1, **settings)
+    assert "relay" not in site.cli("tasks cancel absent --why test", code=1, postgres_url=site.owner)
 
 
 def test_consumers_stay_in_mongodb_for_someone_who_only_relays(site):
