@@ -87,8 +87,11 @@ class Relay:
         finally:
             self._open.set()
 
-    def silence(self):
-        self._silent.update(self._sockets)
+    def silence(self, ports=None):
+        """`ports` selects connections by the client port that the server sees."""
+        for pair in zip(self._sockets[::2], self._sockets[1::2], strict=True):
+            if ports is None or pair[1].getsockname()[1] in ports:
+                self._silent.update(pair)
 
     def disconnect(self, *, only_clients=False):
         for one in self._sockets[:: 2 if only_clients else 1]:

@@ -9,6 +9,8 @@ import pytest
 from outbox_core.common.limits import DEFAULT_LEASE
 from tests.cluster.proxy import Proxy, ProxyThread, Side
 from tests.tasks.deployment import deployment
+from tests.tasks.limited import CONCURRENCY, ledger, prepared
+from tests.tasks.test_silent_broker import append
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
@@ -81,3 +83,38 @@ def test_a_transaction_in_the_main_process_is_aborted_within_a_lease(tmp_path, m
             shop.worker()
             wait_until(lambda: abandoned not in open_transactions(shop), LEASE_S + 5)
             assert 15 < time.monotonic() - cut_at < LEASE_S + 5
+
+
+ORDERED = """
+@app.task(name="ordered", bind=True, ignore_result=True, ordering_key=lambda key, seconds: key)
+def ordered(self, key, seconds):
+    limited.note(self, "start")
+    time.sleep(seconds)
+    limited.note(self, "end")
+"""
+
+
+def test_its_permits_and_ordering_keys_are_taken_over_within_a_lease(deploy, proxy, record_property):
+    shop = prepared(deploy())
+    append(shop, f"import time\n{ORDERED}")
+
+    @shop.app.task(name="ordered", shared=False, ignore_result=True, ordering_key=lambda key, _: key)
+    def ordered(key, seconds): ...
+
+    shop.worker("-c5", OUTBOX_MONGO_URL=f"mongodb://{proxy.address}/?directConnection=true")
+    holders = [*(shop.narrow_a.delay(3) for _ in range(CONCURRENCY)), ordered.delay("held", 3)]
+    wait_until(lambda: len(ledger(shop, "start")) == len(holders))
+    with proxy.hanging():
+        cut_at = time.time()
+        waiting = [shop.narrow_b.delay(), ordered.delay("held", 0)]
+        shop.worker("-c6")
+        while time.time() < cut_at + 20:
+            unrelated = [shop.free.delay(), shop.api_a.delay(), ordered.delay("other", 0)]
+            wait_until(lambda calls=unrelated: all(ledger(shop, "end", id=one.id) for one in calls), 3)
+            time.sleep(1)
+        assert not any(ledger(shop, id=one.id) for one in waiting)
+        wait_until(lambda: all(shop.row(one)["state"] == "done" for one in holders + waiting), 60)
+    delay_s = max(ledger(shop, "start", id=one.id)[-1]["at"] for one in holders) - cut_at
+    record_property("delay_s", delay_s)
+    assert delay_s < LEASE_S + 5
+    assert ledger(shop, "end", id=holders[-1].id)[-1]["at"] <= ledger(shop, "start", id=waiting[-1].id)[0]["at"]
