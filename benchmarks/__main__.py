@@ -19,6 +19,7 @@ import shutil
 import sys
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,6 @@ from benchmarks.summary import SHOWN
 from benchmarks.targets import judged, table
 
 CACHE = ROOT / ".bench"
-ROUNDS = 1
 
 
 def main() -> None:
@@ -41,7 +41,9 @@ def main() -> None:
     if unknown := wanted - set(_choices()):
         sys.exit(f"no such case: {', '.join(sorted(unknown))}; choices: {', '.join(_choices())}")
     scratch = Path(tempfile.mkdtemp(prefix="run-", dir=CACHE))
-    bench = Bench(quick=given.quick, rounds=given.pairs, cache=CACHE, scratch=scratch, release=given.release)
+    selected = [case for case in CASES if case.name in wanted or case.group in wanted]
+    rounds = {case.name: given.pairs or (1 if given.quick else case.rounds) for case in selected}
+    bench = Bench(quick=given.quick, rounds=min(rounds.values()), cache=CACHE, scratch=scratch, release=given.release)
     results: dict[str, Any] = {
         "machine": describe(CACHE),
         "quick": given.quick,
@@ -52,12 +54,11 @@ def main() -> None:
     out = given.out or CACHE / time.strftime("results-%Y%m%d-%H%M%S.json")
     print("\n".join(f"{name}: {value}" for name, value in results["machine"].items()), flush=True)
     try:
-        for case in CASES:
-            if case.name in wanted or case.group in wanted:
-                results["cases"][case.name] = _measured(bench, case)
-                results |= {"contestants": bench.facts, "failures": bench.failures}
-                results["targets"] = judged(results["cases"])
-                out.write_text(json.dumps(results, indent=1) + "\n", "utf-8")
+        for case in selected:
+            results["cases"][case.name] = _measured(replace(bench, rounds=rounds[case.name]), case)
+            results |= {"contestants": bench.facts, "failures": bench.failures}
+            results["targets"] = judged(results["cases"])
+            out.write_text(json.dumps(results, indent=1) + "\n", "utf-8")
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
     if measured := [target for target in results["targets"] if target["value"] is not None]:
@@ -94,7 +95,7 @@ def _arguments() -> argparse.Namespace:
     selection = parser.add_mutually_exclusive_group()
     selection.add_argument("--all", action="store_true", help="also run the cases that are not published")
     selection.add_argument("--cases", help=f"comma-separated cases or groups: {', '.join(_choices())}")
-    parser.add_argument("--pairs", type=int, default=ROUNDS, help="number of rounds")
+    parser.add_argument("--pairs", type=int, help="number of rounds; by default 1, or 3 for a full run of a start case")
     parser.add_argument("--release", default=LAST_RELEASE, help="git revision to compare costs with, or '' for none")
     parser.add_argument("--out", type=Path, help="path of the JSON results file")
     return parser.parse_args()

@@ -58,7 +58,7 @@ class Bench:
     cache: Path
     scratch: Path
     release: str = ""
-    """The git revision that the `cost` cases also measure, if any."""
+    """The git revision that the `cost` cases and `start` also measure, if any."""
     facts: dict[str, dict[str, str]] = field(default_factory=dict)
     """What is known of each contestant that took part."""
     failures: dict[str, str] = field(default_factory=dict)
@@ -91,6 +91,8 @@ class Case:
     run: Callable[[Bench], Outcome]
     group: str = ""
     """A name that selects several cases at once."""
+    rounds: int = 1
+    """The number of rounds, unless the command line sets it."""
 
 
 def interleaved(bench: Bench, work: Sequence[tuple[str, Callable[[], _T]]]) -> dict[str, list[_T]]:

@@ -1,6 +1,6 @@
 """The tasks of the `distance` cases, and the sender that measures them and prints each figure as JSON.
 
-python -m benchmarks.distance_app trips|idle|busy [NAME ...]
+python -m benchmarks.distance_app trips|commands|idle|busy [NAME ...]
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from celery import Celery, chain, chord
-from pymongo import MongoClient
+from pymongo import MongoClient, monitoring
 
 from benchmarks.ledger import FOLDER
+from benchmarks.measuring import NOT_OURS
 from outbox_core import Batch, Match, bot, install
 
 if TYPE_CHECKING:
@@ -31,9 +32,29 @@ JOBS = 384
 TENANTS = 96
 
 _LOG = Path(os.environ[FOLDER], "runs")
+_COMMAND_LOG = _LOG.with_name("commands")
 _BROKER = os.environ["OUTBOX_BROKER_URL"]
 _LONG_IDLE_S = 15
 _keys = count()
+
+
+class _CommandLog(monitoring.CommandListener):
+    """Records when each command is sent, except the reads of change streams."""
+
+    def started(self, event: monitoring.CommandStartedEvent) -> None:
+        if event.command_name != "getMore" and event.command_name not in NOT_OURS:
+            with _COMMAND_LOG.open("a") as log:
+                log.write(f"{time.time()}\n")
+
+    def succeeded(self, event: monitoring.CommandSucceededEvent) -> None:
+        """Record nothing."""
+
+    def failed(self, event: monitoring.CommandFailedEvent) -> None:
+        """Record nothing."""
+
+
+if "BENCH_LOG_COMMANDS" in os.environ:
+    monitoring.register(_CommandLog())
 
 app = Celery("distance", broker=_BROKER, backend=_BROKER if IS_PLAIN else "outbox", task_acks_late=IS_PLAIN)
 if not IS_PLAIN:
@@ -129,6 +150,12 @@ def _gaps_s(send: Callable[[int], object], calls: int, runs: int) -> list[float]
     return [later[0] - earlier[1] for earlier, later in pairwise(_runs(send, calls, runs))]
 
 
+def _commands_per_step_call(intervals: int = 20) -> float:
+    starts = [began for began, _ in _runs(lambda _: calling.delay(0, intervals + 1), 1, intervals + 1)]
+    sent = [float(line) for line in _COMMAND_LOG.read_text().splitlines()]
+    return statistics.median(sum(earlier <= at < later for at in sent) for earlier, later in pairwise(starts))
+
+
 def _share(send: Callable[[int], object], runs_each: int = 1, capacity: int = 32) -> float:
     """Leave out the first and the last round, in which the worker cannot be full."""
     runs = JOBS * capacity // 32
@@ -177,6 +204,7 @@ MEASURES: dict[str, dict[str, Callable[[], float]]] = {
             for kind, send in _IN_TRANSACTIONS.items()
         },
     },
+    "commands": {"One step.call to the next": _commands_per_step_call},
     "idle": {"Call to start": _idle_to_start_s},
     "busy": {
         "Tasks": lambda: _share(lambda _: plain.delay(JOB_S)),
@@ -201,7 +229,7 @@ def main(kind: str, *prefixes: str) -> None:
         app.outbox.subscribe("default", "distance", "distance", types=["for-bot"])
     _runs(lambda _: plain.delay(0.1), 32, 32)
     for name, measure in MEASURES[kind].items():
-        if name.startswith(prefixes or (_IN_CELERY if IS_PLAIN else "")):
+        if name.startswith(prefixes or "") and (not IS_PLAIN or name.startswith(_IN_CELERY)):
             time.sleep(1.5)
             print(json.dumps({name: measure()}), flush=True)
 

@@ -10,19 +10,24 @@ from zipfile import ZipFile
 from benchmarks.contestant import Unavailable
 
 ROOT = Path(__file__).parents[1]
-LAST_RELEASE = "9405222c"
+LAST_RELEASE = "d658bd70"
 
 
 def export(revision: str, cache: Path) -> Path:
     """Return a folder with the revision's `outbox_core`. Raises Unavailable if git cannot provide it."""
     try:
-        commit = _git("rev-parse", "--verify", "--end-of-options", f"{revision}^{{commit}}")
+        commit = commit_of(revision)
         folder = cache / f"release-{commit}"
         if not folder.exists():
             _extract(commit, folder)
     except (OSError, subprocess.CalledProcessError) as error:
         raise Unavailable(f"git cannot export the revision {revision!r}; use a clone with its full history") from error
     return folder
+
+
+def commit_of(revision: str) -> str:
+    """Return the full id of a revision's commit."""
+    return _git("rev-parse", "--verify", "--end-of-options", f"{revision}^{{commit}}")
 
 
 def _extract(commit: str, folder: Path) -> None:

@@ -83,6 +83,27 @@ def _cost_against(other: str, case: str, name: str) -> Callable[[dict[str, Any]]
     return find
 
 
+_RELEASE_0_5 = "d658bd70"
+
+
+def _start_against_0_5(rate: int, name: str) -> Callable[[dict[str, Any]], float]:
+    """Return what finds a ratio to release 0.5.0. A run that measured another release has no such figure."""
+
+    def find(cases: dict[str, Any]) -> float:
+        figures = cases["start"]["figures"]
+        if not figures["release_commit"].startswith(_RELEASE_0_5):
+            raise ValueError("the run measured another release")
+        systems = figures[str(rate)]
+        return ratios(systems["outbox"][name]["values"], systems["release"][name]["values"]).median
+
+    return find
+
+
+def _trips(name: str) -> Callable[[dict[str, Any]], float]:
+    """Return what finds a whole number of round trips. The measured time also includes processing."""
+    return lambda cases: round(_figure("distance-trips", "outbox", name)(cases))
+
+
 _COSTS = (
     ("an application's write beside 8 idle workers vs none", 1.65, 1.25, _cost("cost-idle", "write_ratio")),
     ("an application's write beside 24 idle workers vs none", 1.65, 1.25, _cost("cost-idle-24", "write_ratio")),
@@ -90,7 +111,20 @@ _COSTS = (
     ("an idle worker and its share of MongoDB, against Celery", 6, 3, _cost_against("celery", "cost-idle", "idle")),
     ("100 tasks/s: commands per task", 2.4, 1.6, _cost("cost-busy", "commands")),
     ("100 tasks/s: CPU per task, against Celery", 1.7, 1.3, _cost_against("celery", "cost-busy", "cpu")),
-    ("100 tasks/s: p99 of the start vs the earlier release", 0.6, 0.3, _cost_against("release", "cost-busy", "p99")),
+    ("60 random calls/s: median start vs 0.5.0", 0.75, 0.4, _start_against_0_5(60, "p50")),
+    ("60 random calls/s: p99 of the start vs 0.5.0", 0.9, 0.45, _start_against_0_5(60, "p99")),
+    ("60 random calls/s: CPU per task vs 0.5.0", 1.15, 0.9, _start_against_0_5(60, "cpu")),
+    ("100 random calls/s: median start vs 0.5.0", 0.75, 0.4, _start_against_0_5(100, "p50")),
+    ("100 random calls/s: CPU per task vs 0.5.0", 1.15, 0.9, _start_against_0_5(100, "cpu")),
+    ("100 random calls/s: commands per task", 2.8, 2.2, _figure("start", "100", "outbox", "commands", "median")),
+    ("round trips from one step.call to the next", 7, 4, _trips("One step.call to the next")),
+    (
+        "commands from one step.call to the next",
+        11,
+        7,
+        _figure("distance-commands", "outbox", "One step.call to the next"),
+    ),
+    ("round trips from an event to its subscribed task", 5, 4, _trips("Event to a subscribed task")),
 )
 """Each cost's name, its required limit, the limit to aim for, and its figure."""
 
@@ -107,6 +141,10 @@ TARGETS = (
     ),
     # Two round trips, and less than half of one for processing.
     Target("round trips to start, 4 idle workers", None, 2.5, _figure("distance-idle", "outbox", "Call to start")),
+    Target("round trips to the next task of a chain", None, 2, _trips("Next task of a chain")),
+    Target("round trips to start an ordered call", None, 6, _trips("The same with an ordering key")),
+    Target("round trips to the next call of a key", None, 5, _trips("Next task of a key")),
+    Target("round trips to a chord's body", None, 15, _trips("Last member to a chord's body")),
     Target("tasks/s of 30 offered, 50 workers", 27, None, _cost("fifty-workers", "rate")),
     Target("commands per task, 1 worker", None, TASK_COMMANDS, _fleet("1", "task", "commands")),
     Target("commands per task, 4 workers", None, TASK_COMMANDS, _fleet("4", "task", "commands")),

@@ -121,19 +121,23 @@ def _idle_celery(bench: Bench) -> dict[str, float]:
 
 
 def _offer(bench: Bench, system: Pool, load: _Load) -> dict[str, float]:
-    count = load.rate * bench.size(_WINDOW_S, 1)
-    store_pid = system.servers[0]
     with warm_workers(system, bench.size(load.workers, _QUICK_WORKERS), load.processes):
         time.sleep(bench.size(_REST_S, 0))
-        cpu_before = system.cpu()
-        store_before = own_cpu_seconds(store_pid)
-        commands_before = system.commands()
-        began = system.send(count, _JOB_S, interval=1 / load.rate, evenly=True)
-        ended = system.wait()
-        time.sleep(_OUTCOME_S)
-        commands = system.commands() - commands_before
-        store_s = own_cpu_seconds(store_pid) - store_before
-        cpu_ms = {kind: 1_000 * (seconds - cpu_before[kind]) / count for kind, seconds in system.cpu().items()}
+        return offer(bench, system, load.rate * bench.size(_WINDOW_S, 1), _JOB_S, load.rate, evenly=True)
+
+
+def offer(bench: Bench, system: Pool, count: int, job_s: float, rate: int, *, evenly: bool) -> dict[str, float]:
+    """Send `count` jobs at `rate` a second to running workers, and return their delays and their cost."""
+    store_pid = system.servers[0]
+    cpu_before = system.cpu()
+    store_before = own_cpu_seconds(store_pid)
+    commands_before = system.commands()
+    began = system.send(count, job_s, interval=1 / rate, evenly=evenly)
+    ended = system.wait()
+    time.sleep(_OUTCOME_S)
+    commands = system.commands() - commands_before
+    store_s = own_cpu_seconds(store_pid) - store_before
+    cpu_ms = {kind: 1_000 * (seconds - cpu_before[kind]) / count for kind, seconds in system.cpu().items()}
     if commands:
         bench.tell("  commands: " + ", ".join(f"{name} {sent / count:.2f}" for name, sent in commands.most_common()))
     delays = system.delays_ms("started", count)
@@ -160,11 +164,15 @@ def _busy_celery(bench: Bench, load: _Load) -> dict[str, float]:
 
 
 def _compare(bench: Bench, title: str, systems: Mapping[str, Callable[[], dict[str, float]]]) -> Outcome:
-    found = interleaved(bench, list(systems.items()))
-    figures: dict[str, Any] = {system: {} for system in systems}
+    return tabulated(title, interleaved(bench, list(systems.items())))
+
+
+def tabulated(title: str, found: Mapping[str, list[dict[str, float]]]) -> Outcome:
+    """Return the spread of each system's figures over its rounds, with a column for each system."""
+    figures: dict[str, Any] = {system: {} for system in found}
     rows = []
     for name, label in _LABELS.items():
-        cells = dict.fromkeys(systems, "")
+        cells = dict.fromkeys(found, "")
         for system, rounds in found.items():
             if name in rounds[0]:
                 spread = Spread.of([one[name] for one in rounds])
@@ -172,7 +180,7 @@ def _compare(bench: Bench, title: str, systems: Mapping[str, Callable[[], dict[s
                 cells[system] = spread.text()
         if any(cells.values()):
             rows.append([label, *cells.values()])
-    return Outcome(figures, [Table(title, ("", *systems), rows)])
+    return Outcome(figures, [Table(title, ("", *found), rows)])
 
 
 def _idle_case(bench: Bench) -> Outcome:

@@ -52,6 +52,9 @@ def _megabytes(system: Pool, workload: Workload) -> float:
     return float(sum(process.memory_full_info().pss for process in system.processes())) / 2**20
 
 
+START_IDLE = Workload(
+    "start-idle", "call to start, 8 idle processes: ms", (8,), call_to_start_ms, jobs=40, interval=0.23
+)
 TASKS = (
     Workload("tasks-32", "100 ms tasks, 32 processes: jobs/s", (32,), rate, 0.1, 2_000),
     Workload("tasks-4x8", "100 ms tasks, 4 workers of 8: jobs/s", (8, 8, 8, 8), rate, 0.1, 2_000),
@@ -62,7 +65,7 @@ TASKS = (
     Workload("tasks-single", "no-op tasks one by one, 2 processes: jobs/s", (2,), rate, jobs=2_000),
     Workload("tasks-tenants", "no-op tasks, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=2_000, tenants=500),
     replace(BATCH, name="tasks-batch"),
-    Workload("start-idle", "call to start, 8 idle processes: ms", (8,), call_to_start_ms, jobs=40, interval=0.23),
+    START_IDLE,
     Workload(
         "start-event",
         "event to bot start, 8 idle processes: ms",

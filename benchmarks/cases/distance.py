@@ -2,7 +2,9 @@
 
 - `distance-trips` delays responses by 100 ms, and divides each operation's median time by that. The result is the
   number of round trips that it waits for.
-- `distance-idle` does the same for calls to four workers that have been idle for 15 s.
+- `distance-commands` counts the commands that the worker sends from one `step.call` to the next, except `getMore`.
+  Responses take 10 ms, so that few intervals include a periodic command. The result is the median of 20 intervals.
+- `distance-idle` counts the round trips of calls to four workers that have been idle for 15 s.
 - `distance-busy` gives 32 processes a backlog of 500 ms jobs, and measures the share of their time that is used.
   Responses take 10 ms, and 40 ms more after a majority write. That models a cluster across zones with jobs of 100 ms,
   slowed five times so that two cores do not limit it. Only the worker is distant.
@@ -32,13 +34,24 @@ if TYPE_CHECKING:
     from benchmarks.bench import Bench
 
 _APP = "benchmarks.distance_app"
-_DELAYS_S = {"trips": (0.1, 0.0), "idle": (0.1, 0.0), "busy": (0.01, 0.04)}
+_DELAYS_S = {"trips": (0.1, 0.0), "commands": (0.01, 0.0), "idle": (0.1, 0.0), "busy": (0.01, 0.04)}
 _TITLES = {
     "trips": "Round trips that it waits for",
+    "commands": "MongoDB commands",
     "idle": "Round trips with four idle workers",
     "busy": "Share of capacity used",
 }
-_PROCESSES = {"trips": (2,), "idle": (2, 2, 2, 2), "busy": (32,)}
+_PROCESSES = {"trips": (2,), "commands": (2,), "idle": (2, 2, 2, 2), "busy": (32,)}
+_QUICK = (
+    "Call to start",
+    "The same with an ordering key",
+    "Next task",
+    "Last member",
+    "One step.call",
+    "Event to a subscribed task",
+    "Tasks",
+)
+"""The prefixes of the figures that a quick run measures."""
 
 
 class _Connection(BaseRequestHandler):
@@ -103,6 +116,8 @@ def measure(bench: Bench, kind: str, prefixes: Sequence[str], *, plain: bool) ->
         Supervisor() as supervisor,
     ):
         near = {**stage.environment, "OUTBOX_BOTS": "", **({"BENCH_PLAIN": "1"} if plain else {})}
+        if kind == "commands":
+            near["BENCH_LOG_COMMANDS"] = "1"
         far = {**near, "OUTBOX_MONGO_URL": f"mongodb://{address}/?directConnection=true"}
         if plain:
             far = {**near, "OUTBOX_BROKER_URL": f"redis://{address}/0"}
@@ -113,15 +128,15 @@ def measure(bench: Bench, kind: str, prefixes: Sequence[str], *, plain: bool) ->
         sender = [sys.executable, "-m", _APP, kind, *prefixes]
         output = subprocess.check_output(sender, env=near if kind == "busy" else far, text=True)
         supervisor.kill_all()
-    unit = 1 if kind == "busy" else _DELAYS_S[kind][0]
+    unit = 1 if kind in {"commands", "busy"} else _DELAYS_S[kind][0]
     return {name: value / unit for line in output.splitlines() for name, value in json.loads(line).items()}
 
 
 def _run(kind: str, bench: Bench) -> Outcome:
-    prefixes = bench.size([], ["Call to start", "Tasks"])
+    prefixes = bench.size((), _QUICK)
     ours = measure(bench, kind, prefixes, plain=False)
-    theirs = measure(bench, kind, prefixes, plain=True)
-    text = "{:.0f}".format if kind == "trips" else "{:.2f}".format
+    theirs = {} if kind == "commands" else measure(bench, kind, prefixes, plain=True)
+    text = "{:.0f}".format if kind in {"trips", "commands"} else "{:.2f}".format
     rows = [[name, text(value), text(theirs[name]) if name in theirs else ""] for name, value in ours.items()]
     return Outcome(
         {"outbox": ours, "celery": theirs}, [Table(_TITLES[kind], ("Work", "effect-outbox", "Celery"), rows)]

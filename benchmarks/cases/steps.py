@@ -13,22 +13,24 @@ from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.cases.dispatcher import call_to_start_ms
 from benchmarks.cases.durable import BATCH
 from benchmarks.comparing import Workload, rate
+from benchmarks.contestant import Unavailable
 from benchmarks.everyday_pool import pool
 from benchmarks.figures import Spread, number, ratios
-from benchmarks.peers.dbos import VARIANTS
+from benchmarks.peers import dbos, temporal
 from benchmarks.peers.inside import STEPS, chunks
 from benchmarks.rounds import Field
 from outbox_core.common.ids import task_key
 from outbox_core.effects.states import LIVE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from pymongo.collection import Collection
 
     from benchmarks.bench import Bench
     from benchmarks.everyday_pool import Pool
     from benchmarks.measuring import MongoObserver
+    from benchmarks.peers.peer import Peer
     from benchmarks.rounds import Running
 
 GROUP = "steps"
@@ -166,17 +168,38 @@ def beside_dbos(bench: Bench) -> Outcome:
     polls every 50 ms instead of every second, and runs at most 16 workflows per process. PostgreSQL has `fsync` and
     `synchronous_commit` on. The target compares `outbox` with the faster DBOS.
     """
-    jobs = bench.size(1_000, 100)
+    return _beside(bench, dbos.VARIANTS, bench.size(1_000, 100), warm_up_jobs=100)
+
+
+def beside_temporal(bench: Bench) -> Outcome:
+    """Run the workflows of `beside_dbos` beside Temporal's development server, which is not a production cluster.
+
+    A step is an activity in `temporal`, and a local activity in `temporal-local`.
+    Temporal stores consecutive local activities together, so a crash can repeat several of them.
+    A workflow is done when Temporal's visibility store lists it as completed.
+    The case is skipped if the `temporal` command is not on PATH.
+    """
+    try:
+        temporal.find_temporal()
+    except Unavailable as error:
+        bench.failures["temporal"] = str(error)
+        bench.tell(f"  skipping Temporal: {error}")
+        return Outcome({}, [])
+    jobs, warm_up_jobs = bench.size((300, 50), (20, 5))
+    return _beside(bench, temporal.VARIANTS, jobs, warm_up_jobs=warm_up_jobs, caveat=temporal.CAVEAT)
+
+
+def _beside(bench: Bench, variants: Sequence[Peer], jobs: int, *, warm_up_jobs: int, caveat: str = "") -> Outcome:
     with (
         _deployment(bench, 2) as prefork,
         _deployment(bench, 16, 16, kind="threads") as threads,
-        Field(bench, VARIANTS, 2) as peers,
+        Field(bench, variants, 2) as peers,
     ):
         ours = {"outbox": prefork, "outbox-threads": threads}
         work: dict[str, Callable[[int], float]] = {name: partial(_workflow_rate, one) for name, one in ours.items()}
         work |= {name: partial(_peer_rate, one) for name, one in peers.running.items()}
         for warm_up in work.values():
-            warm_up(100)
+            warm_up(warm_up_jobs)
         found = interleaved(bench, [(name, partial(measure, jobs)) for name, measure in work.items()])
         if any(len(one.records("finished")) != one.sent for one in ours.values()):
             raise RuntimeError("a workflow was repeated without a crash")
@@ -184,10 +207,12 @@ def beside_dbos(bench: Bench) -> Outcome:
     against = {name: ratios(found["outbox"], values) for name, values in found.items() if name not in peers.failed}
     figures: dict[str, Any] = {"rates": _documents({name: Spread.of(found[name]) for name in against})}
     if not peers.failed:
-        figures["ratio"] = min(against[peer.name].median for peer in VARIANTS)
+        figures["ratio"] = min(against[peer.name].median for peer in variants)
     rows = [[name, Spread.of(found[name]).text(), ratio.text()] for name, ratio in against.items()]
     notes = [f"{name} dropped out: {reason}." for name, reason in peers.failed.items()]
-    notes += {f"{peer.prepare(bench.cache).version}." for peer in VARIANTS if peer.name in against}
+    notes += {f"{peer.prepare(bench.cache).version}." for peer in variants if peer.name in against}
+    if caveat:
+        notes.append(caveat)
     columns = ("contestant", "workflows/s", "outbox / contestant")
     return Outcome(
         figures, [Table(f"{jobs:,} workflows of {STEPS} steps, 2 processes", columns, rows, " ".join(notes))]
@@ -277,6 +302,7 @@ CASES = tuple(
         ("sleepers", sleepers),
         ("signals", signals),
         ("dbos", beside_dbos),
+        ("temporal", beside_temporal),
         ("commands", commands),
     )
 )

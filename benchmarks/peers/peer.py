@@ -33,7 +33,18 @@ REQUIREMENTS = "requirements.txt"
 _TREE = Path(__file__).parents[2]
 _START_WITHIN = timedelta(seconds=60)
 # What would bring this project's environment into that of a peer.
-_NOT_THEIRS = ("PYTHON", "VIRTUAL_ENV", "PG", "CELERY", "DBOS", "OUTBOX_", "dramatiq_", "PGQUEUER_", "PROCRASTINATE_")
+_NOT_THEIRS = (
+    "PYTHON",
+    "VIRTUAL_ENV",
+    "PG",
+    "CELERY",
+    "DBOS",
+    "OUTBOX_",
+    "dramatiq_",
+    "PGQUEUER_",
+    "PROCRASTINATE_",
+    "TEMPORAL_",
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,9 @@
-"""The benchmark counts the commands of tasks with and without steps."""
+"""The benchmark counts the commands of tasks with and without steps, and skips a peer that is not installed."""
 
 import pytest
 
 from benchmarks.bench import Bench
-from benchmarks.cases.steps import commands
+from benchmarks.cases.steps import beside_temporal, commands
 from benchmarks.peers.inside import STEPS
 from outbox_core.handlers import registry
 
@@ -15,3 +15,10 @@ def test_a_step_costs_one_update_and_a_task_without_steps_pays_nothing(tmp_path,
     figures = commands(Bench(quick=True, rounds=1, cache=tmp_path, scratch=tmp_path)).figures
     assert figures["extra"] <= 0, figures
     assert [round(figures["by_name"][kind]["update"]) for kind in ("plain", "steps")] == [1, 1 + STEPS], figures
+
+
+def test_temporal_is_skipped_with_a_reason_if_its_command_is_missing(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert beside_temporal(Bench(quick=True, rounds=1, cache=tmp_path, scratch=tmp_path)).figures == {}
+    assert "skipping Temporal: the `temporal` command is not on PATH" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
