@@ -9,6 +9,7 @@ from celery import chain, chord
 from outbox_core import Batch
 from outbox_core.common.limits import Limits
 from outbox_core.effects.model import NewTask
+from outbox_core.events.bots import Bot
 from tests.harness.workers import report
 from tests.simulation.test_workers import send
 from tests.simulation.workers.simulation import simulated
@@ -211,3 +212,35 @@ def test_a_worker_that_lacks_a_task_delays_a_call_once_if_another_has_the_task()
             simulation.outbox.store.workers.record(report("busy", worker_id="busy", tasks=("gone",)))
             simulation.scheduler.run_for(10)
         assert [row["claims"] for row in simulation.rows()] == [1]
+
+
+def test_a_slow_endpoint_does_not_delay_the_deliveries_to_a_healthy_one():
+    with simulated() as simulation:
+        scheduler = simulation.scheduler
+        started = {"slow": [], "healthy": []}
+
+        def deliver(_run, url):
+            started[url].append(scheduler.monotonic())
+            scheduler.sleep(5 if url == "slow" else 0.02)
+
+        def append(kind, count):
+            for number in range(count):
+                simulation.outbox.append("acme", event_id=f"{kind}-{number}", type=kind)
+
+        deliver.outbox_sends_webhooks = True
+        simulation.bots.add(Bot(bot_id="deliver", function=deliver))
+        for url in started:
+            simulation.outbox.subscribe("acme", url, "deliver", types=[url], vars={"url": url})
+        simulation.start_workers(1, 4)
+        simulation.client(partial(append, "slow", 12))
+        scheduler.run_for(2)
+        sent_at = scheduler.monotonic()
+        simulation.client(partial(append, "healthy", 12))
+        scheduler.run_for(2)
+        assert len(started["slow"]) == 2
+        assert any("#limit:#endpoint:" in (row.get("queue") or "") for row in simulation.rows())
+        simulation.run_to_rest()
+        assert [len(times) for times in started.values()] == [12, 12]
+        assert max(started["healthy"]) - sent_at < 2
+        assert {row["state"] for row in simulation.rows()} == {"done"}
+        assert not simulation.errors.lines
