@@ -11,8 +11,9 @@ from outbox_core.common.checks import Checks
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import Clock, Entropy, Interrupt
 from outbox_core.effects.controls import KnownControls
-from outbox_core.effects.flow import NO_FLOW, Flow, named_queue
+from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.quotas import Quota
+from outbox_core.effects.stored_queues import named_queue
 from outbox_core.handlers import Registry
 from outbox_core.telemetry.context import LogThrottle, Spans
 from outbox_core.telemetry.meters import Meters

@@ -9,7 +9,7 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS, MAX_SHARED_TENANTS
-from outbox_core.effects.flow import BACKFILL_RANK, limited_bot
+from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.limits import (
     NOT_WAITING,
     TENANT_LIMIT,
@@ -21,6 +21,7 @@ from outbox_core.effects.model import Reservation
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import Quota
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored_queues import limiter_key, task_of
 from outbox_core.effects.turns import QueueLimit
 from outbox_core.errors import TransientError
 
@@ -51,7 +52,7 @@ Waiting: TypeAlias = "Mapping[str, Sequence[Row]]"
 def is_closed(runtime: Runtime, queue: str, tenant_id: str) -> bool:
     """Return whether a hold, rate, batch or missing task keeps a tenant, or ALL_TENANTS, waiting in this process."""
     queue = runtime.named_queue(queue)
-    quota = runtime.quota(limited_bot(queue))
+    quota = runtime.quota(limiter_key(queue))
     controls = runtime.controls
     if controls.is_unknown(queue):
         return True
@@ -75,8 +76,8 @@ class Admission:
         self._runtime = runtime
         self._queue = runtime.named_queue(queue)
         self._default_queue = runtime.default_queue
-        self._quota = runtime.quota(limited_bot(queue))
-        self._batch = runtime.flow(limited_bot(queue)).batch
+        self._quota = runtime.quota(limiter_key(queue))
+        self._batch = runtime.flow(task_of(queue)).batch
         self._slots = Quota(
             TENANT_LIMIT, concurrency=min(runtime.limits.tenant_slots, _MAX_TENANT_SLOTS) or None, per_tenant=True
         )
@@ -85,7 +86,7 @@ class Admission:
     @classmethod
     def of(cls, store: Store, runtime: Runtime, queue: str) -> Admission | None:
         """Return None if no limit applies to the queue, or none does any longer."""
-        limited = runtime.limits.tenant_slots or runtime.quota(limited_bot(queue))
+        limited = runtime.limits.tenant_slots or runtime.quota(limiter_key(queue))
         return cls(store, runtime, queue) if limited else None
 
     @property

@@ -16,9 +16,9 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from outbox_core.effects.causes import current_cause
-from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import Effect, NewTask
 from outbox_core.effects.steps import plain_message
+from outbox_core.effects.stored_queues import unlimited_queue
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

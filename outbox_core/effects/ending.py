@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import OWN_TASKS
 from outbox_core.effects.chords import END, ChordMember, ChordStarted, MemberAdded, Part, failed_parts
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask, Origin
 from outbox_core.effects.outcomes import RAISED, DropReason
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import plain_message
+from outbox_core.effects.stored_queues import broker_queue
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

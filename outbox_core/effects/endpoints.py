@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.holds import hold_for
 from outbox_core.effects.quotas import Quota
+from outbox_core.effects.stored_queues import ENDPOINT
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 
 if TYPE_CHECKING:
@@ -14,9 +15,6 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.store import TenantStore
-
-ENDPOINT = "#endpoint:"
-"""Begins the key of an endpoint's hold, which is also the suffix of its stored queue."""
 
 _DIGEST_CHARS = 16
 

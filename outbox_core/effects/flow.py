@@ -1,9 +1,4 @@
-"""The flow control options of bots and tasks, and the queues and stored fields that they produce.
-
-A bot or task with a limit or a batch has a stored queue of its own within its broker queue, so other claims never read
-its backlog, and its retries, replays and resumed effects all need a permit. Large calls have one too, which the workers
-of earlier releases do not consume.
-"""
+"""The flow control options of bots and tasks, and the stored fields that they produce."""
 
 from __future__ import annotations
 
@@ -17,6 +12,7 @@ from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import require_synchronous
 from outbox_core.effects.batches import Batch
 from outbox_core.effects.quotas import Limit, Quota, require_between
+from outbox_core.effects.stored_queues import is_queue_name, limited_queue
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -25,10 +21,6 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
 
 
-MAX_QUEUE_CHARS = 200
-_LEFT = "#left:"
-_LIMIT = "#limit:"
-_LARGE = "#large:"
 LAUNCH_KEYS = "#launch|"
 """Begins the ordering keys of the launches of tasks."""
 
@@ -44,81 +36,6 @@ _MAX_DOUBLINGS = 64
 _MAX_KEY_CHARS = 200
 _MAX_OWN_BACKOFF = timedelta(days=1)
 _BATCH_HAS_NO_ORDER = "ordering_key: the calls of a batch run together, so they cannot be ordered"
-
-
-def is_queue_name(name: object) -> bool:
-    """Return whether an application may give a queue this name."""
-    valid = isinstance(name, str) and len(name) <= MAX_QUEUE_CHARS and name.isprintable()
-    return valid and name == broker_queue(str(name))
-
-
-def limited_queue(queue: str, bot_id: str) -> str:
-    """Return the stored queue of a bot or task with a limit."""
-    return f"{queue}{_LIMIT}{bot_id}"
-
-
-def limited_bot(queue: str) -> str:
-    """Return the bot or task whose limit applies to a stored queue, or ""."""
-    return queue.partition(_LIMIT)[2]
-
-
-def left_queue(queue: str, code: str) -> str:
-    """Return the stored queue of the work that is left to the workers with a task, or with one version of its `on`."""
-    return limited_queue(unlimited_queue(queue), _LEFT + code)
-
-
-def needed_code(queue: str) -> str:
-    """Return the task, bot or version of `on` that a stored queue is for, or ""."""
-    return limited_bot(queue).removeprefix(_LEFT)
-
-
-def is_left_queue(queue: str) -> bool:
-    """Return whether a stored queue is a `left_queue`."""
-    return limited_bot(queue).startswith(_LEFT)
-
-
-def broker_queue(queue: str) -> str:
-    """Return the application's name for a stored queue."""
-    return unlimited_queue(queue).removesuffix(_LARGE)
-
-
-def unlimited_queue(queue: str) -> str:
-    """Return a stored queue without its limit."""
-    return queue.partition(_LIMIT)[0]
-
-
-def large_queue(queue: str) -> str:
-    """Return the stored queue of the large calls that belong to a stored queue."""
-    large = broker_queue(queue) + _LARGE
-    return limited_queue(large, bot_id) if (bot_id := limited_bot(queue)) else large
-
-
-def moved_queue(queue: str, to: str) -> str:
-    """Return the stored queue that corresponds to this one within the application's queue `to`."""
-    return to + queue.removeprefix(broker_queue(queue))
-
-
-def named_queue(queue: str, default_queue: str) -> str:
-    """Return a stored queue under the default queue's name, if it has none."""
-    return queue if broker_queue(queue) else default_queue + queue
-
-
-def queue_label(queue: str, default_queue: str) -> str:
-    """Return the application's name for a stored queue, or "" if that is `default_queue`."""
-    name = broker_queue(queue)
-    return "" if name == default_queue else name
-
-
-def stored_forms(queue: str, default_queue: str) -> tuple[str, ...]:
-    """Return the stored queues that a worker with this default queue claims as one: with and without that name."""
-    if not default_queue or broker_queue(queue) not in {"", default_queue}:
-        return (queue,)
-    return moved_queue(queue, ""), moved_queue(queue, default_queue)
-
-
-def queue_prefixes(queue: str) -> tuple[str, str]:
-    """Return the beginnings of the other stored queues of an application's queue, in order."""
-    return queue + _LARGE, queue + _LIMIT
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

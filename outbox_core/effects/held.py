@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS, TRANSACTIONAL_MARGIN
 from outbox_core.effects.ending import calls_after_outcome
-from outbox_core.effects.flow import DEFAULT_RETRIES, limited_bot
+from outbox_core.effects.flow import DEFAULT_RETRIES
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.job import Finished, Result
 from outbox_core.effects.leases import Held
 from outbox_core.effects.outcomes import Dropped, DropReason, PassedOver, settlement
 from outbox_core.effects.running import report_unknown
 from outbox_core.effects.settling import OutcomeWriter
+from outbox_core.effects.stored_queues import is_separate
 from outbox_core.effects.unwritten import Slowdown, outcome_write, slowdown
 from outbox_core.effects.write_queue import Write, WriteQueue
 from outbox_core.errors import WriteConflictError
@@ -223,7 +224,7 @@ class HeldJobs:
 
     def note_unused(self, job: Job) -> None:
         """Note that a job's task or bot was not called, and will not be under this claim."""
-        if limited_bot(job.effect.queue) and job.effect.batch_size <= 1:  # A batch has one permit for all its calls.
+        if is_separate(job.effect.queue) and job.effect.batch_size <= 1:  # A batch has one permit for all its calls.
             with self._lock:
                 self._unused[job] = None
 
@@ -240,7 +241,7 @@ class HeldJobs:
             if not self._forget(job):
                 return []
             self._ended |= dict.fromkeys(job.members)
-            if limited_bot(job.effect.queue) and _never_began(job, result, runtime.limits):
+            if is_separate(job.effect.queue) and _never_began(job, result, runtime.limits):
                 self.note_unused(job)
         if result.ran is not None:
             name, seconds = result.ran

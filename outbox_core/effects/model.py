@@ -16,7 +16,7 @@ from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.effects import states
 from outbox_core.effects.chunks import is_large
-from outbox_core.effects.flow import broker_queue, large_queue
+from outbox_core.effects.stored_queues import broker_queue, large_queue
 from outbox_core.errors import InvariantError
 
 if TYPE_CHECKING:

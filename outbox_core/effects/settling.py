@@ -13,11 +13,12 @@ from outbox_core.effects.ending import (
     follow_ons_of_revoked,
     storing_revoked,
 )
-from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot
+from outbox_core.effects.flow import LAUNCH_KEYS
 from outbox_core.effects.hints import hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.refusals import REFUSALS, cause_of, fail_refused
 from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
+from outbox_core.effects.stored_queues import broker_queue, is_separate
 from outbox_core.effects.unread import log_unread
 from outbox_core.errors import ClaimLostError, InvalidInputError, OutboxError, UnstorableRowError
 from outbox_core.telemetry.context import bound
@@ -250,7 +251,7 @@ def settle_with(
 
 def frees_permit(runtime: Runtime, job: Job) -> bool:
     """Return whether other effects may be waiting for the job's permit, which is free once its outcome is stored."""
-    return bool(limited_bot(job.effect.queue) or runtime.limits.tenant_slots)
+    return is_separate(job.effect.queue) or bool(runtime.limits.tenant_slots)
 
 
 def by_claim(jobs: Iterable[Job]) -> list[tuple[Claim, list[Job]]]:

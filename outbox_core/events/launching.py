@@ -15,15 +15,7 @@ from outbox_core.common.payload import result_as_json
 from outbox_core.effects.causes import caused_by, current_cause
 from outbox_core.effects.coroutines import run_coroutine
 from outbox_core.effects.endpoints import EndpointGoneError, EndpointHolds, NotSent
-from outbox_core.effects.flow import (
-    BACKFILL_RANK,
-    DEFAULT_RETRIES,
-    Placement,
-    RetryPolicy,
-    broker_queue,
-    limited_bot,
-    moved_queue,
-)
+from outbox_core.effects.flow import BACKFILL_RANK, DEFAULT_RETRIES, Placement, RetryPolicy
 from outbox_core.effects.holds import HoldTime, hold_limit
 from outbox_core.effects.job import Job
 from outbox_core.effects.matches import call_id_of
@@ -56,6 +48,7 @@ from outbox_core.effects.running import (
     running,
 )
 from outbox_core.effects.states import DONE
+from outbox_core.effects.stored_queues import broker_queue, limiter_key, moved_queue
 from outbox_core.errors import (
     CardNotFoundError,
     ClaimLostError,
@@ -313,7 +306,7 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
     wanted = next_placement(effect, wanted or Placement())
     if effect.moved_to is not None:
         wanted = replace(wanted, queue=moved_queue(wanted.queue, effect.moved_to))
-    lacks_limit = limited_bot(wanted.queue) not in {"", limited_bot(effect.queue)}
+    lacks_limit = limiter_key(wanted.queue) not in {"", limiter_key(effect.queue)}
     lacks_queue = wanted.queue not in {"", runtime.default_queue} and not effect.queue
     return Rerouted(wanted) if must_move or wanted.key or lacks_limit or lacks_queue else None
 

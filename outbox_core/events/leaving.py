@@ -13,9 +13,10 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.flow import Placement, broker_queue, left_queue, limited_bot, moved_queue
+from outbox_core.effects.flow import Placement
 from outbox_core.effects.model import Attributes, Effect, Snapshot
 from outbox_core.effects.outcomes import Rerouted
+from outbox_core.effects.stored_queues import broker_queue, is_separate, left_queue, moved_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
 from outbox_core.events.moving import is_untouched
@@ -50,7 +51,7 @@ class Leaving:
             if code := self._needed_code(job):
                 queue = left_queue(effect.queue, code)
                 self._ignore(queue, job)
-                if code == effect.name and limited_bot(effect.queue):  # Its workers move it back there.
+                if code == effect.name and is_separate(effect.queue):  # Its workers move it back there.
                     self._ignore(effect.queue, job)
                 return Rerouted(Placement(queue, effect.rank))
         return None

@@ -6,8 +6,8 @@ import math
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import limited_bot, queue_label
 from outbox_core.effects.quotas import Quota
+from outbox_core.effects.stored_queues import limiter_key, queue_label
 from outbox_core.operations.limits.reading import declared_quotas
 from outbox_core.telemetry.task_runs import By, Series
 
@@ -66,7 +66,7 @@ class _Estimate:
 
     def add(self, demand: QueueDemand) -> None:
         """Count the processes for one tenant's work in one stored queue."""
-        name = limited_bot(demand.queue)
+        name = limiter_key(demand.queue)
         queue = queue_label(demand.queue, self._default_queue)
         declared = self._quotas.get(name) or Quota(name)
         quota = self._controls.applied(declared, demand.tenant_id)

@@ -12,7 +12,7 @@ from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding
 from outbox_core.common.ids import TASKS
 from outbox_core.common.limits import DONE_TTL
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.workers import Service
 from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.events.declaring import IN_USE, earlier_workers, hindrance

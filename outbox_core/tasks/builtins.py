@@ -57,12 +57,12 @@ from outbox_core.effects.ending import (
     WRITE_RESULT,
     storing_revoked,
 )
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import ACCUMULATE, FAIL_CANVAS, MAP, PUBLISH, STARMAP, NewTask, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
 from outbox_core.effects.staged import RELAY
 from outbox_core.effects.steps import DELIVER, Signal
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.unread import report_unread_signals
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import EXACT_ERROR

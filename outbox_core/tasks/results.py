@@ -26,10 +26,10 @@ from outbox_core.common.ids import as_id, join_key, require_id
 from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
 from outbox_core.effects.chunks import is_large, split
 from outbox_core.effects.ending import STORE_RESULT
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.unique import receipt_key
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.current import current_attempt

@@ -10,9 +10,9 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import ENQUEUED, DropReason, bounded
 from outbox_core.effects.states import DONE
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import OutboxError, UnreachableError
 from outbox_core.telemetry.context import LogThrottle
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count, Failure, Meters, Raised

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, cast
 from outbox_core.boards.projecting import check_projection, project_move
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects import model as effects
-from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.job import Job, Result
 from outbox_core.effects.outcomes import THIS_WORKER, Delivered, Failed, Hung, PassedOver, Refused, Rerouted
 from outbox_core.effects.revocations import apply_revocations, jobs_to_check
 from outbox_core.effects.running import contended
+from outbox_core.effects.stored_queues import is_separate, limiter_key
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
 from outbox_core.events.backfill_launches import record_backfilled
 from outbox_core.events.batches import run_launches
@@ -100,7 +100,7 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
     batches = defaultdict(list)
     for job in runnable:
         batches[job.effect.tenant_id].append(job)
-    if quota := runtime.quota(limited_bot(runnable[0].effect.queue)):
+    if quota := runtime.quota(limiter_key(runnable[0].effect.queue)):
         for tenant_id, batch in batches.items():
             batch[0].has_rate = bool(runtime.controls.stored.applied(quota, tenant_id).rate)
     return [first for batch in batches.values() for first in held.join(batch)]
@@ -158,7 +158,7 @@ def _read_contexts(
         claimed = [job.effect for job in tenant_jobs]
         context = read_context(store, claimed, pauses[tenant_id], shared.get(tenant_id))
         record_backfilled(store, claimed, context.events)
-        if claim.more or limited_bot(claimed[0].queue):
+        if claim.more or is_separate(claimed[0].queue):
             _pause_queued(store, claimed, context)
         for job in tenant_jobs:
             job.context = context.only(job.effect)

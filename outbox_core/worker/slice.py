@@ -9,10 +9,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.system import MAX_WAIT_S, Heartbeat, retry_transient
-from outbox_core.effects.flow import stored_forms
 from outbox_core.effects.held import HeldJobs
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import holds_tenant
+from outbox_core.effects.stored_queues import stored_forms
 from outbox_core.errors import WriteConflictError
 from outbox_core.telemetry.context import bound
 from outbox_core.worker.jobs import accept_claim, run_effect

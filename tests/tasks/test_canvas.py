@@ -11,7 +11,7 @@ from celery.exceptions import ChordError, Reject
 from pymongo import MongoClient
 
 from outbox_core import DurableTask, OutboxWarning, install
-from outbox_core.effects.flow import large_queue
+from outbox_core.effects.stored_queues import large_queue
 from outbox_core.errors import DefinitiveError
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import published

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.quotas import Quota
 from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import broker_queue, limiter_key
 from outbox_core.effects.workers import default_queue, only_default_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.store import Cursor
@@ -166,7 +166,7 @@ class ExplainContext:
             if holder.state == State.FAILED:
                 return f"the failed call {holder.effect_id} holds the key until it is retried or cancelled"
             return f"{holder.effect_id} holds the key and is {holder.state}"
-        bot_id = limited_bot(effect.queue) if effect.state == State.PENDING else ""
+        bot_id = limiter_key(effect.queue) if effect.state == State.PENDING else ""
         limit = self.limit_of(bot_id) if bot_id else None
         if limit is None:
             return ""

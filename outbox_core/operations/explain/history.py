@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.common.redaction import redact_value
-from outbox_core.effects.flow import queue_label
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
 from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind
+from outbox_core.effects.stored_queues import queue_label
 from outbox_core.operations.explain.model import AttemptSummary, EffectSummary, OperatorAction, RunSummary
 from outbox_core.operations.explain.steps import describe_wait
 

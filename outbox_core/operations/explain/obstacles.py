@@ -7,11 +7,12 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import LIBRARY_PREFIXES, split_key
-from outbox_core.effects.flow import LAUNCH_KEYS, broker_queue, limited_bot, queue_label
+from outbox_core.effects.flow import LAUNCH_KEYS
 from outbox_core.effects.limits import TENANT_LIMIT
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import capacity_of
 from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import broker_queue, limiter_key, queue_label
 from outbox_core.operations.explain.history import STAGED_WAIT, moment, span
 from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.display import similar_names
@@ -88,7 +89,7 @@ def _ordering(context: ExplainContext, effect: StoredEffect) -> str:
 
 def _limits(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     effects = context.store.effects
-    name = limited_bot(effect.queue)
+    name = limiter_key(effect.queue)
     limit = context.limit_of(name) if name else None
     if limit is not None and (use := _use(context, limit)):
         yield _limit_text(context, effect, limit, use)

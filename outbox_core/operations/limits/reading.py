@@ -8,9 +8,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in, split_key, task_bot_id
-from outbox_core.effects.endpoints import ENDPOINT
-from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.quotas import SHARED, Quota
+from outbox_core.effects.stored_queues import ENDPOINT, limiter_key
 from outbox_core.errors import InvalidInputError, LimitNotFoundError
 from outbox_core.tasks.display import similar_names
 
@@ -144,7 +143,7 @@ class KnownLimits:
         starts = self._store.limiters.starts(since)
         uses = defaultdict(list)
         for use in self._store.limiters.use(tenant_id or None):
-            uses[limited_bot(use.queue)].append(use)
+            uses[limiter_key(use.queue)].append(use)
         statuses = []
         for quota in quotas:
             tasks = [

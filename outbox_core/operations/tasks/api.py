@@ -103,7 +103,7 @@ class TaskOperatorMethods(OperatorMethods):
 
     def _stored_queues(self, queue: str | None) -> tuple[str, ...]:
         """Return the names under which a queue's tasks are stored. Some of the default queue's have none."""
-        from outbox_core.effects.flow import stored_forms
+        from outbox_core.effects.stored_queues import stored_forms
         from outbox_core.effects.workers import only_default_queue
 
         return () if queue is None else stored_forms(queue, only_default_queue(self.store.workers))

@@ -15,10 +15,10 @@ from outbox_core.effects.ending import (
     revoking,
     storing_revoked,
 )
-from outbox_core.effects.flow import broker_queue, large_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import CANCELLED
 from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import broker_queue, large_queue
 from outbox_core.effects.unread import report_unread_signals
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction

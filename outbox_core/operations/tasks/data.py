@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
 from outbox_core.effects.dead_letters import SettleReport, operator_request
 from outbox_core.effects.ending import WRITE_RESULT, ending_relatives
-from outbox_core.effects.flow import is_queue_name
 from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.stored_queues import is_queue_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES, TaskAction, TaskChanger

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
-from outbox_core.effects.flow import queue_label
 from outbox_core.effects.model import LAUNCH, TASK
 from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.steps import StepKind
+from outbox_core.effects.stored_queues import queue_label
 from outbox_core.operations.masking import call_for_display, without_secrets
 from outbox_core.tasks.display import (
     first_step_time,

@@ -8,8 +8,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import ALL_TENANTS, is_built_in, task_bot_id
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.pauses import PauseKind
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.workers import only_default_queue
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskScan

@@ -9,8 +9,8 @@ from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import PROJECTION
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.meters import REST

@@ -11,13 +11,13 @@ from pydantic import Field
 from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import stored_members
-from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.effects.named import NAMED
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
+from outbox_core.effects.stored_queues import unlimited_queue
 from outbox_core.stores.codec.base import (
     StoredAttributes,
     StoredDocument,

@@ -10,11 +10,11 @@ from pydantic import TypeAdapter
 
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chunks import chunk_ids
-from outbox_core.effects.flow import large_queue
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.paths import read_open_wait
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import Signal, StepKind, StoredStep, Workflow, wait_target
+from outbox_core.effects.stored_queues import large_queue
 from outbox_core.stores.codec.base import with_chunks
 from outbox_core.stores.codec.paths import path_values
 

@@ -6,13 +6,13 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import OWN_TASKS, TASKS, join_key
-from outbox_core.effects.flow import queue_prefixes, stored_forms
 from outbox_core.effects.model import ACCUMULATE, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
 from outbox_core.effects.paths import OPEN_WAIT, split_label
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind, wait_target
 from outbox_core.effects.stored import EVENT_FIELDS
+from outbox_core.effects.stored_queues import queue_prefixes, stored_forms
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.paths import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS, SHORTEST_RETENTION
 from outbox_core.effects.chunks import chunk_ids
-from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import RESTORED, TASK
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.paths import OPEN_WAIT
@@ -29,6 +28,7 @@ from outbox_core.effects.states import (
     NotBefore,
     State,
 )
+from outbox_core.effects.stored_queues import unlimited_queue
 from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.base import with_chunks
 from outbox_core.stores.codec.effects import call_fields

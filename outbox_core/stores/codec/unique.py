@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.effects.causes import SOURCE
 from outbox_core.effects.chunks import chunk_ids, is_large
-from outbox_core.effects.flow import BACKFILL_POSITIONS, BACKFILL_RANK, large_queue
+from outbox_core.effects.flow import BACKFILL_POSITIONS, BACKFILL_RANK
 from outbox_core.effects.staged import unmerged
 from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import large_queue
 from outbox_core.effects.unique import expiry, unique_fields, unique_of
 
 if TYPE_CHECKING:

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id, split_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.flow import queue_prefixes
 from outbox_core.effects.staged import EVENTS_KEY, StagedKey
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored_queues import queue_prefixes
 from outbox_core.stores.codec.steps import WOKEN
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.internals import has_buffered_change

@@ -10,9 +10,8 @@ from pymongo import UpdateOne
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.endpoints import ENDPOINT
-from outbox_core.effects.flow import limited_bot, unlimited_queue
 from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import endpoint_of, unlimited_queue
 from outbox_core.errors import RetryLater
 from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.client import TOLERANT
@@ -40,7 +39,7 @@ def _release(delivery: dict[str, Any]) -> UpdateOne | None:
     """Return the write that a delivery needs, if any. It applies only if the fields that were read are unchanged."""
     fields: dict[str, Any] = {}
     queue = stored_text(delivery, "queue")
-    if limited_bot(queue).startswith(ENDPOINT):
+    if endpoint_of(queue):
         fields["queue"] = {"$literal": unlimited_queue(queue) or None}
     if stored_text(delivery, "error_class") == RetryLater.__name__:
         fields["not_before"] = {"$min": ["$not_before", NOW]}

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
-from outbox_core.effects.flow import limited_queue, unlimited_queue
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import LONGEST_PASS_OVER, PASSED_OVER, THIS_WORKER, TransitionValues
 from outbox_core.effects.states import PAUSE_DUE, State
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored_queues import limited_queue, unlimited_queue
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import DUE, LAST_DATE, edge_update
 from outbox_core.stores.mongo.abandoned import abort_abandoned

@@ -10,9 +10,10 @@ from pymongo import UpdateOne
 from outbox_core.common.ids import is_id, split_key
 from outbox_core.common.payload import stored_time
 from outbox_core.effects.chunks import CHUNK_CHARS
-from outbox_core.effects.flow import BACKFILL_RANK, limited_bot, unlimited_queue
+from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.limits import MAX_COUNTED, ROW_FIELDS, Limiter, QueueUse, Survey
 from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import is_separate, unlimited_queue
 from outbox_core.stores.codec import limiters as codec
 from outbox_core.stores.codec.tasks import one_queue
 from outbox_core.stores.codec.transitions import DUE, NOW
@@ -214,7 +215,7 @@ class MongoLimiters:
 
     def use(self, tenant_id: str | None) -> Sequence[QueueUse]:
         live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
-        queues = filter(limited_bot, distinct_values(self._database, "queue", live, "queued"))
+        queues = filter(is_separate, distinct_values(self._database, "queue", live, "queued"))
         now = server_now(self._database)
         own = {"tenant_id": tenant_id} if tenant_id else {}
 

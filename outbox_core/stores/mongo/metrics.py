@@ -15,11 +15,10 @@ from pymongo.errors import BulkWriteError, PyMongoError
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.effects.endpoints import ENDPOINT
-from outbox_core.effects.flow import broker_queue, is_left_queue, limited_bot
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.staged import EVENTS_KEY
 from outbox_core.effects.states import LIVE, State
+from outbox_core.effects.stored_queues import ENDPOINT, broker_queue, is_left_queue, is_separate, limiter_key
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.base import prefix_range
@@ -256,7 +255,7 @@ class MongoMetricsStore:
         due: Counter[str] = Counter()
         for one in found:
             queue = str(one["_id"] or "")
-            if not limited_bot(queue) or is_left_queue(queue) or self._was_unknown(queue, query):
+            if not is_separate(queue) or is_left_queue(queue) or self._was_unknown(queue, query):
                 due[broker_queue(queue)] += one["count"]
         return due
 
@@ -404,7 +403,7 @@ def _held_endpoint_queues(database: Database[dict[str, Any]]) -> list[str]:
     if not held:
         return []
     live = {"queue": {"$gt": ""}, "state": {"$in": LIVE_STATES}}
-    return [queue for queue in distinct_values(database, "queue", live, "queued") if limited_bot(queue) in held]
+    return [queue for queue in distinct_values(database, "queue", live, "queued") if limiter_key(queue) in held]
 
 
 def _first_due(state: State) -> list[dict[str, Any]]:

@@ -15,10 +15,10 @@ from bson.regex import Regex
 
 from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.flow import broker_queue, limited_queue, queue_prefixes
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.revocations import LONGEST_TRANSACTION
 from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import broker_queue, limited_queue, queue_prefixes
 from outbox_core.effects.workers import PEER_FOR
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.effects import REVOCATIONS, revocation_times

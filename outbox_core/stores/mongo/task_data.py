@@ -13,13 +13,13 @@ from outbox_core.common.ids import ID_PATTERN, OWN_TASKS, join_key, split_key, t
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.effects.causes import SOURCE
 from outbox_core.effects.chunks import CHUNK_CHECK
-from outbox_core.effects.flow import moved_queue
 from outbox_core.effects.model import ACCUMULATE, TASK
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.outcomes import DELIVERED, DISCARDED, TransitionValues
 from outbox_core.effects.places import Place, root_key
 from outbox_core.effects.states import DISCARD, UNFINISHED, State
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored_queues import moved_queue
 from outbox_core.stores.codec.chords import CHORDS, chord_key
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.paths import PATH_FIELDS

@@ -7,9 +7,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import TASK
 from outbox_core.effects.staged import EVENTS_KEY
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.workers import CODE_FIELDS, SILENT_AFTER
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.effects import EFFECTS

@@ -17,8 +17,8 @@ from kombu.exceptions import EncodeError
 from outbox_core.common.ids import as_id, require_event_id, require_id
 from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
 from outbox_core.effects.chunks import is_large
-from outbox_core.effects.flow import broker_queue, large_queue, moved_queue
 from outbox_core.effects.running import current_tenant
+from outbox_core.effects.stored_queues import broker_queue, large_queue, moved_queue
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.awaiting import replies_by_message
 from outbox_core.tasks.canvas.collecting import canvas_of, store_calls

@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from outbox_core.effects.chunks import KEPT, chunk_ids, packed, split, unpacked
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.tasks.sql.rows import decode_row, encode_row
 
 if TYPE_CHECKING:

@@ -39,7 +39,7 @@ from outbox_core.effects.chords import ChordKept, check_call
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.coroutines import current_body
 from outbox_core.effects.ending import continuing, replacing_ids
-from outbox_core.effects.flow import BACKFILL_RANK, broker_queue
+from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.outcomes import (
     Delivered,
     Dropped,
@@ -53,6 +53,7 @@ from outbox_core.effects.outcomes import (
 )
 from outbox_core.effects.paths import WITHOUT_STEPS
 from outbox_core.effects.running import assigned, current_transaction, failure_from_exception
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import (
     BotOverstayedError,
     ClaimLostError,

@@ -10,12 +10,13 @@ from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
 from outbox_core.effects.causes import caused_by, caused_by_batch, current_cause
-from outbox_core.effects.flow import Placement, broker_queue, is_left_queue, limited_bot, limited_queue, unlimited_queue
+from outbox_core.effects.flow import Placement
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.paths import PathChange
 from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.effects.running import acting_for, assigned, contended, current_batch_effects, running
+from outbox_core.effects.stored_queues import broker_queue, is_left_queue, is_separate, limited_queue, unlimited_queue
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import (
     EventConflictError,
@@ -65,7 +66,7 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
 def _check_place(runtime: Runtime, handler: TaskHandler, job: Job) -> Rerouted | None:
     """Return the outcome of a call that is in the wrong stored queue. Sets `job.gives_keys` if it lacks its keys."""
     effect = job.effect
-    has_permit = limited_bot(effect.queue) and not is_left_queue(effect.queue)
+    has_permit = is_separate(effect.queue) and not is_left_queue(effect.queue)
     if _needs_keys(handler, job) and effect.attempts < runtime.limits.max_effect_attempts:
         if has_permit:  # Giving keys must use no permit, and is not done in a batch.
             return Rerouted(Placement(unlimited_queue(effect.queue), effect.rank))

@@ -21,10 +21,11 @@ from outbox_core.common.checks import checks_of
 from outbox_core.common.ids import task_bot_id
 from outbox_core.common.user_code import signature_of
 from outbox_core.effects.chunks import is_large
-from outbox_core.effects.flow import Placement, broker_queue
+from outbox_core.effects.flow import Placement
 from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed, Rerouted
 from outbox_core.effects.running import assigned
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import InvalidInputError, RetryLater, StrictModeError, TransientError
 from outbox_core.tasks.canvas.collecting import send_canvas

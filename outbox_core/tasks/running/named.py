@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
-from outbox_core.effects.flow import OrderingKey, broker_queue
+from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import SUSPECT_ATTEMPTS
 from outbox_core.effects.store import CallKeys
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import AccessDeniedError, StrictModeError, TransientError
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.registry import handlers_of

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import ALL_TENANTS, Id, as_id, is_event_id, split_key, task_key
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.ending import storing_revoked
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.matches import may_be_call_id
 from outbox_core.effects.model import DEFAULT_TENANT, Revoked
 from outbox_core.effects.pauses import PAUSE_COPY_AGE
 from outbox_core.effects.revocations import LONGEST_TRANSACTION, applies, await_commit_or_polls
 from outbox_core.effects.running import current_tenant
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.unread import report_unread_signals
 from outbox_core.errors import OutboxError
 from outbox_core.events.transaction import retry_transaction

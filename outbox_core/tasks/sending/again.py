@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.chunks import KEPT, LARGE, OUTLINED_ARGS
-from outbox_core.effects.flow import BACKFILL_RANK, OrderingKey, broker_queue, limited_bot
+from outbox_core.effects.flow import BACKFILL_RANK, OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.outcomes import DELIVERED
+from outbox_core.effects.stored_queues import broker_queue, task_of
 from outbox_core.tasks.display import ENCODED, PARAMETERS, WITHOUT_CANVAS, read_message
 from outbox_core.tasks.headers import RESULTS_OF, context_headers
 
@@ -36,7 +37,7 @@ def why_not_again(effect: StoredEffect) -> str:
 
 def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
     """Return a call with the same arguments, queue, key, context and origin, but without the canvas."""
-    has_own_limit = limited_bot(effect.queue) == effect.name
+    has_own_limit = task_of(effect.queue) == effect.name
     origin = effect.origin
     return NewTask(
         tenant_id=effect.tenant_id,

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sending.storing import enqueue_tasks
 

@@ -6,9 +6,10 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import TASKS, join_key, split_key
-from outbox_core.effects.flow import OrderingKey, broker_queue
+from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.steps import plain_message
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.unique import receipt_key
 
 if TYPE_CHECKING:

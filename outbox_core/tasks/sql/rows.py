@@ -13,12 +13,13 @@ from outbox_core.common.ids import require_event_id, require_id, split_key
 from outbox_core.common.limits import MAX_CANVAS_BYTES
 from outbox_core.effects.chords import ChordMember, ChordStarted, MemberAdded
 from outbox_core.effects.chunks import Chunk, distinct, is_large, packed, split, unpacked
-from outbox_core.effects.flow import OrderingKey, broker_queue, large_queue
+from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.named import NAMED, named_field, read_named
 from outbox_core.effects.places import Place
 from outbox_core.effects.staged import RELAY
 from outbox_core.effects.steps import Signal, plain_message, require_name
+from outbox_core.effects.stored_queues import broker_queue, large_queue
 from outbox_core.effects.unique import read_unique, unique_fields
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
 from outbox_core.events.model import TenantEvent

@@ -15,11 +15,11 @@ from celery.canvas import Signature, chord, chunks, group, maybe_signature
 
 from outbox_core.common.ids import task_key
 from outbox_core.effects.chords import stored_members
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.reruns import Rerun
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import require_room
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas.collecting import collected

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import Suspended
 from outbox_core.effects.paths import END, REPLACEMENT, PathChange, place_of_step
 from outbox_core.effects.steps import MAX_STEPS, StepKind
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import AccessDeniedError, InvalidInputError, StrictModeError
 from outbox_core.tasks.current import current_step
 from outbox_core.tasks.steps.argument_changes import ArgumentChanges

@@ -16,12 +16,13 @@ from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id,
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.common.reused_ids import ReusedId
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.flow import OrderingKey, broker_queue
+from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import DELIVER, MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal, plain_message, require_name
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import (
     AccessDeniedError,
     ContentionError,

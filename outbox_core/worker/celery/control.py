@@ -12,9 +12,9 @@ from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from outbox_core.common.background import in_background
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.quotas import is_no_rate
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.operations.limits.reading import OF_TASK
 from outbox_core.tasks.display import read_message

@@ -14,11 +14,11 @@ from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.chunks import is_large
-from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.job import Result
 from outbox_core.effects.model import PROJECTION
 from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
 from outbox_core.effects.running import acting_for, failure_from_exception
+from outbox_core.effects.stored_queues import broker_queue, task_of
 from outbox_core.errors import BotOverstayedError
 from outbox_core.events.launching import EventJob, bot_of
 from outbox_core.tasks.running.attempt import Attempt, time_limits
@@ -93,7 +93,7 @@ class Receiver:
         runtime = self._outbox.runtime
         effect = job.effect
         handler = cast("Handler | None", handler_of(runtime, job) if effect.call else None)
-        task = handler.task if handler else handler_task(self._tasks.app, limited_bot(effect.queue))
+        task = handler.task if handler else handler_task(self._tasks.app, task_of(effect.queue))
         fields = {
             "id": job.claim_id,
             "task": task.name,

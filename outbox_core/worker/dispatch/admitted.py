@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import Claim, DueEffect
+from outbox_core.effects.stored_queues import broker_queue, is_separate
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.messages import Expected
 
@@ -47,7 +47,7 @@ class AdmittedClaims:
         A limited task has its own stored queue, so the tenants in which it is `slowed` are left out. Under TENANT_SLOTS
         alone, unwritten outcomes keep their permits, which already bounds them.
         """
-        left_out = {work.tenant_id for work in slowed} if limited_bot(turn.queue) else set()
+        left_out = {work.tenant_id for work in slowed} if is_separate(turn.queue) else set()
         if not admission.across_tenants:
             tenant_ids = [tenant_id for tenant_id in tenant_ids if tenant_id not in left_out]
         if not tenant_ids:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.claim_size import ClaimSize
 from outbox_core.worker.loop import POLL_S

@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.model import Claim, DueEffect, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
+from outbox_core.effects.stored_queues import endpoint_of
 from outbox_core.errors import OutboxError
 from outbox_core.events.leaving import Leaving
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.admitted import AdmittedClaims
 from outbox_core.worker.dispatch.backfills import BackfillTurns
-from outbox_core.worker.dispatch.endpoints import Endpoints, endpoint_of
+from outbox_core.worker.dispatch.endpoints import Endpoints
 from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
 from outbox_core.worker.dispatch.planner import NextClaim, Planner
 from outbox_core.worker.dispatch.slowed import SlowedSearches

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.admission import ALL_TENANTS, is_closed
-from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.stored_queues import broker_queue, task_of
 from outbox_core.stores.mongo.polling import LimitReads
 from outbox_core.worker import timings
 
@@ -67,7 +67,7 @@ class ClosedQueues:
             self.queues.add(queue)
 
     def _is_batched(self, queue: str) -> bool:
-        return self._runtime.flow(limited_bot(queue)).batch is not None
+        return self._runtime.flow(task_of(queue)).batch is not None
 
     def note_waiting(self, waiting: Sequence[Waiting]) -> list[Waiting]:
         """Note the queues that are closed to any of these effects, and return the effects that may start soon."""

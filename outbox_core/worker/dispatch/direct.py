@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.model import LAUNCH, Claim, Effect, Enqueued, Holder, NewTask
 from outbox_core.effects.settling import commit_calls
 from outbox_core.effects.states import MATERIALIZE
+from outbox_core.effects.stored_queues import is_separate
 from outbox_core.effects.work_kind import WorkKind
 from outbox_core.events.launching import ExecutionContext
 from outbox_core.events.model import Event
@@ -119,7 +119,7 @@ class DirectClaims:
             due = effect.kind == LAUNCH and effect.birth is MATERIALIZE and not (effect.not_before or effect.again)
             is_slowed = self._is_slowed(WorkKind(effect.tenant_id, queue, effect.bot_id))
             is_known = self._runtime.bots.get(effect.bot_id) or self._runtime.tasks.get(effect.bot_id)
-            if due and is_known and queue in duties.queues and not (limited_bot(queue) or is_slowed):
+            if due and is_known and queue in duties.queues and not (is_separate(queue) or is_slowed):
                 startable.append(effect)
         return sorted(startable, key=lambda effect: _claim_order(effect, duties))
 

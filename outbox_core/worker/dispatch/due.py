@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.limits import MAX_CLAIM_BATCH
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.stored_queues import broker_queue
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Sequence

@@ -11,10 +11,17 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, cast
 
 from outbox_core.effects.controls import Hold
-from outbox_core.effects.endpoints import ENDPOINT, endpoint_key
-from outbox_core.effects.flow import Placement, broker_queue, limited_bot, limited_queue, moved_queue
+from outbox_core.effects.endpoints import endpoint_key
+from outbox_core.effects.flow import Placement
 from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import Rerouted
+from outbox_core.effects.stored_queues import (
+    broker_queue,
+    endpoint_of,
+    limited_queue,
+    limiter_key,
+    moved_queue,
+)
 from outbox_core.events.launching import EventJob, bot_of
 from outbox_core.events.webhooks import postpone_delivery
 
@@ -33,11 +40,6 @@ _MAX_SLOW = 10_000
 _TURN_KEPT_S = 5.0
 """A slow endpoint loses its turn if no poll finds its deliveries for this long, as when another worker takes them."""
 _LIMITED_DELAY = timedelta(seconds=2)
-
-
-def endpoint_of(queue: str) -> str:
-    """Return the digest of the URL whose deliveries wait in a stored queue, or ""."""
-    return limited_bot(queue).partition(ENDPOINT)[2]
 
 
 class SlowEndpoints:
@@ -122,12 +124,12 @@ class Endpoints:
         return list(filter(self._held.is_waiting, jobs))
 
     def _remaining_hold(self, job: Job) -> timedelta:
-        hold = self._runtime.controls.stored.holds.get(limited_bot(self.queue_of(job)), Hold())
+        hold = self._runtime.controls.stored.holds.get(limiter_key(self.queue_of(job)), Hold())
         return max(hold.until - job.now(), timedelta(0))
 
     def _deferral(self, job: Job) -> Outcome:
         queue = job.effect.queue
-        if endpoint_of(queue) or not self._runtime.quota(limited_bot(queue)):
+        if endpoint_of(queue) or not self._runtime.quota(limiter_key(queue)):
             return Rerouted(Placement(moved_queue(self.queue_of(job), broker_queue(queue)), job.effect.rank))
         # It must stay in the stored queue of its bot's limit.
         if remaining := self._remaining_hold(job):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import DueEffect
+from outbox_core.effects.stored_queues import broker_queue, is_separate
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker import timings
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
@@ -199,7 +199,7 @@ class QueueListener:
     def note_polled(self, polled: Polled) -> None:
         """Decide whether work can be left to other workers. It cannot if they do not take it."""
         free_queues = set(filter(self._has_free_worker, self._queues()))
-        overdue = any(_overdue_s(one) > POLL_S and not limited_bot(one.queue) for one in polled.waiting)
+        overdue = any(_overdue_s(one) > POLL_S and not is_separate(one.queue) for one in polled.waiting)
         unserved = any(broker_queue(one.queue) not in free_queues for one in polled.waiting)
         backlog = polled.cut_at is not None and bool(polled.waiting)
         needed = overdue or unserved or backlog or not free_queues

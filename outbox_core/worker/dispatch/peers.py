@@ -13,7 +13,7 @@ import threading
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.workers import Peer
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, NamedTuple, assert_never
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.admission import Admission, is_closed
-from outbox_core.effects.flow import broker_queue, limited_bot, stored_forms
 from outbox_core.effects.model import DueEffect
+from outbox_core.effects.stored_queues import broker_queue, stored_forms, task_of
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.capacity import Capacity
 from outbox_core.worker.dispatch.due import DueWork, Timers, Turn
@@ -108,7 +108,7 @@ class Planner:
         queue = effect.queue
         if effect.delay_s > 0:
             self.receive(Expected(effect))
-        elif effect.effect_id and self._runtime.flow(limited_bot(queue)).batch:
+        elif effect.effect_id and self._runtime.flow(task_of(queue)).batch:
             self.receive(Expected(effect._replace(delay_s=timings.NEW_CALLS_GAP_S), cause="new calls"))
         elif effect.effect_id not in self._claimed and not is_closed(self._runtime, queue, effect.tenant_id):
             self._note_newcomers(queue, [effect.tenant_id])

@@ -9,21 +9,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.effects.flow import (
-    broker_queue,
-    is_left_queue,
-    left_queue,
-    limited_bot,
-    limited_queue,
-    needed_code,
-    unlimited_queue,
-)
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import Scope, Unrunnable
+from outbox_core.effects.stored_queues import (
+    broker_queue,
+    endpoint_of,
+    is_left_queue,
+    is_separate,
+    left_queue,
+    limited_queue,
+    needed_code,
+    task_of,
+    unlimited_queue,
+)
 from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.running.claimed import drop_reason, is_paused
 from outbox_core.worker import timings
-from outbox_core.worker.dispatch.endpoints import endpoint_of
 from outbox_core.worker.loop import POLL_S
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class UnrunnableTasks:
             scopes = pauses.get(effect.tenant_id, ())
             pause = next((one for one in scopes if is_paused(effect, handler, frozenset([one]))), None)
             if pause is not None:
-                needs_permit = limited_bot(effect.queue) or self._runtime.limits.tenant_slots
+                needs_permit = is_separate(effect.queue) or self._runtime.limits.tenant_slots
                 if claim.more or needs_permit:
                     self._skip(effect, pause)
             elif not handler and not drop_reason(effect, claim.claimed_at):
@@ -76,7 +77,7 @@ class UnrunnableTasks:
         own_queue = limited_queue(unlimited_queue(effect.queue), effect.name)
         self._close(self._runtime.named_queue(own_queue), now)
         self._unknown_queues.add(self._runtime.named_queue(left_queue(effect.queue, effect.name)))
-        if not limited_bot(effect.queue):
+        if not is_separate(effect.queue):
             self._skip(effect, pause=None)
 
     def _skip(self, effect: Effect, pause: Scope | None) -> None:
@@ -111,7 +112,7 @@ class UnrunnableTasks:
         """After a claim from a backlog that was set aside, move some of it back unless a worker lacks the task."""
         runtime = self._runtime
         queue = claim.effects[0].queue
-        name = limited_bot(queue)
+        name = task_of(queue)
         if not (name and claim.more) or runtime.clock.monotonic() < self._return_at:
             return
         if runtime.quota(name) or runtime.tasks.get(name) is None:

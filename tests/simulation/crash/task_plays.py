@@ -10,9 +10,10 @@ from outbox_core import DurableTask, Outbox
 from outbox_core.boards.model import Card
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.chords import CHECK, END
-from outbox_core.effects.flow import NO_FLOW, large_queue
+from outbox_core.effects.flow import NO_FLOW
 from outbox_core.effects.revocations import LONGEST_TRANSACTION
 from outbox_core.effects.running import acting_for, assigned
+from outbox_core.effects.stored_queues import large_queue
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.tasks.current import Canvas, current_canvas
 from outbox_core.tasks.running.app_tasks import AppTasks

@@ -13,7 +13,7 @@ from outbox_core.effects import states as lifecycle
 from outbox_core.effects.chords import CHECK, ChordStarted
 from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest, operator_request
 from outbox_core.effects.endpoints import endpoint_key
-from outbox_core.effects.flow import OrderingKey, limited_queue
+from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.leases import Held
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.named import Named
@@ -24,6 +24,7 @@ from outbox_core.effects.states import State
 from outbox_core.effects.steps import Signal, StepKind, StoredStep
 from outbox_core.effects.store import CallKeys, Settled
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored_queues import limited_queue
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key, task_key
 from outbox_core.effects import states
-from outbox_core.effects.flow import broker_queue, unlimited_queue
 from outbox_core.effects.model import Revoked
 from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored_queues import broker_queue, unlimited_queue
 from outbox_core.stores.codec.steps import CONTINUED
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
 from outbox_core.stores.mongo.effects.base import EffectCollections

@@ -13,12 +13,12 @@ from pymongo import UpdateMany, UpdateOne
 from outbox_core.common.ids import ALL_TENANTS, join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import DueEffect, MergedCalls
 from outbox_core.effects.revocations import applies
 from outbox_core.effects.staged import StagedKey, is_staging_key, unmerged
 from outbox_core.effects.states import RELAY_STAGED, State
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.stored_queues import unlimited_queue
 from outbox_core.effects.unique import unique_of
 from outbox_core.stores.codec.effects import REVOCATIONS, RUNS, revocation_times
 from outbox_core.stores.codec.results import RESULTS

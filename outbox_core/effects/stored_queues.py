@@ -1,0 +1,112 @@
+"""The names of stored queues. They divide an application's queue, so that a claim reads no backlog that must wait.
+
+- `QUEUE` is shared by all work that needs none of the others. An empty name means the default queue.
+- `QUEUE#large:` has large calls, which the workers of earlier releases do not consume.
+
+Either name can have one of these suffixes, which makes it a separate queue:
+
+- `#limit:TASK` has the work of one task or bot that has a limit or a batch, or that a worker lacks.
+  The name does not say which, so ask the runtime. Under a limit, every claim needs a permit, even that of a retry.
+- `#limit:#left:CODE` has the work that is left to the workers with a task, or with one version of its `on`.
+- `#limit:#endpoint:DIGEST` has the webhook deliveries to one URL that is busy or held.
+"""
+
+from __future__ import annotations
+
+MAX_QUEUE_CHARS = 200
+_LEFT = "#left:"
+_LIMIT = "#limit:"
+_LARGE = "#large:"
+ENDPOINT = "#endpoint:"
+"""Begins the key of an endpoint's hold, which is also the suffix of its stored queue."""
+
+
+def is_queue_name(name: object) -> bool:
+    """Return whether an application may give a queue this name."""
+    valid = isinstance(name, str) and len(name) <= MAX_QUEUE_CHARS and name.isprintable()
+    return valid and name == broker_queue(str(name))
+
+
+def limited_queue(queue: str, key: str) -> str:
+    """Return the separate queue of a task or bot, or of another `limiter_key`."""
+    return f"{queue}{_LIMIT}{key}"
+
+
+def is_separate(queue: str) -> bool:
+    """Return whether a stored queue belongs to one task, bot, endpoint or version of `on`."""
+    return bool(limiter_key(queue))
+
+
+def limiter_key(queue: str) -> str:
+    """Return the key under which a separate queue's limit or hold is found, or "" for any other stored queue."""
+    return queue.partition(_LIMIT)[2]
+
+
+def task_of(queue: str) -> str:
+    """Return the task or bot that owns a stored queue. It is "" for a shared, a left or an endpoint's queue."""
+    key = limiter_key(queue)
+    return "" if key.startswith((_LEFT, ENDPOINT)) else key
+
+
+def endpoint_of(queue: str) -> str:
+    """Return the digest of the URL whose deliveries wait in a stored queue, or ""."""
+    return limiter_key(queue).partition(ENDPOINT)[2]
+
+
+def left_queue(queue: str, code: str) -> str:
+    """Return the stored queue of the work that is left to the workers with a task, or with one version of its `on`."""
+    return limited_queue(unlimited_queue(queue), _LEFT + code)
+
+
+def needed_code(queue: str) -> str:
+    """Return the task, bot or version of `on` that a stored queue is for, or ""."""
+    return limiter_key(queue).removeprefix(_LEFT)
+
+
+def is_left_queue(queue: str) -> bool:
+    """Return whether a stored queue is a `left_queue`."""
+    return limiter_key(queue).startswith(_LEFT)
+
+
+def broker_queue(queue: str) -> str:
+    """Return the application's name for a stored queue."""
+    return unlimited_queue(queue).removesuffix(_LARGE)
+
+
+def unlimited_queue(queue: str) -> str:
+    """Return a stored queue without its limit."""
+    return queue.partition(_LIMIT)[0]
+
+
+def large_queue(queue: str) -> str:
+    """Return the stored queue of the large calls that belong to a stored queue."""
+    large = broker_queue(queue) + _LARGE
+    return limited_queue(large, key) if (key := limiter_key(queue)) else large
+
+
+def moved_queue(queue: str, to: str) -> str:
+    """Return the stored queue that corresponds to this one within the application's queue `to`."""
+    return to + queue.removeprefix(broker_queue(queue))
+
+
+def named_queue(queue: str, default_queue: str) -> str:
+    """Return a stored queue under the default queue's name, if it has none."""
+    return queue if broker_queue(queue) else default_queue + queue
+
+
+def queue_label(queue: str, default_queue: str) -> str:
+    """Return the application's name for a stored queue, or "" if that is `default_queue`."""
+    name = broker_queue(queue)
+    return "" if name == default_queue else name
+
+
+def stored_forms(queue: str, default_queue: str) -> tuple[str, ...]:
+    """Return the stored queues that a worker with this default queue claims as one: with and without that name."""
+    if not default_queue or broker_queue(queue) not in {"", default_queue}:
+        return (queue,)
+    return moved_queue(queue, ""), moved_queue(queue, default_queue)
+
+
+def queue_prefixes(queue: str) -> tuple[str, str]:
+    """Return the beginnings of the other stored queues of an application's queue, in order."""
+    return queue + _LARGE, queue + _LIMIT
