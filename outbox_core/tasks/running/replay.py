@@ -96,13 +96,13 @@ class Replay(Attempt):
         """Return where the task leaves the path to its open wait, or "" if it returns to that wait."""
         if self.task.transactional or self.task.outbox_flow.batch:
             return WITHOUT_STEPS
-        self._body_started = True
+        self._state.body_started = True
         steps: Any = self.steps()
         if steps.path.expected is None:
             return ""
         try:
             with self._as_run():
-                self._run_body(lambda: self.task(*self._request["args"], **self._request["kwargs"]))
+                self._run_body(lambda: self.task(*self._state.request["args"], **self._state.request["kwargs"]))
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001 - the task is user code
@@ -123,7 +123,7 @@ class Replay(Attempt):
 
     @contextmanager
     def _as_run(self) -> Iterator[None]:
-        request = self._request = self._handler.request(self.run)
+        request = self._state.request = self._handler.request(self.run)
         if RESULTS_OF in request:
             request["args"][0] = self.load_results(request.pop(RESULTS_OF))
         if self.task.outbox_async:

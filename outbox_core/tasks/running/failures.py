@@ -1,0 +1,131 @@
+"""Turn the exceptions of one run of a task into outcomes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from celery.exceptions import (
+    Ignore,
+    MaxRetriesExceededError,
+    Reject,
+    Retry,
+)
+from celery.utils.functional import maybe_list
+
+from outbox_core.common.redaction import hidden_values, redact_text
+from outbox_core.common.tracebacks import place_of
+from outbox_core.common.user_code import has_refused
+from outbox_core.effects.outcomes import (
+    Dropped,
+    DropReason,
+    Failed,
+    Postponed,
+    Retried,
+)
+from outbox_core.effects.running import failure_from_exception
+from outbox_core.errors import (
+    RetryLater,
+    RetryLaterExceededError,
+)
+from outbox_core.tasks.running.logs import RunLog
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.running.run_retry import RunRetry
+    from outbox_core.tasks.running.run_state import RunState
+    from outbox_core.tasks.running.run_steps import RunSteps
+    from outbox_core.tasks.running.worker_state import WorkerState
+    from outbox_core.tasks.task import DurableTask
+
+
+_REQUEUE_DELAY = timedelta(seconds=1)
+_ARGUMENTS_WAIT = timedelta(minutes=5)
+
+
+class Failures:
+    """Decides whether an exception fails, retries or postpones the task, and keeps secrets out of its description."""
+
+    def __init__(
+        self,
+        task: DurableTask,
+        run: ClaimedTask,
+        state: RunState,
+        worker: WorkerState,
+        steps: RunSteps,
+        retry: RunRetry,
+    ) -> None:
+        self._task = task
+        self._run = run
+        self._state = state
+        self._worker = worker
+        self._steps = steps
+        self._retry = retry
+        self.log = RunLog()
+
+    @cached_property
+    def hidden(self) -> Sequence[str]:
+        """The values of the call's secret arguments and, after a failure, of its secret steps."""
+        return hidden_values(
+            self._state.request.get("args", ()), self._state.request.get("kwargs"), self._task.outbox_parameters
+        )
+
+    def outcome_of(self, error: BaseException, earlier: Outcome | None) -> Outcome:
+        """Return the outcome of a run that raised. Ignore leaves an `earlier` postponement in place."""
+        if isinstance(error, Retry) and self._retry.call is not None:
+            return Retried(self._retry.call, self.failure(error.exc or error.__context__ or error, error))
+        if isinstance(error, Ignore):
+            return earlier if isinstance(earlier, Postponed) else Dropped(DropReason.IGNORED)
+        if isinstance(error, Reject) and error.requeue:
+            return Postponed(_REQUEUE_DELAY, f"rejected: {error.reason}", self.deadline())
+        if isinstance(error, RetryLaterExceededError):
+            return replace(
+                self.failure(error), error=redact_text(str(error), self.hidden), error_class=RetryLater.__name__
+            )
+        is_expected = isinstance(error, tuple(maybe_list(self._task.throws) or ())) and not isinstance(
+            error, Retry | Reject
+        )
+        return replace(self.failure(error), definitive=True, expected=is_expected)
+
+    def failure(self, error: BaseException, retry: Retry | None = None) -> Failed:
+        """Describe an error. An exception that was only passed to `retry` has the place of that call.
+
+        If a bare `retry()` has no retries left, the place is that of the exception that the task was handling.
+        """
+        handled = error.__context__ if isinstance(error, MaxRetriesExceededError) else None
+        places = (place_of(one, self._task.__module__) for one in (handled, error, retry) if one is not None)
+        place = next(filter(None, places), "")
+        step = ""
+        if self._steps.log is not None:
+            self.hidden = [*self.hidden, *self._steps.log.hidden()]
+            step = self._steps.log.step_that_raised(error)
+        failed = failure_from_exception(error, self.hidden)
+        return replace(failed, error_at=place, error_step=step, log=self.log.text(self.hidden))
+
+    def postponement(self, error: object) -> RetryLater | None:
+        """Return the delay that an exception stands for. During a deploy, another worker may accept a new argument."""
+        if isinstance(error, RetryLater):
+            return error
+        # Without `typing`, as for a batch, no caller has checked the arguments against another version of the task.
+        if not isinstance(error, TypeError) or not self._task.typing or not self._worker.has_other_workers:
+            return None
+        run = self._run
+        waited = run.now() - (run.effect.waiting_since or run.now())
+        is_over = waited >= min(_ARGUMENTS_WAIT, run.limits.retry_later_max)
+        if is_over or not has_refused(
+            self._task.run, self._state.request["args"], self._state.request["kwargs"], error
+        ):
+            return None
+        delay = max(_REQUEUE_DELAY, waited / 20) * run.entropy.jitter()
+        return RetryLater(delay, f"the call is left for other workers, because here {error}")
+
+    def deadline(self) -> datetime:
+        """Return until when the task may be postponed. A finished step renews that time."""
+        is_renewed = self._steps.log is not None and self._steps.log.has_progressed
+        since = None if is_renewed else self._run.effect.waiting_since
+        return (since or self._run.now()) + self._run.limits.retry_later_max

@@ -1,0 +1,85 @@
+"""The steps of one run of a task."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.paths import WITHOUT_STEPS
+from outbox_core.errors import (
+    ConfigurationError,
+    InvalidInputError,
+)
+from outbox_core.tasks.sql.uses import refusal_of
+from outbox_core.tasks.steps.log import Suspension
+
+if TYPE_CHECKING:
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.tasks.running.claimed import ClaimedTask
+    from outbox_core.tasks.running.run_state import RunState
+    from outbox_core.tasks.running.worker_state import WorkerState
+    from outbox_core.tasks.steps.checked import CheckedStepLog
+    from outbox_core.tasks.task import DurableTask
+
+
+class RunSteps:
+    """Creates the run's step log when the body first needs it. Until then, `log` is None."""
+
+    def __init__(
+        self, task: DurableTask, run: ClaimedTask, state: RunState, worker: WorkerState, log_class: type[CheckedStepLog]
+    ) -> None:
+        self._task = task
+        self._run = run
+        self._state = state
+        self._worker = worker
+        self._log_class = log_class
+        self._lock = threading.Lock()
+        self._early_writes: list[str] = []
+        self.log: CheckedStepLog | None = None
+
+    def open(self) -> CheckedStepLog:
+        """Return the run's steps. Raises ConfigurationError outside the task's body."""
+        if not self._state.body_started or self._state.body_ended:
+            raise ConfigurationError(f"task {self._task.name}: only its body can have steps, not its handlers")
+        with self._lock:
+            if self.log is None:
+                self.log = self._log_class(self._task, self._run, self._worker.is_leaving, self._state.transaction)
+                self._run.note_steps()
+                self.log.refusal = refusal_of(self._run.effect)
+                for what in self._early_writes:
+                    self.log.path.note_unrecorded(what)
+        return self.log
+
+    def check_call(self, what: str, *, has_id: bool) -> None:
+        """Check a call, event or signal that the body makes outside its steps."""
+        if self.log is not None and not self._state.body_ended:
+            self.log.check_call(what, has_id=has_id)
+
+    def check_write(self, what: str) -> None:
+        """Check a write that the body makes outside its steps, and that no earlier run has made."""
+        if self.log is None:
+            self._early_writes.append(what)
+        elif not self._state.body_ended:
+            self.log.check_write(what)
+
+    def refuse(self, refusal: InvalidInputError) -> None:
+        """Note that a `run_once` of this run was refused."""
+        if self.log is not None:
+            self.log.refuse(refusal)
+
+    def held_without_steps(self) -> Outcome | None:
+        """Return the outcome of a call that is held, because it has an open wait and its task can have no steps."""
+        if not self.has_open_wait or not (self._task.transactional or self._task.outbox_flow.batch):
+            return None
+        steps = self._log_class(self._task, self._run, self._worker.is_leaving, None)
+        with suppress(Suspension):
+            steps.leave_path(WITHOUT_STEPS)
+        steps.finish(None, is_retry=True)
+        return steps.stopped
+
+    @property
+    def has_open_wait(self) -> bool:
+        """Whether an earlier run ended at a wait that no run has passed yet."""
+        workflow = self._run.call.workflow
+        return workflow is not None and workflow.open_wait is not None
