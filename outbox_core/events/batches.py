@@ -101,12 +101,18 @@ class _BotBatch:
             is_of_one_call = isinstance(error, BotOverstayedError | StrictModeError)
             if is_of_one_call and len(self._launches) > 1:  # Smaller batches find it.
                 return dict.fromkeys(self._launches, Crashed(str(error)))
-            for job in () if isinstance(error, RetryLater) else self._launches:
-                is_last = job.effect.attempts + 2 >= (job.retries or DEFAULT_RETRIES).attempts(self._runtime.limits)
-                job.result.batch_limit = size_after_error(len(self._launches), is_last=is_last)
+            if not isinstance(error, RetryLater):
+                self._reduce_batch_limits()
             mark_rest(list(self._calls.values()), Fails(error, error.__traceback__), is_rolled_back=is_transactional)
             return self._outcomes()
         return outcomes
+
+    def _reduce_batch_limits(self) -> None:
+        """Make the calls of a batch that has raised run in smaller batches. A call's last attempt runs alone."""
+        for job in self._launches:
+            allowed = (job.retries or DEFAULT_RETRIES).attempts(self._runtime.limits)
+            used = job.effect.attempts + 1  # The stored count does not include this attempt yet.
+            job.result.batch_limit = size_after_error(len(self._launches), is_last=allowed - used <= 1)
 
     def _call(self, transaction: BotTransaction | None) -> None:
         call_class = BatchCall if transaction is None else TransactionalCall

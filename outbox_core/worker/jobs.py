@@ -97,10 +97,19 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
             held.skip(job, Result(outcome))
     if not (runnable and runnable[0].effect.batch_size):
         return runnable
+    return _join_batches(runtime, held, runnable)
+
+
+def _join_batches(runtime: Runtime, held: HeldJobs, jobs: Sequence[Job]) -> list[Job]:
+    """Join each tenant's jobs into a batch, and return the first job of each, which stands for its batch.
+
+    A batch whose calls differ in their headers needs several calls of the function.
+    A rate's permit allows only one, so `has_rate` tells `run_batch` to leave the other calls for a later claim.
+    """
     batches = defaultdict(list)
-    for job in runnable:
+    for job in jobs:
         batches[job.effect.tenant_id].append(job)
-    if quota := runtime.quota(limiter_key(runnable[0].effect.queue)):
+    if quota := runtime.quota(limiter_key(jobs[0].effect.queue)):
         for tenant_id, batch in batches.items():
             batch[0].has_rate = bool(runtime.controls.stored.applied(quota, tenant_id).rate)
     return [first for batch in batches.values() for first in held.join(batch)]

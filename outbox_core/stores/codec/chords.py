@@ -31,8 +31,11 @@ if TYPE_CHECKING:
 
 CHORDS = "chords"
 
-_AWAITS_UPGRADE = "upgrade"
-"""The `waiting` of a large part. An earlier release sees that the member has ended, but postpones the chord's end."""
+# The values of a member's stored field `waiting`. Only the first means that the member has not ended.
+_NOT_ENDED = True
+_ENDED = False
+_ENDED_WITH_LARGE_RESULT = "upgrade"
+"""An earlier release sees that the member has ended, but postpones the chord's end."""
 
 
 class ChordUpdate(NamedTuple):
@@ -62,10 +65,10 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
             yield ChordUpdate(chord_id, own_key, {}, fields)
             for task_id in task_ids(shape):
                 key = chord_key(tenant_id, chord_id, task_id)
-                yield ChordUpdate(chord_id, key, {}, {"task_id": task_id, "member": True, "waiting": True})
+                yield ChordUpdate(chord_id, key, {}, {"task_id": task_id, "member": True, "waiting": _NOT_ENDED})
         case MemberAdded(_, task_id):
             values = {"task_id": task_id, "member": True, "added_at": now, "expires_at": None}
-            yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, task_id), values, {"waiting": True})
+            yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, task_id), values, {"waiting": _NOT_ENDED})
         case Part():
             # It creates a document only if the chord has expired, or has not been told of this member yet.
             on_insert = {"task_id": write.task_id, "expires_at": now + RUN_TTL}
@@ -78,7 +81,9 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
             yield ChordUpdate(chord_id, own_key, {"round": round_id}, {})
             for task_id in members:
                 key = chord_key(tenant_id, chord_id, task_id)
-                yield ChordUpdate(chord_id, key, {"waiting": True, "error": "", "reason": ""}, {"task_id": task_id})
+                yield ChordUpdate(
+                    chord_id, key, {"waiting": _NOT_ENDED, "error": "", "reason": ""}, {"task_id": task_id}
+                )
             yield ChordUpdate(chord_id, None, {"expires_at": None}, {})
         case ChordKept(_, keep):
             yield ChordUpdate(chord_id, None, {"expires_at": now + keep}, {})
@@ -89,10 +94,10 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
 def _part_values(part: Part) -> dict[str, Any]:
     if part.succeeded:
         values = {"succeeded": True, "value": part.value, "root_id": part.root_id, **chunk_fields(part.value)}
-        return {"waiting": _AWAITS_UPGRADE if is_large(part.value) else False, **values}
+        return {"waiting": _ENDED_WITH_LARGE_RESULT if is_large(part.value) else _ENDED, **values}
     if part.value:
-        return {"waiting": False, "error": part.value}
-    return {"waiting": False, "reason": part.reason}
+        return {"waiting": _ENDED, "error": part.value}
+    return {"waiting": _ENDED, "reason": part.reason}
 
 
 def decode_chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | None:
@@ -112,7 +117,7 @@ def _chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | Non
     original = set(task_ids(shape))
     added = [member for member in members if member["task_id"] not in original]
     added.sort(key=lambda member: member["added_at"])
-    ended = [member for member in members if member.get("waiting") is not True]
+    ended = [member for member in members if member.get("waiting") is not _NOT_ENDED]
     parts = {member["task_id"]: _part(chord_id, member) for member in ended}
     return Chord(own["body"], [*shape, *(member["task_id"] for member in added)], parts, decode_head(own))
 

@@ -64,7 +64,11 @@ def claimable(
 
 def locked_ids(effects: Effects, tenants: object, found: Iterable[Mapping[str, Any]]) -> Iterator[Any]:
     """Yield the ids of the locked tasks among effects that were read with their `unique_key`."""
-    ids = [effect["_id"] for effect in found if effect.get("unique_key")]
+    return locked_among(effects, tenants, [effect["_id"] for effect in found if effect.get("unique_key")])
+
+
+def locked_among(effects: Effects, tenants: object, ids: list[Any]) -> Iterator[Any]:
+    """Yield the ids of the waiting effects that an open transaction holds, whether or not they are unique."""
     groups = [ids] if ids else []
     while groups:
         group = groups.pop()

@@ -354,13 +354,15 @@ class PostgresConsumers:
         **values: object,
     ) -> bool:
         """Update a consumer, given by its lease or id, and audit that in one statement. Return whether it matched."""
-        changes = {
-            assignments: bool(assignments),
-            "fence = fence + 1": edge.fence is DeliveryFence.MINT,
-            "last_acked_sequence = %(sequence)s": edge.cursor is not CursorChange.KEEP,
-            "next_attempt_at = NULL": edge.failing is states.FailureChange.CLEAR,
-            "lease_owner = '', lease_until = NULL": edge.releases_lease,
-        }
+        changes = [assignments] if assignments else []
+        if edge.fence is DeliveryFence.MINT:
+            changes.append("fence = fence + 1")
+        if edge.cursor is not CursorChange.KEEP:
+            changes.append("last_acked_sequence = %(sequence)s")
+        if edge.failing is states.FailureChange.CLEAR:
+            changes.append("next_attempt_at = NULL")
+        if edge.releases_lease:
+            changes.append("lease_owner = '', lease_until = NULL")
         where = f"{_ONE} AND retired_at IS NULL"
         if isinstance(target, Lease):
             where += " AND fence = %(fence)s AND lease_owner = %(owner)s"
@@ -368,7 +370,7 @@ class PostgresConsumers:
             target = target.consumer_id
         if edge.cursor is CursorChange.EVENT:
             where += " AND last_acked_sequence IS NOT DISTINCT FROM %(read)s AND coalesce(last_acked_sequence, 0) >= 0"
-        statement = f"UPDATE OUTBOX.consumers SET {', '.join(filter(changes.get, changes))} WHERE {where} RETURNING 1"
+        statement = f"UPDATE OUTBOX.consumers SET {', '.join(changes)} WHERE {where} RETURNING 1"
         if edge.audit:
             return self._audited(statement, transaction, edge.audit, target, detail or {}, **values)
         return bool(self._query(statement, transaction, consumer=target, **values))

@@ -28,7 +28,7 @@ from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.effects.pausing import unrunnable_filter
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
-from outbox_core.stores.mongo.locks import claimable
+from outbox_core.stores.mongo.locks import claimable, locked_among
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -161,7 +161,8 @@ class Claiming(EffectCollections):
         return 1 if "\N{REPLACEMENT CHARACTER}".encode() in encoded else [RawBSONDocument(encoded)]
 
     def _unlocked(self, reserved: Reservation) -> list[Mapping[str, Any]]:
-        locked = self._locked({**row, "unique_key": True} for row in reserved.rows if row.get("may_be_locked"))
+        suspects = [row["_id"] for row in reserved.rows if row.get("may_be_locked")]
+        locked = list(locked_among(self._effects, self._tenants, suspects))
         return [row for row in reserved.rows if row["_id"] not in locked]
 
     def _candidates(

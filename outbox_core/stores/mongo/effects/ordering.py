@@ -34,7 +34,7 @@ from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections, first_of_tenant
 from outbox_core.stores.mongo.errors import has_timed_out, translated
 from outbox_core.stores.mongo.inserts import upserted, write_unless_duplicate
-from outbox_core.stores.mongo.locks import LOCK_WAIT_S, time_limit
+from outbox_core.stores.mongo.locks import LOCK_WAIT_S, locked_among, time_limit
 from outbox_core.stores.mongo.transactions import blocked_as_contention, session_of, take_snapshot
 
 if TYPE_CHECKING:
@@ -80,20 +80,25 @@ class Ordering(EffectCollections):
             changed, staged = self._changed(named, session)
             heads = self._next_of_free_keys(changed, session)
         behind_backfill = [one for one in heads if _must_watch_holder(one)]
-        heads = [one for one in heads if not one.get("holder")]
-        behind_staged = {_key_of(one) for one in heads if StoredEffect(one).staged_key}
-        staged.update(filter(None, (StoredEffect(one).staged_key for one in heads)))
-        heads = [one for one in heads if _key_of(one) not in behind_staged]
-        checked = [{**one, "unique_key": True} for one in (*heads, *changed)] if check_all else heads
-        locked = self._locked(checked)
+        of_free_keys = [one for one in heads if not one.get("holder")]
+        staged.update(filter(None, (StoredEffect(one).staged_key for one in of_free_keys)))
+        behind_staged = {_key_of(one) for one in of_free_keys if StoredEffect(one).staged_key}
+        candidates = [one for one in of_free_keys if _key_of(one) not in behind_staged]
+        if check_all:
+            locked = list(locked_among(self._effects, self._tenants, ids_of([*candidates, *changed])))
+        else:
+            locked = list(self._locked(candidates))
         # The flags of these keys stay for the next check.
-        postponed = behind_staged | {_key_of(one) for one in heads if one["_id"] in locked}
-        heads = [one for one in heads if _key_of(one) not in postponed]
-        flagged = [one for one in changed if _key_of(one) not in postponed and one["_id"] not in locked]
+        postponed = behind_staged | {_key_of(one) for one in candidates if one["_id"] in locked}
+        ready = [one for one in candidates if _key_of(one) not in postponed]
         watched = {one["_id"] for one in behind_backfill}
-        flagged = [one for one in flagged if one["_id"] not in watched]
+        flagged = [
+            one
+            for one in changed
+            if _key_of(one) not in postponed and one["_id"] not in locked and one["_id"] not in watched
+        ]
         with nullcontext() if check_all else time_limit(LOCK_WAIT_S):
-            pending = self._pass_keys(heads, flagged, behind_backfill, announce)
+            pending = self._pass_keys(ready, flagged, behind_backfill, announce)
         has_more = len(changed) == self._limits.command_rows and bool(flagged) and not postponed
         more = [self._tenant, *self._others] if has_more else []
         return Unblocked(frozenset(one.queue for one in pending), more, sorted(staged))
