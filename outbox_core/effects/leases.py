@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from outbox_core.effects.stored_queues import is_separate
+from outbox_core.effects.stored_queues import task_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -55,7 +55,7 @@ class Ends(StrEnum):
 
     def covers(self, queue: str, ordering_key: str) -> bool:
         """Return whether the run of an effect with this stored queue and ordering key is ended."""
-        return self is Ends.ALL or is_separate(queue) or bool(ordering_key)
+        return self is Ends.ALL or bool(task_of(queue) or ordering_key)
 
 
 class LeaseStore(Protocol):

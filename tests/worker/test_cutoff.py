@@ -46,6 +46,17 @@ def test_limited_and_ordered_runs_end_once_before_their_leases_and_use_no_attemp
     assert [harness.row(job.effect.effect_id)["attempts"] for job in jobs] == [0] * count + [1] * (3 - count)
 
 
+@pytest.mark.parametrize("queue", ["#limit:#endpoint:0123456789abcdef", "#limit:#left:bot"])
+def test_a_run_from_a_separate_queue_that_has_no_limit_is_not_ended(harness, queue):
+    worker, ended = Worker(harness, "me"), []
+    cutoff = cutoff_of(worker, ended)
+    start(worker, queue=queue)
+    ordered = start(worker, queue=queue, ordering_key="bot|key")
+    harness.advance(timedelta(seconds=26))
+    cutoff.step()
+    assert ended == [ordered]
+
+
 def test_a_renewed_run_and_a_transaction_within_its_limit_are_not_ended(harness):
     worker, ended = Worker(harness, "me"), []
     cutoff = cutoff_of(worker, ended, tenant_slots=5)
