@@ -152,7 +152,7 @@ class Dispatcher:
         if queue := self.claimer.endpoints.queue_of(job):
             self.claimer.endpoints.slow.note_ended(queue, duration_s)
             self.claimer.post(PermitFreed(queue, job.effect.tenant_id))
-        self.claimer.post(RunEnded(duration_s, returning_id))
+        self.claimer.post_ended(RunEnded(duration_s, returning_id))
         return settlement
 
     def flush(self, patience_s: float) -> None:

@@ -9,6 +9,8 @@ from datetime import UTC, datetime, timedelta
 from functools import reduce
 from typing import TYPE_CHECKING, Any
 
+import bson
+
 from outbox_core.stores.memory.values import MISSING, is_null, is_number, or_null, order, type_name, value_at
 
 if TYPE_CHECKING:
@@ -198,6 +200,7 @@ _CONVERSIONS: dict[str, Callable[[Any], Any]] = {"double": float, "int": int, "l
 _EAGER: dict[str, Callable[..., Any]] = {
     "$add": _unless_null(_add),
     "$arrayElemAt": _unless_null(_item_at),
+    "$bsonSize": _unless_null(lambda fields: len(bson.encode(fields))),
     "$concat": lambda *texts: "".join(texts),
     "$concatArrays": _unless_null(lambda *arrays: [item for array in arrays for item in _array(array)]),
     "$eq": _compared(operator.eq),

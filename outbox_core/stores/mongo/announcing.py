@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 
 _STREAM_BATCH = 500
+_DOCUMENT_BYTES = 4_096
 _WOKEN = f"updateDescription.updatedFields.{WOKEN}"
 _EFFECT_FIELDS = ("tenant_id", "bot_id", "queue", "state", "not_before", "created_at", "unique_key", "ordering_key")
 
@@ -51,6 +52,8 @@ class Inserted:
     bot_id: str = ""
     is_unique: bool = False
     staged: StagedKey | None = None
+    document: Any = field(default=None, compare=False, repr=False)
+    """The effect as it was inserted, if it is small. Its claim then needs no read."""
 
 
 class Announcing:
@@ -76,8 +79,10 @@ class Announcing:
         if queues:
             wanted.append({**waiting, "fullDocument.queue": in_queues(queues)})
             wanted.append({"operationType": "update", _WOKEN: _woken_in(queues)})
-        fields = {name: f"$fullDocument.{name}" for name in _EFFECT_FIELDS}
+        fields: dict[str, Any] = {name: f"$fullDocument.{name}" for name in _EFFECT_FIELDS}
         fields |= {WOKEN: f"${_WOKEN}", "key": "$documentKey._id"}
+        is_small = {"$lt": [{"$bsonSize": "$fullDocument"}, _DOCUMENT_BYTES]}
+        fields["document"] = {"$cond": [is_small, "$fullDocument", None]}
         return self._watch(Watched.EFFECTS, [{"$match": {"$or": wanted}}, {"$project": fields}])
 
     def watch_tenants(self, watched: Watched) -> Generator[Sequence[Inserted]]:
@@ -122,4 +127,5 @@ def _inserted(change: Mapping[str, Any]) -> Inserted:
         bot_id=stored_text(change, "bot_id"),
         is_unique=bool(change.get("unique_key")),
         staged=StoredEffect(change).staged_key,
+        document=change.get("document"),
     )

@@ -22,7 +22,6 @@ from outbox_core.worker import timings
 from outbox_core.worker.dispatch.admitted import AdmittedClaims
 from outbox_core.worker.dispatch.backfills import BackfillTurns
 from outbox_core.worker.dispatch.endpoints import Endpoints
-from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
 from outbox_core.worker.dispatch.planner import NextClaim, Planner
 from outbox_core.worker.dispatch.slowed import SlowedSearches
 from outbox_core.worker.dispatch.unrunnable import UnrunnableTasks
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.worker.dispatch.messages import Claimed, Notice, RunEnded
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.poller import Poller
     from outbox_core.worker.dispatch.settler import Settler
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 
 class Claimer:
-    """Other threads use only `post`, `post_claimed`, `room`, `take_room`, `loop`, `endpoints` and a part of `planner`.
+    """Other threads use every public member except `step` and `read_messages`.
 
     The worker is crowded for a moment after another one took effects that it had chosen from a backlog, and then
     samples its candidates instead of taking the oldest.
@@ -88,10 +88,27 @@ class Claimer:
         self.loop = Loop("claiming work", self.step, busy_wait_s=timings.RUNNING_CHECK_S)
 
     def post(self, *messages: Notice) -> None:
-        """Queue messages. The end of a run wakes the thread only if that can lead to a claim."""
+        """Queue messages, and wake the thread."""
         self._inbox.extend(messages)
-        has_news = not all(isinstance(message, RunEnded) for message in messages)
-        if has_news or self.planner.wants_more:
+        self.loop.wake()
+
+    def post_ended(self, run: RunEnded) -> None:
+        """Queue the end of a run. It wakes the thread only if that can lead to a claim or a poll."""
+        self._inbox.append(run)
+        if self.planner.wants_more and (self.planner.has_due or run.seconds >= timings.SLOW_JOB_S):
+            self.loop.wake()
+
+    def claim_now(self, *messages: Notice) -> None:
+        """Like `post`, but make the first claim in this thread, unless one is in progress. Raises no OutboxError."""
+        self._inbox.extend(messages)
+        wait_s = 0.0
+        if not self.planner.has_due and self._planning.acquire(blocking=False):
+            try:
+                with suppress(OutboxError):  # Other workers' polls find the effects, as after any failed claim.
+                    wait_s = self._step() or self.planner.idle_wait_s()
+            finally:
+                self._planning.release()
+        if wait_s < timings.RUNNING_CHECK_S:
             self.loop.wake()
 
     def post_claimed(self, claimed: Claimed) -> None:
@@ -186,7 +203,7 @@ class Claimer:
     def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], announced: Sequence[DueEffect]) -> Claim:
         runtime = self._runtime
         planner = self.planner
-        rows = [{"_id": effect.effect_id, "may_be_locked": effect.is_unique} for effect in announced]
+        rows = [{"_id": one.effect_id, "may_be_locked": one.is_unique, "document": one.document} for one in announced]
         claim = self._store.group(tenant_ids).effects.claim_due(
             len(rows),
             worker=runtime.worker,
@@ -195,6 +212,8 @@ class Claimer:
             default_queue=runtime.default_queue,
             reserved=Reservation(runtime.entropy.token(), rows, self._finder.now()),
         )
+        if claim.lost and any(one.document for one in announced):  # One may only have changed, as by a signal.
+            planner.pass_over(queue, tenant_ids)
         planner.note_claimed_by_id(queue)
         return claim
 

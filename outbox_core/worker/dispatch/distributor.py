@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import defaultdict
+from dataclasses import replace
 from itertools import count
 from typing import TYPE_CHECKING
 
@@ -70,8 +71,10 @@ class Distributor:
                 self.expect(inserted.queue, inserted.tenant_id, inserted.delay_s)
             else:
                 by_queue[inserted.queue].append(inserted)
+        own: list[Inserted] = []
         for queue, group in by_queue.items():
-            self._divide(queue, group)
+            own += self._divide(queue, group, kept=len(own))
+        self._take(own)  # Last, because it waits for a claim.
 
     def expect(self, queue: str, tenant_id: str, delay_s: float, cause: Hashable = None) -> None:
         """Note an effect that comes due soon. A poll reports a later one in time."""
@@ -87,34 +90,34 @@ class Distributor:
         self.distribute([Inserted(tenant_id, queue) for queue, tenant_id in ended])
         return wait_s
 
-    def _divide(self, queue: str, inserts: list[Inserted]) -> None:
+    def _divide(self, queue: str, inserts: list[Inserted], kept: int) -> list[Inserted]:
+        """Pass on a queue's effects, and return those for this worker, which has already `kept` some of others."""
         self._arrivals.note(len(inserts))
         others = self._wakeups.reachable(self._peers.queue_topic(queue))
         if not others:
-            self._take(inserts)
-            return
-        room = self._room() if all(map(self.is_known, inserts)) else 0
-        recipients = self._recipients(others)
-        if not inserts[0].effect_id:  # A delayed call must not always return to a worker that has refused it.
-            recipients = list(dict.fromkeys([*recipients, self._peers.own] if room else recipients))
-            recipients.sort(key=lambda _: self._runtime.entropy.jitter())
-        elif room:
-            self._take(inserts[:room])
-            inserts = inserts[room:]
-        self._pass_on(inserts, recipients)
+            return inserts
+        room = max(0, self._room() - kept) if all(map(self.is_known, inserts)) else 0
+        if inserts[0].effect_id:
+            return inserts[:room] + self._pass_on(inserts[room:], self._recipients(others))
+        # A delayed call must not always return to a worker that has refused it.
+        recipients = dict.fromkeys([*self._recipients(others), *([self._peers.own] if room else [])])
+        return self._pass_on(inserts, sorted(recipients, key=lambda _: self._runtime.entropy.jitter()))
 
-    def _pass_on(self, inserts: list[Inserted], recipients: Sequence[Peer]) -> None:
+    def _pass_on(self, inserts: list[Inserted], recipients: Sequence[Peer]) -> list[Inserted]:
+        """Divide effects among the first workers, and return the part of this one."""
         equal_part = math.ceil(len(inserts) / len(recipients))
+        own = []
         for peer in recipients:
             if not inserts:
-                return
+                break
             size = max(equal_part, min(peer.concurrency, _UNDIVIDED))
             part, inserts = inserts[:size], inserts[size:]
             if peer.worker_id == self._runtime.worker:
-                self._take(part)
+                own = part
             else:
-                self._wakeups.send(peer, Wakeup(effects=part))
+                self._wakeups.send(peer, Wakeup(effects=[replace(one, document=None) for one in part]))
             self._last_turns[peer.worker_id] = next(self._turn_numbers)
+        return own
 
     def is_known(self, inserted: Inserted) -> bool:
         """Return whether this worker has an effect's task or bot. During a deploy, only another one may have it."""

@@ -162,19 +162,28 @@ class QueueListener:
             self._poller.poll_now()
         if wakeup.effects:
             self._poller.note_work()
-            self._take(wakeup.effects)
+            self._claimer.post(*self._notices(wakeup.effects))
 
     def _take(self, inserts: Sequence[Inserted]) -> None:
+        if due := self._notices(inserts):
+            self._claimer.claim_now(*due)
+
+    def _notices(self, inserts: Sequence[Inserted]) -> list[Notice]:
+        """Return the claimer's messages about some effects, and give the blocked ones to the unblocker."""
         due: list[Notice] = []
+        must_wait = self._claimer.planner.has_due
         for one in inserts:
-            effect = DueEffect(one.tenant_id, one.queue, effect_id=one.effect_id, is_unique=one.is_unique)
+            document = None if must_wait else one.document
+            effect = DueEffect(
+                one.tenant_id, one.queue, effect_id=one.effect_id, is_unique=one.is_unique, document=document
+            )
             if one.blocked:
                 self._unblocker.add(one.tenant_id)
             elif one.effect_id:
                 due.append(effect)
             else:  # The end of a timer also makes the worker check whether a batch is full.
                 due.append(Expected(effect))
-        self._claimer.post(*due)
+        return due
 
     def note_stored(self, queue: str, tenant_id: str, delay_s: float) -> None:
         """Note an effect that this worker has inserted. A poll follows, in case its announcement is late."""

@@ -163,10 +163,7 @@ class Planner:
             return NextClaim(turn, _FIRST_PER_CLAIM, admission=None, starts_first=True)
         first = self._due.first_queue(self._pool.duties()) if self._due else None
         if first is None:
-            self._overflow.note_caught_up()
-            self._capacity.note_caught_up(is_shared=not self._peers.is_alone)
-            check_s = REST_S if self._pool.is_idle() else timings.RUNNING_CHECK_S
-            return NoClaim(min(check_s, self._timers.wait_s()))
+            return NoClaim(self.idle_wait_s())
         awaits_poll = self._poller.standby.is_active
         self._poller.note_work()
         if awaits_poll:  # The poll's result wakes the claimer.
@@ -182,6 +179,14 @@ class Planner:
         if admission is not None and admission.across_tenants:  # It chooses the tenant, so it must know all of them.
             return NextClaim(self._due.take_tenants(first, self._due.tenants(first)), count, admission)
         return NextClaim(self._due.take(first, group_size), count, admission)
+
+    def idle_wait_s(self) -> float:
+        """Return how long `next_claim` would have nothing to do, unless a message arrives."""
+        if self._due:
+            return 0.0
+        self._overflow.note_caught_up()
+        self._capacity.note_caught_up(is_shared=not self._peers.is_alone)
+        return min(REST_S if self._pool.is_idle() else timings.RUNNING_CHECK_S, self._timers.wait_s())
 
     def _turn_beside_backlog(self) -> Turn | None:
         """No effect overtakes a waiting job of its own tenant and queue, or a queue that the worker serves first."""
@@ -279,10 +284,7 @@ class Planner:
     def room(self) -> int:
         """Return the room that no due effect needs."""
         is_ready = self._runtime.controls.is_read and not (self._poller.standby.is_active or self._pool.is_stopping())
-        if self._due or self._timers.wait_s() <= 0 or not is_ready:
-            return 0
-        self._capacity.note_caught_up(is_shared=not self._peers.is_alone)
-        return self._capacity.wanted()
+        return self._capacity.wanted() if is_ready and self.idle_wait_s() > 0 else 0
 
     def reserve_room(self, wanted: int) -> int:
         """Reserve up to this much of that room, and return how much."""

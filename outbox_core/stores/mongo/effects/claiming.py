@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.work_kind import WorkKind
 
 
+_Returned = list[RawBSONDocument] | int
+
 _SINGLE_WINDOW = 16
 """A claim of one effect takes the first free one among this many, so that concurrent claims rarely fail."""
 
@@ -106,17 +108,21 @@ class Claiming(EffectCollections):
         now = reserved.at if reserved else candidates[0]["now"]
         sent_at = self._clock.monotonic()
         unclear = False
-        returned: list[RawBSONDocument] | int = 0
+        returned: _Returned = 0
         values = TransitionValues(claim_id=claim_id, worker=worker, duration=lease)
         update = edge_update(states.CLAIM, values)
         if reserved and reserved.is_batch:
             update[0]["$set"]["batch_size"] = own_entry(Counter(row["tenant_id"] for row in candidates), "$tenant_id")
+        known = [row["document"] for row in candidates if row.get("document") and row["_id"] in chosen]
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
                 for ids in _split_at_tie(chosen, candidates) if wanted == 1 else [chosen]:
                     # A retry may have moved a candidate to another queue.
                     query = {**self._claim_filter(ids, now), "queue": in_queue}
-                    returned = self._write_claim(query, update, single=wanted == 1)
+                    if len(known) == len(ids) == wanted:
+                        returned = self._claim_unchanged(query, update, known)
+                    else:
+                        returned = self._write_claim(query, update, single=wanted == 1)
                     if returned:
                         break
         except AccessDeniedError:
@@ -140,9 +146,18 @@ class Claiming(EffectCollections):
             lost=wanted - len(effects) - dead_lettered,
         )
 
-    def _write_claim(
-        self, query: dict[str, Any], update: list[dict[str, Any]], *, single: bool
-    ) -> list[RawBSONDocument] | int:
+    def _claim_unchanged(
+        self, query: dict[str, Any], update: list[dict[str, Any]], inserted: Sequence[dict[str, Any]]
+    ) -> _Returned:
+        """Claim the effects that are exactly as they were inserted. If all are, they need not be read back."""
+        is_unchanged = {"$in": ["$$ROOT", {"$literal": inserted}]}
+        write = self._effects.update_one if len(inserted) == 1 else self._effects.update_many
+        count = write({**query, "$and": [{"$expr": is_unchanged}]}, update, hint=BY_ID).modified_count
+        if count < len(inserted) or any(one.get("claims") != 0 for one in inserted):
+            return count
+        return [RawBSONDocument(bson.encode({**one, "claims": 1, "due_at": one["not_before"]})) for one in inserted]
+
+    def _write_claim(self, query: dict[str, Any], update: list[dict[str, Any]], *, single: bool) -> _Returned:
         """Claim the oldest match or all matches. Returns the claimed documents, or a count to read back.
 
         Drivers do not retry `update_many`, and it can apply late. CLAIM_ARRIVAL and CLAIM_WRITE_TIME bound how late, so
@@ -205,7 +220,7 @@ class Claiming(EffectCollections):
         deadline: float,
         claim_id: str,
         chosen: Sequence[Any],
-        returned: list[RawBSONDocument] | int,
+        returned: _Returned,
         *,
         unclear: bool,
     ) -> tuple[list[Effect], int]:

@@ -78,7 +78,7 @@ class CombinedWrites(OutcomeWrites):
                     raise
                 return None
         changes = sum(len(settlements) for _claim, settlements in claims) + len(resumptions)
-        is_complete = written.matched_count == changes and written.upserted_count == len(documents)
+        is_complete = written.matched_count == changes and len(written.upserted_ids or ()) == len(documents)
         return Enqueued(now, claimed=claimed) if is_complete else None
 
     def _resuming(self, resumption: Resumption, holder: Holder | None) -> UpdateOne:
