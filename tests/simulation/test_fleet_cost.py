@@ -79,10 +79,10 @@ def test_a_retry_does_not_always_return_to_the_idle_listener(countdown):
         assert simulation.rows()[0]["claims"] > 1
 
 
-def test_slow_tasks_are_spread_although_one_worker_has_room_for_all():
-    with idle_workers(concurrency=20) as simulation:
+def test_the_listener_keeps_calls_until_its_processes_are_busy_and_spreads_the_rest():
+    with idle_workers(concurrency=6) as simulation:
         send_steadily(simulation, define(simulation, "plain", 8), 12, per_second=10)
-        assert running(simulation) == [3, 3, 3, 3]
+        assert running(simulation) == [6, 2, 2, 2]
 
 
 def test_a_killed_worker_soon_gets_no_more_work():

@@ -29,7 +29,7 @@ _BACKLOG_SHARE = 0.4
 _BACKFILL_SHARE = 0.15
 """Less of a backfill is claimed ahead, because a live event may have to wait for three claims."""
 
-_STEADY_JOBS = 60
+_STEADY_JOBS = 30
 """This many recent jobs show that the next ones will be quick too."""
 
 _WEIGHT = 0.2

@@ -282,13 +282,17 @@ class Planner:
     # Room for new effects, drains and follow-on tasks
 
     def room(self) -> int:
-        """Return the room that no due effect needs."""
+        """Return how many new effects would start about as soon here as on another worker."""
+        room = self._unused_room()
+        return max(0, min(room, self._capacity.refill_at - self._held.unfinished - self._capacity.reserved))
+
+    def _unused_room(self) -> int:
         is_ready = self._runtime.controls.is_read and not (self._poller.standby.is_active or self._pool.is_stopping())
         return self._capacity.wanted() if is_ready and self.idle_wait_s() > 0 else 0
 
     def reserve_room(self, wanted: int) -> int:
-        """Reserve up to this much of that room, and return how much."""
-        room = min(wanted, self.room())
+        """Reserve up to this much of the room that no due effect needs, and return how much."""
+        room = min(wanted, self._unused_room())
         self._capacity.reserved += room
         return room
 
