@@ -350,7 +350,7 @@ class DueEffect(NamedTuple):
     effect_id: str = ""
     is_unique: bool = False
     took_key: bool = False
-    document: Mapping[str, Any] | None = None
+    as_inserted: Mapping[str, Any] | None = None
     """Its document from the change stream, which only the store reads."""
 
 

@@ -101,6 +101,7 @@ READ_THE_DRIVERS_ERRORS = {
     "inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
     "group.py": "a bulk error's count of moved cursors: a damaged one does not hold back the others",
     "effects/settling.py": "as inserts: a run record that a newer claim has written",
+    "effects/combined.py": "a refused statement: separate commands then find out which, and why",
     "maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
     "schema.py": "a collection, or a record of a step, that another process made meanwhile",
     "documents.py": "what does not decode becomes a ValueError, document by document",

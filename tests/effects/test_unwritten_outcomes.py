@@ -123,7 +123,7 @@ def test_each_large_part_of_an_outcome_counts_towards_the_bound_of_its_group(twi
     jobs = worker.finish(worker.claim(6), result_of)
     worker.held.write_outcomes()
     assert "claimed" not in worker.states(jobs)
-    assert sum(name in {"effects.settle_claims", "effects.settle_in"} for name in worker.store.calls) == 3
+    assert sum(name.startswith("effects.settle_") for name in worker.store.calls) == 3
 
 
 @pytest.mark.promise("E60")

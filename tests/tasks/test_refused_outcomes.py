@@ -23,11 +23,11 @@ def refuse(monkeypatch):
 
     def install(code=388, times=1_000):
         remaining = iter(range(times))
-        transitions = {name: getattr(MongoEffectStore, name) for name in ("settle_claims", "settle_in")}
+        claims_at = {"settle_claims": 0, "settle_in": 1, "settle_with_calls": 1}
 
-        def refusing(original):
+        def refusing(original, position):
             def write(effects, *args, **options):
-                for claim, settlements in args[-1]:
+                for claim, settlements in args[position]:
                     own = [settlements[one.effect_id] for one in claim.effects if one.bot_id == "refused"]
                     if any(one.outcome == "delivered" for one in own) and next(remaining, None) is not None:
                         raise as_outbox_error(OperationFailure(CAUSE, code))
@@ -35,8 +35,8 @@ def refuse(monkeypatch):
 
             return write
 
-        for name, original in transitions.items():
-            monkeypatch.setattr(MongoEffectStore, name, refusing(original))
+        for name, position in claims_at.items():
+            monkeypatch.setattr(MongoEffectStore, name, refusing(getattr(MongoEffectStore, name), position))
 
     return install
 

@@ -52,8 +52,8 @@ class Inserted:
     bot_id: str = ""
     is_unique: bool = False
     staged: StagedKey | None = None
-    document: Any = field(default=None, compare=False, repr=False)
-    """The effect as it was inserted, if it is small. Its claim then needs no read."""
+    as_inserted: Any = field(default=None, compare=False, repr=False)
+    """The effect's document, if it is small. Its claim then needs no read."""
 
 
 class Announcing:
@@ -127,5 +127,5 @@ def _inserted(change: Mapping[str, Any]) -> Inserted:
         bot_id=stored_text(change, "bot_id"),
         is_unique=bool(change.get("unique_key")),
         staged=StoredEffect(change).staged_key,
-        document=change.get("document"),
+        as_inserted=change.get("document"),
     )

@@ -203,7 +203,9 @@ class Claimer:
     def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], announced: Sequence[DueEffect]) -> Claim:
         runtime = self._runtime
         planner = self.planner
-        rows = [{"_id": one.effect_id, "may_be_locked": one.is_unique, "document": one.document} for one in announced]
+        rows = [
+            {"_id": one.effect_id, "may_be_locked": one.is_unique, "document": one.as_inserted} for one in announced
+        ]
         claim = self._store.group(tenant_ids).effects.claim_due(
             len(rows),
             worker=runtime.worker,
@@ -212,7 +214,7 @@ class Claimer:
             default_queue=runtime.default_queue,
             reserved=Reservation(runtime.entropy.token(), rows, self._finder.now()),
         )
-        if claim.lost and any(one.document for one in announced):  # One may only have changed, as by a signal.
+        if claim.lost and any(one.as_inserted for one in announced):  # One may only have changed, as by a signal.
             planner.pass_over(queue, tenant_ids)
         planner.note_claimed_by_id(queue)
         return claim

@@ -115,7 +115,7 @@ class Distributor:
             if peer.worker_id == self._runtime.worker:
                 own = part
             else:
-                self._wakeups.send(peer, Wakeup(effects=[replace(one, document=None) for one in part]))
+                self._wakeups.send(peer, Wakeup(effects=[replace(one, as_inserted=None) for one in part]))
             self._last_turns[peer.worker_id] = next(self._turn_numbers)
         return own
 

@@ -173,9 +173,9 @@ class QueueListener:
         due: list[Notice] = []
         must_wait = self._claimer.planner.has_due
         for one in inserts:
-            document = None if must_wait else one.document
+            document = None if must_wait else one.as_inserted
             effect = DueEffect(
-                one.tenant_id, one.queue, effect_id=one.effect_id, is_unique=one.is_unique, document=document
+                one.tenant_id, one.queue, effect_id=one.effect_id, is_unique=one.is_unique, as_inserted=document
             )
             if one.blocked:
                 self._unblocker.add(one.tenant_id)

@@ -65,16 +65,15 @@ class Settler:
         if settlement is None:
             self._note_stored_crashes()
             return None
-        others_wait = settlement.edge is not DONE or result.follow_ons or job.effect.ordering_key
         if has_crashed or frees_permit(self._runtime, job):
             self._write_after(0.0)
         elif self._holds_other_member(job):  # The chord cannot end yet, so both may share a write.
             if self._gap_s is None:
                 self._written_at = self._runtime.clock.monotonic()
             self.write_soon()
-        elif others_wait:
+        elif result.follow_ons or job.effect.ordering_key:
             self._write_after(0.0)
-        elif self._held.outcomes.new >= self._pool.share():
+        elif settlement.edge is not DONE or self._held.outcomes.new >= self._pool.share():
             self.write_soon()
         else:
             self._write_after(self._relaxed_gap_s())

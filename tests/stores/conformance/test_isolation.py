@@ -10,7 +10,7 @@ import pytest
 
 from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.effects import states as lifecycle
-from outbox_core.effects.chords import CHECK, ChordStarted
+from outbox_core.effects.chords import CHECK, ChordEnded, ChordStarted, check_call
 from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest, operator_request
 from outbox_core.effects.endpoints import endpoint_key
 from outbox_core.effects.flow import OrderingKey
@@ -278,6 +278,28 @@ ATTACKS: dict[str, Attack] = {
         True,
     ),
     "effects.enqueue": (lambda acme, _: _raises(InvariantError, lambda: acme.effects.enqueue([_TASK])), True),
+    "effects.settle_with_calls": (
+        lambda acme, v: _in_transaction(
+            acme, lambda t: acme.effects.settle_with_calls(t, [(v.claim, {_HELD: done()})], [], [], {})
+        ),
+        None,
+    ),
+    "effects.write_chords": (
+        lambda acme, v: _raises(
+            InvariantError,
+            lambda: acme.effects.write_chords(
+                [check_call(v.harness.entropy, "other", "", ChordEnded("theirs", True, timedelta(0)))], None
+            ),
+        ),
+        True,
+    ),
+    "effects.revocations_of": (
+        lambda acme, _: acme.effects.revocations_of(
+            [NewTask(tenant_id="acme", task_id="t", bot_id="t", message="{}", follows=True)]
+        ),
+        {},
+    ),
+    "effects.suspended_tasks": (lambda acme, _: acme.effects.suspended_tasks(["other|#task|t"]), {}),
     "effects.chord_checks": (lambda acme, _: acme.effects.chord_checks([("other", "theirs")]), {}),
     "effects.end_checks": (lambda acme, _: acme.effects.end_checks(["other|#task|t"]), None),
     "effects.chord": (lambda acme, _: acme.effects.chord("theirs"), None),
