@@ -85,4 +85,5 @@ def resumption_of(caller: SuspendedTask | None, part: Part, now: datetime) -> Re
     used = sum(other.size for other in steps.values())
     if not is_waiting or step.children != (part.task_id,) or used + len(part.value) > MAX_STEP_BYTES:
         return None
-    return Resumption(caller, position, replace(step.with_call_value(part.value), ended_claim="", at=now))
+    at = now.replace(microsecond=now.microsecond // 1_000 * 1_000)  # As it is stored.
+    return Resumption(caller, position, replace(step.with_call_value(part.value), ended_claim="", at=at))

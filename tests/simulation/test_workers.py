@@ -28,7 +28,10 @@ KINDS = (
     "chord",
     "replace",
     "steps",
+    "call",
+    "group call",
     "event",
+    "subscriber",
     "signal",
 )
 LEASE_S = Limits().effect_lease.total_seconds()

@@ -36,6 +36,11 @@ EXPRESSIONS = [
     {"$isNumber": "$v"},
     {"$convert": {"input": "$v", "to": "long", "onError": -1, "onNull": -2}},
     {"nested": "$v.k"},
+    {"$bsonSize": "$$ROOT"},
+    {"$bsonSize": "$absent"},
+    {"$let": {"vars": {"one": "$v"}, "in": {"$type": "$$one"}}},
+    {"$let": {"vars": {"one": 1, "two": 2}, "in": {"$let": {"vars": {"one": "$v"}, "in": ["$$one", "$$two"]}}}},
+    {"$in": ["$$ROOT", {"$literal": [DOCUMENTS[3], DOCUMENTS[-1], {"v": 0, "_id": "v01"}]}]},
 ]
 
 

@@ -77,7 +77,8 @@ def _switch(operand: Document, document: Document, variables: Variables) -> Any:
 
 
 def _let(operand: Document, document: Document, variables: Variables) -> Any:
-    return evaluate(operand["in"], document, {**variables, **evaluate(operand["vars"], document, variables)})
+    values = {name: evaluate(expression, document, variables) for name, expression in operand["vars"].items()}
+    return evaluate(operand["in"], document, {**variables, **values})
 
 
 def _map(operand: Document, document: Document, variables: Variables) -> Any:

@@ -45,6 +45,8 @@ READS = frozenset(
         "effects.without_keys",
         "effects.overtaken",
         "effects.revocation_times",
+        "effects.revocations_of",
+        "effects.suspended_tasks",
         "effects.is_uncommitted",
         "effects.estimated_now",
         "effects.next_in_queue",

@@ -167,6 +167,11 @@ def calls(self):
 
 
 @_task
+def calls_one(self):
+    _note("saw", ("result", self.step.call("child", child.s("x"))))
+
+
+@_task
 def calls_a_sleeper(self):
     self.step.call("child", sleeper.s())
 
@@ -385,6 +390,7 @@ def _unblock(_scene, actor):
 
 _SIGNALS = {"signals": ("one", "two")}
 _CHILDREN = _finishes("x", "y", claim=2, children=2, results=("x", "y"))
+_CHILD = _finishes("x", children=1, result="x")
 _SENT = {"promise": "T13", "sent_again": True, "must_be_sent": True}
 _STOPPED = {**_SENT, "promise": "T18"}
 _TIMED = {"promise": "T13", "recover": _pass_time}
@@ -416,6 +422,8 @@ OF_STEPS = (
     _play("timeout", _stored(times_out, _run, _lapse), _finishes("after"), **_TIMED),
     _play("step call", _stored(calls), _CHILDREN),
     _play("end of a step call", _stored(calls, _run), _CHILDREN, _rounds(4)),
+    _play("step call of one task", _stored(calls_one), _CHILD),
+    _play("outcome that resumes a step call", _stored(calls_one, _run), _CHILD),
     _play(
         "revocation of a waiting parent",
         _stored(calls_a_sleeper, _rounds(2)),

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from itertools import count
 
-from celery import Celery, chord
+from celery import Celery, chord, group
 
 from outbox_core import DurableTask, OutboxError, TransientError, install
 from outbox_core.settings import Settings
@@ -103,6 +103,11 @@ class Application:
                 self.occurrences[task.request.id] = task.request.scheduled_for
 
         @task()
+        def subscriber(_task):
+            with noted():
+                pass
+
+        @task()
         def approval(task):
             return task.step.wait_for("approved")
 
@@ -116,6 +121,14 @@ class Application:
             task.step.sleep("cool off", 1)
             total += task.step.call("child", add.s(1, 1))
             return total + task.step.run("ship", step, "ship")
+
+        @task()
+        def caller(task):
+            return task.step.call("second", add.s(task.step.call("first", add.s(1, 1)), 1))
+
+        @task()
+        def group_caller(task):
+            return task.step.call("children", group(add.s(1, 1), add.s(2, 2)))
 
     def calls(self):
         """Return each kind of call, as its signatures and their results."""
@@ -133,14 +146,19 @@ class Application:
             "chord": [(chord([add.s(1, 1), add.s(2, 2), add.s(3, 3)], add.s()), 12)],
             "replace": [(self.become.s(1), 3)],
             "steps": [(self.workflow.s(), 4)],
+            "call": [(self.caller.s(), 3)],
+            "group call": [(self.group_caller.s(), [2, 4])],
             "event": [],
+            "subscriber": [],
             "signal": [],
         }
 
     def send(self, kind, tenant):
         """Make one kind of call. One that raises may or may not have been stored."""
         if kind == "event":
-            self._append(tenant)
+            self._append(tenant, "order.paid")
+        if kind == "subscriber":
+            self._append(tenant, "order.shipped")
         if kind == "signal":
             self._approve(tenant)
         for signature, expected in self.calls()[kind]:
@@ -164,11 +182,11 @@ class Application:
             except TransientError:
                 self.scheduler.sleep(0.1)
 
-    def _append(self, tenant):
+    def _append(self, tenant, event_type):
         event_id = f"event-{next(self._numbers)}"
         self.events[tenant][event_id] = False
         try:
-            self.app.outbox.append(tenant, event_id=event_id, type="order.paid")
+            self.app.outbox.append(tenant, event_id=event_id, type=event_type)
         except OutboxError:
             return
         self.events[tenant][event_id] = True

@@ -14,7 +14,7 @@ from outbox_core.common.limits import Limits
 from outbox_core.local import choose_bots
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.worker.celery.pool_process import outboxes
-from tests.oracle import Evidence, Execution, Rule, judge, task_checks
+from tests.oracle import Evidence, Execution, Rest, Rule, judge, task_checks
 from tests.oracle.flow_checks import peak_leases
 from tests.simulation.workers.application import CONCURRENCY, TENANTS, Application
 from tests.simulation.workers.broker import Broker
@@ -123,9 +123,17 @@ class Simulation:
         receipts = [row for row in self.rows() if row["bot_id"] == "receipt"]
         if len(payments) != len(receipts):
             found.append(f"{len(payments)} transactions stored {len(receipts)} calls")
+        found += self._subscriber_violations()
         for tenant in TENANTS:
             found += judge(self._without_tasks, self._evidence(tenant)).violations
         return found
+
+    def _subscriber_violations(self):
+        events = [one for one in self.storage.documents("board_events").values() if one.get("type") == "order.shipped"]
+        calls = [row["_id"] for row in self.rows() if (row["bot_id"], row["kind"]) == ("subscriber", "task")]
+        ended = {run.effect_id for run in self.application.runs if run.name == "subscriber" and run.ended}
+        if len(events) != len(calls) or ended != set(calls):
+            yield f"{len(events)} events made {len(calls)} calls of their subscriber, and {len(ended)} ran"
 
     def _without_tasks(self, collection):
         return [one for one in self.storage.documents(collection).values() if one.get("kind") != "task"]
@@ -136,7 +144,10 @@ class Simulation:
         runs = [run for run in self.application.runs if run.name == "notify" and run.effect_id.startswith(tenant)]
         return Evidence(
             tenant=tenant,
-            rules=(Rule(sub_id="paid", repeats=len(runs)),),
+            rules=(
+                Rule(sub_id="paid", types=frozenset({"order.paid"}), repeats=len(runs)),
+                Rule(sub_id="shipped", types=frozenset({"order.shipped"}), rests=frozenset({Rest("done", "enqueued")})),
+            ),
             acknowledged=frozenset(event_id for event_id, answered in events.items() if answered),
             unclear=frozenset(events),
             executions=tuple(Execution(effect_id=run.effect_id, actor=run.worker, ended=run.ended) for run in runs),
@@ -169,4 +180,5 @@ def simulated(seed=0, chances=None, limits=None):
         stack.callback(logger.removeHandler, simulation.errors)
         for tenant in TENANTS:
             simulation.outbox.subscribe(tenant, "paid", "notify", types=["order.paid"])
+            simulation.outbox.subscribe(tenant, "shipped", "subscriber", types=["order.shipped"])
         yield simulation

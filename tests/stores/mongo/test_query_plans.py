@@ -11,7 +11,7 @@ from bson.datetime_ms import DatetimeMS
 from pymongo.read_concern import ReadConcern
 
 from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.model import NewTask, Reservation
 from outbox_core.effects.steps import Signal, StepKind, StoredStep
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.codec.transitions import DUE, MALFORMED
@@ -220,3 +220,25 @@ def test_a_shared_read_does_not_scan_a_tenants_history(mongo_harness):
     )
     assert [entry.seq for entry in read["acme"].entries] == [501, 502, 503, 504, 505]
     assert 5 <= command["keysExamined"] < 20
+
+
+@pytest.mark.promise("E25")
+def test_the_writes_that_save_a_command_examine_only_their_own_effects(mongo_harness):
+    effects = mongo_harness.acme.effects
+    calls = [NewTask(tenant_id=ACME, task_id=name, bot_id="task", message="{}") for name in "abcde"]
+    effects.enqueue(calls[:3])
+    rows = [{"_id": one["_id"], "document": one} for one in mongo_harness.raw("trigger_effects")]
+    crowd(mongo_harness, 200)
+    now = mongo_harness.now()
+    found = []
+    with profiled(mongo_harness.database, found):
+        effects.suspended_tasks([rows[2]["_id"]])
+        claims = [
+            effects.claim_due(1, worker="w", lease=LEASE, reserved=Reservation(row["_id"], [row], now))
+            for row in rows[:2]
+        ]
+        with mongo_harness.acme.transactions.begin() as transaction:
+            outcomes = [(one, {ids_of(one)[0]: done()}) for one in claims]
+            assert effects.settle_with_calls(transaction, outcomes, calls[3:], [], {})
+            transaction.commit()
+    assert [op["docsExamined"] for op in found if "docsExamined" in op] == [1, 1, 1, 2, 0, 0]

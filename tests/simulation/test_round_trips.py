@@ -1,0 +1,153 @@
+"""How many commands lie between one piece of work and the next, on simulated workers far from the server."""
+
+from functools import partial
+from itertools import pairwise
+
+import pytest
+from celery import chain
+from celery.signals import before_task_publish
+
+from outbox_core import Match
+from tests.simulation.workers.simulation import simulated
+
+pytestmark = pytest.mark.promise("E57")
+
+ROUND_TRIP_S = 0.04
+_UPKEEP = {"workers", "ticks", "metrics"}
+
+
+class Site:
+    """One worker, and a task that notes when it starts."""
+
+    def __init__(self, simulation):
+        self.simulation = simulation
+        self.starts = []
+        self.note = self.define("note", lambda _task, **_: self.starts.append(simulation.scheduler.monotonic()))
+
+    def define(self, name, function, **options):
+        def run(task, *args, **kwargs):
+            return function(task, *args, **kwargs)
+
+        return self.simulation.app.task(run, name=name, bind=True, shared=False, **options)
+
+    def run(self, act, seconds=3):
+        """Return when the act began."""
+        simulation = self.simulation
+        if not simulation.workers:
+            simulation.start_workers(1, 4)
+        simulation.server.distance_s = ROUND_TRIP_S / 2
+        began_at = simulation.scheduler.monotonic()
+        simulation.client(act)
+        simulation.scheduler.run_for(seconds)
+        assert not simulation.errors.lines
+        return began_at
+
+    def commands(self, since, until):
+        return [one[2:] for one in self.simulation.server.commands if since < one[0] <= until and one[3] not in _UPKEEP]
+
+    def publish(self, name="note", seconds=3):
+        outbox = self.simulation.outbox
+        outbox.subscribe("acme", name, name, types=["noted"])
+        return self.run(partial(outbox.append, "acme", event_id="event", type="noted"), seconds)
+
+
+@pytest.fixture
+def site(monkeypatch):
+    with simulated() as simulation:
+        # With MongoDB, a process estimates the server's time without a command.
+        monkeypatch.setattr("outbox_core.stores.mongo.client.server_now", lambda _: simulation.scheduler.now())
+        yield Site(simulation)
+
+
+def in_sequence(since, until):
+    return round((until - since) / ROUND_TRIP_S)
+
+
+def test_the_next_task_of_a_chain_starts_after_two_commands(site):
+    site.run(chain(site.note.si() for _ in range(5)).delay)
+    assert [in_sequence(*pair) for pair in pairwise(site.starts)] == [2] * 4
+
+
+def test_one_call_of_a_step_follows_another_after_six_commands_in_sequence_and_nine_in_all(site):
+    site.run(site.define("flow", lambda task: [task.step.call(name, site.note.si()) for name in "abcde"]).delay)
+    gaps = list(pairwise(site.starts))
+    assert len(gaps) == 4
+    assert max(in_sequence(*gap) for gap in gaps) <= 6
+    assert sorted(len(site.commands(*gap)) for gap in gaps)[1] <= 9  # Polls are among the others.
+
+
+def test_a_subscribed_task_starts_four_commands_after_its_event_is_published(site):
+    outbox, now = site.simulation.outbox, site.simulation.scheduler.monotonic
+    site.define("declared", lambda _task, _event: site.starts.append(now()), on=Match(types=["noted"]))
+    outbox.declare_subscriptions()
+    for _ in range(2):  # The first drain also records the subscriptions.
+        began_at = site.run(partial(outbox.publish, "noted", tenant="declaring"))
+    assert in_sequence(began_at, site.starts[1]) <= 4
+    assert [(row["state"], row["claims"]) for row in site.simulation.rows()] == [("done", 1)] * 4
+
+
+@pytest.mark.parametrize("code", ["router", "key", "receiver", "override"])
+def test_a_drain_runs_no_code_of_the_application(site, code):
+    simulation = site.simulation
+    works = []
+
+    def note_work(*_args, **_kwargs):
+        if process := simulation.scheduler.process:
+            works.append(getattr(process, "work", None))
+
+    def apply_async(task, *args, **options):
+        note_work()
+        return simulation.app.Task.apply_async(task, *args, **options)
+
+    options = {"key": {"ordering_key": note_work}, "override": {"apply_async": apply_async}}.get(code, {})
+    if code == "router":
+        simulation.app.conf.task_routes = [note_work]
+        simulation.app.amqp.flush_routes()
+        simulation.app.amqp.router = simulation.app.amqp.Router()
+    site.define("hooked", lambda _task: site.starts.append(0), **options)
+    if code == "receiver":
+        before_task_publish.connect(note_work)
+    try:
+        site.publish("hooked")
+    finally:
+        before_task_publish.disconnect(note_work)
+    assert (len(site.starts), bool(works), None in works) == (1, True, False)
+
+
+@pytest.mark.parametrize("tenant", ["acme", None])
+def test_a_drain_starts_no_paused_task(site, tenant):
+    site.simulation.outbox.pause_tasks("note", tenant=tenant, by="ann", why="test")
+    site.publish()
+    assert not site.starts
+    site.run(partial(site.simulation.outbox.resume_tasks, "note", tenant=tenant, by="ann", why="test"), 15)
+    assert len(site.starts) == 1
+
+
+def test_a_group_of_announced_calls_is_claimed_without_a_read(site):
+    def send():
+        with site.simulation.app.outbox.batch():
+            for _ in range(3):
+                site.note.delay()
+
+    site.simulation.server.random.uniform = lambda low, _high: low  # The announcements arrive together.
+    site.run(lambda: None, 0.5)  # Between two polls.
+    began_at = site.run(send)
+    assert len(site.starts) == 3
+    assert site.commands(began_at, site.starts[-1]) == [("write", "trigger_effects")] * 2
+
+
+def test_a_call_that_changes_before_its_announcement_arrives_starts_promptly_with_the_change(site):
+    server = site.simulation.server
+
+    def change_once(collection, when):
+        if (collection, when) == ("trigger_effects", "after"):
+            server.on_write = lambda *_: None
+            (row,) = site.simulation.rows()
+            server.storage.tables[collection][row["_id"]] = {**row, "message": row["message"].replace("old", "new")}
+
+    texts = []
+    task = site.define("changed", lambda _task, text: texts.append(text))
+    site.run(lambda: None, 0.1)
+    server.on_write = change_once
+    site.run(partial(task.delay, text="old"), 6 * ROUND_TRIP_S)
+    assert texts == ["new"]
