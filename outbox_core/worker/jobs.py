@@ -11,7 +11,7 @@ from outbox_core.boards.projecting import check_projection, project_move
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects import model as effects
 from outbox_core.effects.job import Job, Result
-from outbox_core.effects.outcomes import THIS_WORKER, Delivered, Failed, Hung, PassedOver, Refused, Rerouted
+from outbox_core.effects.outcomes import ENQUEUED, THIS_WORKER, Delivered, Failed, Hung, PassedOver, Refused, Rerouted
 from outbox_core.effects.revocations import apply_revocations, jobs_to_check
 from outbox_core.effects.running import contended
 from outbox_core.effects.stored_queues import is_separate, limiter_key
@@ -214,7 +214,8 @@ def check_effect(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcom
 def _check_event_job(runtime: Runtime, job: EventJob) -> Outcome | None:
     effect = job.effect
     if effect.effect_id in job.context.finished:
-        return Delivered()
+        is_task = runtime.tasks.get(effect.bot_id) is not None and runtime.bots.get(effect.bot_id) is None
+        return Delivered(outcome=ENQUEUED) if is_task else Delivered()
     match effect.kind:
         case effects.LAUNCH:
             return check_launch(runtime, job)

@@ -121,6 +121,22 @@ def test_a_worker_is_killed_at_some_writes(kind):
     assert struck[0]
 
 
+def test_a_launch_whose_worker_dies_after_its_run_record_still_ends_as_enqueued():
+    with simulated() as simulation:
+        workers = {worker.name: worker for worker in simulation.start_workers(2)}
+
+        def on_write(collection, when):
+            if (collection, when) == ("runs", "after"):
+                workers[simulation.scheduler.process.name].kill()
+
+        simulation.server.on_write = on_write
+        simulation.client(partial(simulation.application.send, "subscriber", TENANTS[0]))
+        simulation.require_rest()
+        assert [(row["outcome"], row["claims"]) for row in simulation.rows() if row["kind"] == "launch"] == [
+            ("enqueued", 2)
+        ]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     "fault", ["killed after", "frozen before", pytest.param("frozen after", marks=pytest.mark.soak)]

@@ -84,10 +84,10 @@ def _stored(*args, **options):
     return lambda scene: scene.store.effects.enqueue(_call(scene, *args, **options))
 
 
-def _stored_with_its_link(scene):
-    """The combined command then does not match, so the outcome is written again with separate commands."""
-    _stored(link=step.s().set(task_id="link"))(scene)
-    _stored(task_id="link", countdown=600)(scene)
+def _revoke_link_and_run(scene, actor):
+    """The combined command is then aborted, and the outcome is written with separate commands."""
+    scene.harness.store.maintenance.remember_revoked([f"{scene.tenant}|#task|link"])
+    _run(scene, actor)
 
 
 def _ends_with(*expected, cards=0):
@@ -271,7 +271,12 @@ OF_TASKS = (
     _play("withdrawn revocation", _stored(chain=[step.s()]), _ends_with(DONE, DONE), _withdraw_revocation),
     _play("task retry", _stored(step, {"retries": 2}), _ends_with(("delivered", 2))),
     _play("task chain and link", _stored(chain=[step.s(), step.s()], link=step.s()), _ends_with(*[DONE] * 4)),
-    _play("task link whose id exists", _stored_with_its_link, _ends_with(DONE, DONE)),
+    _play(
+        "revoked task link",
+        _stored(link=step.s().set(task_id="link")),
+        _ends_with(DONE, ("revoked", 0)),
+        _revoke_link_and_run,
+    ),
     _play("task error link", _stored(step, {"fails": True}, link_error=errback.s()), _ends_with(DONE, ("failed", 0))),
     _play("transactional task", _stored(atomic, chain=[step.s()]), _ends_with(DONE, DONE, cards=1)),
     _play("transactional task retry", _stored(atomic, {"retries": 1}), _ends_with(("delivered", 1), cards=1)),
