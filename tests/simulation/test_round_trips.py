@@ -86,6 +86,12 @@ def test_a_subscribed_task_starts_four_commands_after_its_event_is_published(sit
     assert [(row["state"], row["claims"]) for row in site.simulation.rows()] == [("done", 1)] * 4
 
 
+def test_a_tenants_own_subscription_needs_no_further_command(site):
+    site.publish()
+    began_at = site.run(partial(site.simulation.outbox.publish, "noted", tenant="acme"))
+    assert in_sequence(began_at, site.starts[1]) <= 4, site.commands(began_at, site.starts[1])
+
+
 @pytest.mark.parametrize("code", ["router", "key", "receiver", "override"])
 def test_a_drain_runs_no_code_of_the_application(site, code):
     simulation = site.simulation
