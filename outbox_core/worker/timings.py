@@ -48,9 +48,6 @@ ROOM_WAIT_S = 0.005
 RUNNING_CHECK_S = 0.25
 """The same while tasks run and nothing is due, to report whether the worker is full."""
 
-SLOW_JOB_S = 0.5
-"""After a job of this length, a poll costs little in comparison."""
-
 NEW_CALLS_GAP_S = 0.1
 """While calls arrive for a batch, a worker checks at most this often whether it is full."""
 

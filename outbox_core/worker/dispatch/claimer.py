@@ -93,9 +93,9 @@ class Claimer:
         self.loop.wake()
 
     def post_ended(self, run: RunEnded) -> None:
-        """Queue the end of a run. It wakes the thread only if that can lead to a claim or a poll."""
+        """Queue the end of a run. It wakes the thread only if that can lead to a claim."""
         self._inbox.append(run)
-        if self.planner.wants_more and (self.planner.has_due or run.seconds >= timings.SLOW_JOB_S):
+        if self.planner.wants_more and self.planner.has_due:
             self.loop.wake()
 
     def claim_now(self, *messages: Notice) -> None:

@@ -148,8 +148,6 @@ class Planner:
     def _note_ended(self, run: RunEnded) -> None:
         self._claimed.pop(run.returning_id, None)
         self._capacity.note_finished(run.seconds)
-        if run.seconds >= timings.SLOW_JOB_S and not self._due and not self._peers.is_alone:
-            self._poller.poll_within(0.0)  # Effects may be waiting for another worker's processes.
 
     # The next claim
 
