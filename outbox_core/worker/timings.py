@@ -104,17 +104,8 @@ ISOLATED_AFTER_S = 1.5
 FULL_AFTER_S = 0.5
 """A worker reports that it is full only after this long, because that takes a write, and others see it late."""
 
-QUICK_JOB_S = 0.2
-"""A process that runs shorter jobs is free before another worker could take an effect."""
-
-QUICK_WAIT_S = 0.1
-"""While jobs are that quick, an effect first waits this long for one of the worker's own processes."""
-
-OVERFLOW_WAIT_S = 0.02
-"""Otherwise it waits only so that a burst shares one notice."""
-
-OVERFLOW_GAP_S = 0.2
-"""The least time between notices, each of which makes several workers poll."""
+OVERFLOW_WAIT_S = 0.05
+"""An effect waits this long for one of the worker's own processes. A notice then makes several workers poll."""
 
 YIELD_S = 0.5
 """How long a tenant is left to the worker that moved its cursor first."""

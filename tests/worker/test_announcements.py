@@ -220,7 +220,7 @@ def test_a_full_worker_notifies_the_others_a_few_times_and_then_leaves_it_to_the
         worker.send(call(f"t{number}"))
         worker.claimer.step()
         announced_at.setdefault(worker.mailbox.send.call_count, number)
-    assert list(announced_at.values()) == [0, 1, 5, 9, 13, 17, 21]
+    assert list(announced_at.values()) == [0, 1, 3, 5, 7, 9, 11]
 
 
 @pytest.mark.promise("O09")

@@ -48,7 +48,7 @@ def test_a_full_worker_notifies_the_others_six_times_and_again_after_it_has_caug
     def notice():
         overflow.note("celery")
         clock.monotonic.return_value += 1
-        overflow.wait_s(1)
+        overflow.wait_s()
         return overflow.notices.pop() if overflow.notices else None
 
     assert [notice() for _ in range(7)] == ["celery"] * 6 + [None]

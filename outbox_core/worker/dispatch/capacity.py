@@ -46,7 +46,7 @@ class Capacity:
         self._finished = Rate(clock, timings.RECENT_S, limits.claim_batch)
         self._busy_since: float | None = None
         self._full = False
-        self.job_s = POLL_S
+        self._job_s = POLL_S
         """The average duration of recent jobs."""
         self.backlog = False
         """Whether the last claim left due effects."""
@@ -65,9 +65,9 @@ class Capacity:
     def note_finished(self, seconds: float) -> None:
         """Note that a job has left its process after this long."""
         if self._finished.recent():
-            self.job_s += _WEIGHT * (seconds - self.job_s)
+            self._job_s += _WEIGHT * (seconds - self._job_s)
         else:
-            self.job_s = seconds
+            self._job_s = seconds
         self._finished.note()
         self._finished_since_caught_up += 1
 
@@ -85,7 +85,7 @@ class Capacity:
 
     def note_skipped(self, skipped: int, claimed: int) -> None:
         """Note that some of a claim's effects needed no process, and so took no time."""
-        self.job_s *= (claimed - skipped) / claimed
+        self._job_s *= (claimed - skipped) / claimed
         self._finished.note(skipped)
         self._finished_since_caught_up += skipped
 
@@ -115,7 +115,7 @@ class Capacity:
         free = self._processes() - self._held.unfinished - self.reserved
         if lead_s := self._lead_s.get(queue):
             now = self._clock.monotonic()
-            free += sum(abs(job.started_at + self.job_s - now) < lead_s for job in self._held.running())
+            free += sum(abs(job.started_at + self._job_s - now) < lead_s for job in self._held.running())
         return 0 if self._held.slowdown().is_total else min(free, self._limits.claim_batch)
 
     def wanted(self, *, is_backfill: bool = False) -> int:
@@ -141,7 +141,7 @@ class Capacity:
         within_s = limits.claim_ahead.total_seconds()
         if self.backlog and self._clock.monotonic() - self._permitted_at > POLL_S:
             within_s = max(within_s, share * limits.slice_time.total_seconds())
-        expected = int(processes * within_s / max(self.job_s, 1e-6))
+        expected = int(processes * within_s / max(self._job_s, 1e-6))
         later_jobs_finished = max(0, self._finished_since_caught_up - self._held_when_caught_up)
         finished = min(self._finished.recent(), later_jobs_finished)
         return min(expected, 2 * finished, self._limits.claim_batch)

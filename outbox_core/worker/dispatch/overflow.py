@@ -24,7 +24,6 @@ class Overflow:
         self.notices: list[str] = []
         self._due = due
         self._unserved_since: dict[str, float] = {}
-        self._announced_at = -math.inf
         self._in_a_row = 0
 
     def note(self, queue: str) -> None:
@@ -38,17 +37,15 @@ class Overflow:
             if queue not in self._due:
                 del self._unserved_since[queue]
 
-    def wait_s(self, job_s: float) -> float:
+    def wait_s(self) -> float:
         """Add notices for the queues that have waited long enough, and return the seconds until the next check."""
         if not self._unserved_since or self._in_a_row >= _MAX_IN_A_ROW:
             return math.inf
         now = self._clock.monotonic()
-        patience_s = timings.QUICK_WAIT_S if job_s < timings.QUICK_JOB_S else timings.OVERFLOW_WAIT_S
         waiting = dict(self._unserved_since)
-        wait_s = max(min(waiting.values()) + patience_s, self._announced_at + timings.OVERFLOW_GAP_S) - now
+        wait_s = min(waiting.values()) + timings.OVERFLOW_WAIT_S - now
         if wait_s > 0:
             return wait_s
-        self._announced_at = now
         self._in_a_row += 1
         for queue in waiting:
             del self._unserved_since[queue]

@@ -173,7 +173,7 @@ class Planner:
             count = self._capacity.permits_wanted(first)
             group_size = admission.group_size
         if count <= 0:
-            return NoClaim(min(timings.BUSY_CHECK_S, self._overflow.wait_s(self._capacity.job_s)))
+            return NoClaim(min(timings.BUSY_CHECK_S, self._overflow.wait_s()))
         if admission is not None and admission.across_tenants:  # It chooses the tenant, so it must know all of them.
             return NextClaim(self._due.take_tenants(first, self._due.tenants(first)), count, admission)
         return NextClaim(self._due.take(first, group_size), count, admission)
