@@ -19,9 +19,6 @@ PATIENCE_POLLS = 6
 SEARCH_COST = 10
 """The time between searches of a backlog is at least this multiple of their duration, which grows with its tenants."""
 
-CONTROLS_GAP_S = 0.5
-"""Holds and overrides must apply within two seconds, so frequent polls need not all check them."""
-
 STREAM_CHECK_S = 0.1
 """How soon a stream that was closed for a backlog is opened once that is gone."""
 

@@ -26,7 +26,6 @@ class ClosedQueues:
     def __init__(self, store: Store, runtime: Runtime) -> None:
         self._runtime = runtime
         self._store = store
-        self._controls_at = 0.0
         self._search_at = 0.0
         self.queues: set[str] = set()
 
@@ -38,9 +37,7 @@ class ClosedQueues:
         if at >= self._search_at:
             searched = [queue for queue in sorted(self.queues) if not is_closed(self._runtime, queue, ALL_TENANTS)]
         batches = list(filter(self._is_batched, sorted(self.queues)))
-        return LimitReads(
-            closed=tuple(self.queues), searched=searched, batches=batches, controls=at >= self._controls_at
-        )
+        return LimitReads(closed=tuple(self.queues), searched=searched, batches=batches, controls=True)
 
     def note_polled(self, reads: LimitReads, polled: Polled, sent_at: float) -> bool:
         """Take a poll's controls. Returns whether an operator may have opened a limit, so that a poll should follow."""
@@ -52,7 +49,6 @@ class ClosedQueues:
             self._search_at = sent_at + min(timings.SEARCH_COST * used_s, runtime.limits.sweep_tick.total_seconds())
         if polled.controls is None:
             return False
-        self._controls_at = sent_at + timings.CONTROLS_GAP_S
         controls = runtime.controls.stored
         if polled.controls != controls.version:
             controls = self._store.limiters.controls()
