@@ -74,6 +74,30 @@ class Rate:
         return len(self._times)
 
 
+class SearchGap:
+    """Keeps the searches of a backlog apart, because their duration grows with the backlog."""
+
+    def __init__(self, clock: Clock, cost: int, longest_s: float) -> None:
+        """The gap is limited to `longest_s`, because a search may have been slow only because MongoDB was."""
+        self._clock = clock
+        self._cost = cost
+        self._longest_s = longest_s
+        self._search_at = 0.0
+
+    def note(self, started_at: float) -> None:
+        """Note that a search has just ended. The next one waits for `cost` times its duration."""
+        now = self._clock.monotonic()
+        self._search_at = now + min(self._cost * (now - started_at), self._longest_s)
+
+    def end(self) -> None:
+        """Allow the next search at once."""
+        self._search_at = 0.0
+
+    def wait_s(self) -> float:
+        """Return the time until the next search may start, or 0."""
+        return max(0.0, self._search_at - self._clock.monotonic())
+
+
 class LeastGap:
     """Keeps a step's runs apart, so that each handles several items. After a quiet moment, it delays nothing."""
 

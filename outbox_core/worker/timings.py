@@ -16,8 +16,8 @@ PATIENCE_S = 0.1
 PATIENCE_POLLS = 6
 """An announcement and its claim take about as long as this many polls, which is added to PATIENCE_S."""
 
-SEARCH_COST = 10
-"""The time between searches of a backlog is at least this multiple of their duration, which grows with its tenants."""
+SEARCH_COST = 9
+"""The gap between searches of a backlog is this multiple of their duration, which grows with its tenants."""
 
 STREAM_CHECK_S = 0.1
 """How soon a stream that was closed for a backlog is opened once that is gone."""

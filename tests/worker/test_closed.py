@@ -31,7 +31,7 @@ def test_a_poll_skips_a_held_backlog_and_finds_it_once_it_is_released(mongo_harn
 
     def poll():
         tenants.clear()
-        poller._closed._search_at = 0.0
+        poller._closed._searches.end()
         poller._poll(thorough=False)
         return tenants
 

@@ -8,6 +8,7 @@ from outbox_core.effects.admission import ALL_TENANTS, is_closed
 from outbox_core.effects.stored_queues import broker_queue, task_of
 from outbox_core.stores.mongo.polling import LimitReads
 from outbox_core.worker import timings
+from outbox_core.worker.pacing import SearchGap
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -26,15 +27,14 @@ class ClosedQueues:
     def __init__(self, store: Store, runtime: Runtime) -> None:
         self._runtime = runtime
         self._store = store
-        self._search_at = 0.0
+        self._searches = SearchGap(runtime.clock, timings.SEARCH_COST, runtime.limits.sweep_tick.total_seconds())
         self.queues: set[str] = set()
 
     def reads(self, consumed: Collection[str]) -> LimitReads:
         """Return what the next poll is to read."""
-        at = self._runtime.clock.monotonic()
         self.queues = {queue for queue in self.queues if broker_queue(queue) in consumed}
         searched = []
-        if at >= self._search_at:
+        if not self._searches.wait_s():
             searched = [queue for queue in sorted(self.queues) if not is_closed(self._runtime, queue, ALL_TENANTS)]
         batches = list(filter(self._is_batched, sorted(self.queues)))
         return LimitReads(closed=tuple(self.queues), searched=searched, batches=batches, controls=True)
@@ -45,8 +45,7 @@ class ClosedQueues:
         if reads.searched:
             backlogs = filter(self._is_batched, {one.queue for one in polled.searched})
             self.queues -= set(reads.searched).difference(backlogs)  # `note_waiting` adds those that are still closed.
-            used_s = runtime.clock.monotonic() - sent_at
-            self._search_at = sent_at + min(timings.SEARCH_COST * used_s, runtime.limits.sweep_tick.total_seconds())
+            self._searches.note(sent_at)
         if polled.controls is None:
             return False
         controls = runtime.controls.stored
@@ -54,7 +53,7 @@ class ClosedQueues:
             controls = self._store.limiters.controls()
         is_opened = runtime.controls.update(controls, self._store.maintenance.estimated_now())
         if is_opened:
-            self._search_at = 0.0
+            self._searches.end()
         return is_opened
 
     def note_backlog(self, queue: str) -> None:

@@ -12,6 +12,7 @@ from outbox_core.stores.codec.pauses import scopes_for_tenant
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.closed import ClosedQueues
 from outbox_core.worker.loop import POLL_S, Loop
+from outbox_core.worker.pacing import SearchGap
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -54,7 +55,7 @@ class Poller:
         self._gap_s = POLL_S
         self._poll_s = 0.0
         self._thorough = True
-        self._search_at = 0.0
+        self._searches = SearchGap(runtime.clock, timings.SEARCH_COST, runtime.limits.sweep_tick.total_seconds())
         self._pauses: Sequence[Scope] = ()
         self._pauses_until = 0.0
         self._last_revoked_at: datetime | None = None
@@ -177,15 +178,11 @@ class Poller:
         for callback in self.on_polled:
             callback(claimable)
         started = self._runtime.clock.monotonic()
-        if polled.cut_at is not None and started >= self._search_at:
+        if polled.cut_at is not None and not self._searches.wait_s():
             rest = self._polling.poll_rest(polled, queues, HORIZON, self._closed.queues)
             self.on_waiting(self._claimable(rest), thorough)
             self._closed.note_backlog(polled.cut_at)
-            used_s = self._runtime.clock.monotonic() - started
-            # A search that waited for an election or a new connection says nothing about the next one.
-            self._search_at = started + min(
-                timings.SEARCH_COST * used_s, self._runtime.limits.sweep_tick.total_seconds()
-            )
+            self._searches.note(started)
 
     def _claimable(self, waiting: Sequence[Waiting]) -> Sequence[Waiting]:
         """Leave out the effects of paused tenants and closed limits, which stay due but cannot be claimed."""

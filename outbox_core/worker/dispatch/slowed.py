@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.model import DueEffect
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.messages import Expected
+from outbox_core.worker.pacing import SearchGap
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -23,7 +24,7 @@ class SlowedSearches:
     def __init__(self, clock: Clock, planner: Planner) -> None:
         self._clock = clock
         self._planner = planner
-        self._search_at = 0.0
+        self._searches = SearchGap(clock, timings.SLOWED_SEARCH_GAP, timings.LONGEST_SLOWED_GAP_S)
 
     def choose(self, queue: str, tenant_ids: Sequence[str], slowed: Collection[WorkKind]) -> Sequence[str]:
         """Return the tenants to claim for now, and give the others a later turn.
@@ -33,7 +34,7 @@ class SlowedSearches:
         affected = {work.tenant_id for work in slowed}
         searched = [tenant_id for tenant_id in tenant_ids if tenant_id in affected]
         others = [tenant_id for tenant_id in tenant_ids if tenant_id not in affected]
-        wait_s = self._search_at - self._clock.monotonic()
+        wait_s = self._searches.wait_s()
         if searched and wait_s <= 0:
             self._planner.pass_over(queue, others)
             return searched
@@ -46,5 +47,4 @@ class SlowedSearches:
         """Make the next search wait in proportion to the duration of the block."""
         started_at = self._clock.monotonic()
         yield
-        used_s = self._clock.monotonic() - started_at
-        self._search_at = started_at + used_s + min(timings.SLOWED_SEARCH_GAP * used_s, timings.LONGEST_SLOWED_GAP_S)
+        self._searches.note(started_at)
