@@ -2,6 +2,9 @@
 
 from outbox_core.worker.loop import POLL_S
 
+AVERAGE_WEIGHT = 0.2
+"""The weight of a new duration in a moving average."""
+
 # Polls
 
 HORIZON_S = 1.25 * POLL_S
@@ -19,17 +22,11 @@ PATIENCE_POLLS = 6
 SEARCH_COST = 9
 """The gap between searches of a backlog is this multiple of their duration, which grows with its tenants."""
 
-STREAM_CHECK_S = 0.1
-"""How soon a stream that was closed for a backlog is opened once that is gone."""
-
 REFUSED_STREAM_S = 30.0
 """A stream that lacks a privilege is tried again, because an operator may grant it."""
 
-STANDBY_AFTER_S = 5.0
-"""A worker that has had no work for this long goes on standby, if other workers watch for everything that it does."""
-
-STANDBY_POLL_S = 5.0
-"""The time between its polls."""
+STANDBY_S = 5.0
+"""A worker that has had no work for this long polls only this often, if others watch for everything that it does."""
 
 STANDBY_CHECK_S = 1.25
 """The time between its checks for overdue effects. With a poll and a claim, a lost wake-up costs under two seconds."""
@@ -37,13 +34,13 @@ STANDBY_CHECK_S = 1.25
 # Claims
 
 BUSY_CHECK_S = 0.05
-"""How often a full pool is checked, because nothing announces the end of an ordinary task."""
+"""How often a busy worker is checked, because nothing announces the end of an ordinary task or of a flood."""
 
 ROOM_WAIT_S = 0.005
 """How long another thread waits for the claim in progress, to learn how much room is left."""
 
 RUNNING_CHECK_S = 0.25
-"""The same while tasks run and nothing is due, to report whether the worker is full."""
+"""How often the pool is checked while tasks run and nothing is due, to report whether the worker is full."""
 
 NEW_CALLS_GAP_S = 0.1
 """While calls arrive for a batch, a worker checks at most this often whether it is full."""

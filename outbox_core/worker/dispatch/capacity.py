@@ -31,9 +31,6 @@ _BACKFILL_SHARE = 0.15
 _STEADY_JOBS = 30
 """This many recent jobs show that the next ones will be quick too."""
 
-_WEIGHT = 0.2
-"""The weight of a new duration in a moving average."""
-
 
 class Capacity:
     """While other workers are free, the worker claims nothing that would wait behind its ordinary tasks."""
@@ -65,7 +62,7 @@ class Capacity:
     def note_finished(self, seconds: float) -> None:
         """Note that a job has left its process after this long."""
         if self._finished.recent():
-            self._job_s += _WEIGHT * (seconds - self._job_s)
+            self._job_s += timings.AVERAGE_WEIGHT * (seconds - self._job_s)
         else:
             self._job_s = seconds
         self._finished.note()

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 HORIZON = timedelta(seconds=timings.HORIZON_S)
 
 
-_WEIGHT = 0.3
 _BACKOFF = 3
 
 
@@ -161,7 +160,8 @@ class Poller:
         if self._closed.note_polled(reads, polled, sent_at):
             self.poll_within(0.0)
         if not reads.searched:
-            self._poll_s += _WEIGHT * (min(POLL_S, self._runtime.clock.monotonic() - sent_at) - self._poll_s)
+            used_s = min(POLL_S, self._runtime.clock.monotonic() - sent_at)
+            self._poll_s += timings.AVERAGE_WEIGHT * (used_s - self._poll_s)
         self._pauses = polled.pauses
         self._last_revoked_at = polled.last_revoked_at
         # A pause or a revocation waits for copies to expire only if it finds a live worker's report.

@@ -11,7 +11,7 @@ from outbox_core.effects.settling import frees_permit
 from outbox_core.effects.states import DONE
 from outbox_core.stores.mongo.locks import LOCK_WAIT_S, time_limit
 from outbox_core.worker import timings
-from outbox_core.worker.loop import Loop, start_reading
+from outbox_core.worker.loop import REST_S, Loop, start_reading
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.worker.pool import Pool
 
-_IDLE_S = 60.0
 _RELAXED_INTERVALS = 4
 
 
@@ -106,7 +105,7 @@ class Settler:
         due_at = math.inf if self._gap_s is None else self._written_at + self._gap_s
         due_at = min(due_at, self._continue_at)
         if due_at > now:
-            return min(due_at - now, _IDLE_S)
+            return min(due_at - now, REST_S)
         self._gap_s = None
         self._written_at = now
         self._continue_at = now  # After an unexpected error, the next step continues.

@@ -49,7 +49,7 @@ class Standby:
 
     def begin(self, polled_at: float) -> bool:
         """Begin or continue the standby if the poll that is due may be left out. Return whether it may."""
-        is_recent = self._clock.monotonic() - polled_at < timings.STANDBY_POLL_S
+        is_recent = self._clock.monotonic() - polled_at < timings.STANDBY_S
         if self._is_poll_requested or not (self._is_allowed() and is_recent):
             return False
         self.is_active = True
@@ -73,7 +73,7 @@ class Standby:
         earlier, self._duties = self._duties, self._pool.duties()
         if self._duties != earlier or not self._pool.is_idle():
             self.note_work()
-        if self._clock.monotonic() - self._worked_at < timings.STANDBY_AFTER_S or not self._wakeups.is_connected:
+        if self._clock.monotonic() - self._worked_at < timings.STANDBY_S or not self._wakeups.is_connected:
             return False
         topics = self._peers.own.topics
         can_listen = any(self._peers.queue_topic(queue) in topics for queue in self._duties.queues)

@@ -105,7 +105,7 @@ class _Reader(Loop, Generic[_S]):
 
     def _read_or_wait(self) -> float:
         if self._flooded and self._watcher.is_busy():
-            return timings.STREAM_CHECK_S
+            return timings.BUSY_CHECK_S
         self._flooded = False
         try:
             return self._read()
@@ -132,7 +132,7 @@ class _Reader(Loop, Generic[_S]):
             self._close()
             self._flooded = True
             watcher.on_missed()
-            return timings.STREAM_CHECK_S
+            return timings.BUSY_CHECK_S
         return 0.0
 
     def _after_error(self, error: OutboxError) -> float:
