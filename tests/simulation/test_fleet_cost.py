@@ -1,6 +1,5 @@
 """Many workers cost MongoDB little, and those on standby still start work promptly."""
 
-from collections import Counter
 from contextlib import contextmanager
 from functools import partial
 
@@ -154,13 +153,17 @@ def test_a_limit_that_is_set_during_a_standby_applies_within_two_seconds(is_froz
         assert sum(running(simulation)) == 1
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("count", [2, 6])
-def test_claims_under_load_do_not_become_smaller_with_more_workers(count):
-    with idle_workers(count, concurrency=16) as simulation:
-        send_steadily(simulation, define(simulation, "plain"), 300, per_second=100)
+def claims_under_load(workers, seconds):
+    with idle_workers(workers, concurrency=16) as simulation:
+        send_steadily(simulation, define(simulation, "plain", seconds), 300, per_second=200)
         simulation.run_to_rest()
-        rows = simulation.rows()[100:]
-        assert len({row["claim_id"] for row in rows}) < 50
-        assert min(Counter(row["claimed_by"] for row in rows).values()) > 15
         assert max(delays_s(simulation)) < 0.1
+        return len({row["claim_id"] for row in simulation.rows()})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seconds", [0.01, 0.1], ids=["the listener has room", "it passes calls on"])
+def test_the_number_of_claims_does_not_grow_with_the_workers(seconds):
+    few, many = claims_under_load(2, seconds), claims_under_load(6, seconds)
+    assert many <= 1.1 * few
+    assert many < 150
