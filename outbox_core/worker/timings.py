@@ -2,6 +2,9 @@
 
 from outbox_core.worker.loop import POLL_S
 
+AVERAGE_WEIGHT = 0.2
+"""The weight of a new duration in a moving average."""
+
 # Polls
 
 HORIZON_S = 1.25 * POLL_S
@@ -16,23 +19,14 @@ PATIENCE_S = 0.1
 PATIENCE_POLLS = 6
 """An announcement and its claim take about as long as this many polls, which is added to PATIENCE_S."""
 
-SEARCH_COST = 10
-"""The time between searches of a backlog is at least this multiple of their duration, which grows with its tenants."""
-
-CONTROLS_GAP_S = 0.5
-"""Holds and overrides must apply within two seconds, so frequent polls need not all check them."""
-
-STREAM_CHECK_S = 0.1
-"""How soon a stream that was closed for a backlog is opened once that is gone."""
+SEARCH_COST = 9
+"""The gap between searches of a backlog is this multiple of their duration, which grows with its tenants."""
 
 REFUSED_STREAM_S = 30.0
 """A stream that lacks a privilege is tried again, because an operator may grant it."""
 
-STANDBY_AFTER_S = 5.0
-"""A worker that has had no work for this long goes on standby, if other workers watch for everything that it does."""
-
-STANDBY_POLL_S = 5.0
-"""The time between its polls."""
+STANDBY_S = 5.0
+"""A worker that has had no work for this long polls only this often, if others watch for everything that it does."""
 
 STANDBY_CHECK_S = 1.25
 """The time between its checks for overdue effects. With a poll and a claim, a lost wake-up costs under two seconds."""
@@ -40,16 +34,13 @@ STANDBY_CHECK_S = 1.25
 # Claims
 
 BUSY_CHECK_S = 0.05
-"""How often a full pool is checked, because nothing announces the end of an ordinary task."""
+"""How often a busy worker is checked, because nothing announces the end of an ordinary task or of a flood."""
 
 ROOM_WAIT_S = 0.005
 """How long another thread waits for the claim in progress, to learn how much room is left."""
 
 RUNNING_CHECK_S = 0.25
-"""The same while tasks run and nothing is due, to report whether the worker is full."""
-
-SLOW_JOB_S = 0.5
-"""After a job of this length, a poll costs little in comparison."""
+"""How often the pool is checked while tasks run and nothing is due, to report whether the worker is full."""
 
 NEW_CALLS_GAP_S = 0.1
 """While calls arrive for a batch, a worker checks at most this often whether it is full."""
@@ -84,12 +75,6 @@ GROUP_WINDOW_S = 0.25
 STREAM_GAP_S = 0.015
 """The least time between two reads of new effects, so that frequent ones share their claims."""
 
-SLOW_CLAIM_S = 0.05
-"""A claim that takes this much longer than the quickest recent one is slow because of its size or of MongoDB's load."""
-
-OTHER_WORK_S = 5.0
-"""After work has arrived beside a backlog, more is expected for this long."""
-
 RECENT_S = 0.5
 """Only jobs that have finished within this time show that the next ones will be quick."""
 
@@ -113,17 +98,8 @@ ISOLATED_AFTER_S = 1.5
 FULL_AFTER_S = 0.5
 """A worker reports that it is full only after this long, because that takes a write, and others see it late."""
 
-QUICK_JOB_S = 0.2
-"""A process that runs shorter jobs is free before another worker could take an effect."""
-
-QUICK_WAIT_S = 0.1
-"""While jobs are that quick, an effect first waits this long for one of the worker's own processes."""
-
-OVERFLOW_WAIT_S = 0.02
-"""Otherwise it waits only so that a burst shares one notice."""
-
-OVERFLOW_GAP_S = 0.2
-"""The least time between notices, each of which makes several workers poll."""
+OVERFLOW_WAIT_S = 0.05
+"""An effect waits this long for one of the worker's own processes. A notice then makes several workers poll."""
 
 YIELD_S = 0.5
 """How long a tenant is left to the worker that moved its cursor first."""

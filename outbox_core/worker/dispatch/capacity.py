@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.worker import timings
-from outbox_core.worker.dispatch.claim_size import ClaimSize
 from outbox_core.worker.loop import POLL_S
 from outbox_core.worker.pacing import Rate
 
@@ -32,9 +31,6 @@ _BACKFILL_SHARE = 0.15
 _STEADY_JOBS = 30
 """This many recent jobs show that the next ones will be quick too."""
 
-_WEIGHT = 0.2
-"""The weight of a new duration in a moving average."""
-
 
 class Capacity:
     """While other workers are free, the worker claims nothing that would wait behind its ordinary tasks."""
@@ -47,8 +43,7 @@ class Capacity:
         self._finished = Rate(clock, timings.RECENT_S, limits.claim_batch)
         self._busy_since: float | None = None
         self._full = False
-        self.claim_size = ClaimSize(clock, limits.claim_batch)
-        self.job_s = POLL_S
+        self._job_s = POLL_S
         """The average duration of recent jobs."""
         self.backlog = False
         """Whether the last claim left due effects."""
@@ -67,9 +62,9 @@ class Capacity:
     def note_finished(self, seconds: float) -> None:
         """Note that a job has left its process after this long."""
         if self._finished.recent():
-            self.job_s += _WEIGHT * (seconds - self.job_s)
+            self._job_s += timings.AVERAGE_WEIGHT * (seconds - self._job_s)
         else:
-            self.job_s = seconds
+            self._job_s = seconds
         self._finished.note()
         self._finished_since_caught_up += 1
 
@@ -87,7 +82,7 @@ class Capacity:
 
     def note_skipped(self, skipped: int, claimed: int) -> None:
         """Note that some of a claim's effects needed no process, and so took no time."""
-        self.job_s *= (claimed - skipped) / claimed
+        self._job_s *= (claimed - skipped) / claimed
         self._finished.note(skipped)
         self._finished_since_caught_up += skipped
 
@@ -117,7 +112,7 @@ class Capacity:
         free = self._processes() - self._held.unfinished - self.reserved
         if lead_s := self._lead_s.get(queue):
             now = self._clock.monotonic()
-            free += sum(abs(job.started_at + self.job_s - now) < lead_s for job in self._held.running())
+            free += sum(abs(job.started_at + self._job_s - now) < lead_s for job in self._held.running())
         return 0 if self._held.slowdown().is_total else min(free, self._limits.claim_batch)
 
     def wanted(self, *, is_backfill: bool = False) -> int:
@@ -128,7 +123,7 @@ class Capacity:
         self.refill_at = processes + ahead // 2
         if unfinished > self.refill_at or self._held.slowdown().is_total:
             return 0
-        return min(processes + ahead - unfinished, self.claim_size.limit(processes))
+        return min(processes + ahead - unfinished, self._limits.claim_batch)
 
     def has_quick_backlog(self) -> bool:
         """Return whether there is a backlog whose jobs are so quick that some are claimed ahead."""
@@ -143,10 +138,10 @@ class Capacity:
         within_s = limits.claim_ahead.total_seconds()
         if self.backlog and self._clock.monotonic() - self._permitted_at > POLL_S:
             within_s = max(within_s, share * limits.slice_time.total_seconds())
-        expected = int(processes * within_s / max(self.job_s, 1e-6))
+        expected = int(processes * within_s / max(self._job_s, 1e-6))
         later_jobs_finished = max(0, self._finished_since_caught_up - self._held_when_caught_up)
         finished = min(self._finished.recent(), later_jobs_finished)
-        return min(expected, 2 * finished, self.claim_size.limit(processes))
+        return min(expected, 2 * finished, self._limits.claim_batch)
 
     def is_full(self, *, has_work: bool) -> bool:
         """Return whether no process has been free for a while. That lasts until one has nothing to do."""

@@ -148,8 +148,6 @@ class Planner:
     def _note_ended(self, run: RunEnded) -> None:
         self._claimed.pop(run.returning_id, None)
         self._capacity.note_finished(run.seconds)
-        if run.seconds >= timings.SLOW_JOB_S and not self._due and not self._peers.is_alone:
-            self._poller.poll_within(0.0)  # Effects may be waiting for another worker's processes.
 
     # The next claim
 
@@ -175,7 +173,7 @@ class Planner:
             count = self._capacity.permits_wanted(first)
             group_size = admission.group_size
         if count <= 0:
-            return NoClaim(min(timings.BUSY_CHECK_S, self._overflow.wait_s(self._capacity.job_s)))
+            return NoClaim(min(timings.BUSY_CHECK_S, self._overflow.wait_s()))
         if admission is not None and admission.across_tenants:  # It chooses the tenant, so it must know all of them.
             return NextClaim(self._due.take_tenants(first, self._due.tenants(first)), count, admission)
         return NextClaim(self._due.take(first, group_size), count, admission)
@@ -237,10 +235,8 @@ class Planner:
         """Note a claim of announced effects, which does not show whether others are due."""
         self._capacity.backlog = queue in self._due or self.has_backlog
 
-    def note_claimed_in_order(self, queue: str, tenant_ids: Sequence[str], claim: Claim, seconds: float) -> None:
-        """Note a claim of the oldest effects, and how long it took."""
-        if claim.effects:
-            self._capacity.claim_size.note_claim(len(claim.effects), seconds)
+    def note_claimed_in_order(self, queue: str, tenant_ids: Sequence[str], claim: Claim) -> None:
+        """Note a claim of the oldest effects."""
         self._capacity.backlog = claim.more or queue in self._due
         if claim.more or claim.dead_lettered:
             self._due.add_again(queue, tenant_ids, claim)
@@ -258,7 +254,6 @@ class Planner:
     def note_started_first(self, claimed: int) -> None:
         """Note a claim beside a backlog, which it has not ended."""
         self._started_first.note(max(1, claimed))
-        self._capacity.claim_size.note_other_work()
         self._capacity.backlog = bool(self._due)
 
     def note_submitted(self, jobs: Sequence[Job]) -> None:
@@ -275,7 +270,6 @@ class Planner:
         """Note whether a claim has met a backfill."""
         if any(effect.rank == BACKFILL_RANK for effect in claim.effects):
             self._backfills[queue] = _BACKFILL_CHECKS
-            self._capacity.claim_size.note_other_work()  # A live event may come to wait for the key of any outcome.
         elif not self._backfills.get(queue):
             self._backfills.pop(queue, None)
 
