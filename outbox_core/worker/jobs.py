@@ -31,7 +31,7 @@ from outbox_core.events.launching import (
     run_launch,
 )
 from outbox_core.events.ordered import is_ordered_launch, launch_in_order
-from outbox_core.events.subscriptions import BOARD_MODE
+from outbox_core.events.subscriptions import BOARD_MODE, Subscription
 from outbox_core.events.unsubscribed import apply_subscriptions
 from outbox_core.tasks.running.claimed import check_task, run_task, run_tasks
 
@@ -214,8 +214,7 @@ def check_effect(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcom
 def _check_event_job(runtime: Runtime, job: EventJob) -> Outcome | None:
     effect = job.effect
     if effect.effect_id in job.context.finished:
-        is_task = runtime.tasks.get(effect.bot_id) is not None and runtime.bots.get(effect.bot_id) is None
-        return Delivered(outcome=ENQUEUED) if is_task else Delivered()
+        return Delivered(outcome=ENQUEUED) if _calls_task(runtime, job) else Delivered()
     match effect.kind:
         case effects.LAUNCH:
             return check_launch(runtime, job)
@@ -223,6 +222,14 @@ def _check_event_job(runtime: Runtime, job: EventJob) -> Outcome | None:
             return missing_event(job) or check_projection(runtime, job)
         case unknown:
             return PassedOver(f"{THIS_WORKER} does not know the kind {unknown!r}")
+
+
+def _calls_task(runtime: Runtime, job: EventJob) -> bool:
+    """Return whether a launch is that of a task, which this worker may lack."""
+    name = job.effect.bot_id
+    subscription = job.context.subscriptions.get(job.effect.sub_id)
+    is_for_task = isinstance(subscription, Subscription) and subscription.calls_task
+    return runtime.bots.get(name) is None and (is_for_task or runtime.tasks.get(name) is not None)
 
 
 def run_effect(stores: Stores, runtime: Runtime, job: Job) -> Result:

@@ -47,7 +47,7 @@ class Site:
 
     def publish(self, name="note", seconds=3):
         outbox = self.simulation.outbox
-        outbox.subscribe("acme", name, name, types=["noted"])
+        outbox.subscribe("acme", "on-noted", name, types=["noted"])
         return self.run(partial(outbox.append, "acme", event_id="event", type="noted"), seconds)
 
 
@@ -89,7 +89,7 @@ def test_a_subscribed_task_starts_four_commands_after_its_event_is_published(sit
 def test_a_tenants_own_subscription_needs_no_further_command(site):
     site.publish()
     began_at = site.run(partial(site.simulation.outbox.publish, "noted", tenant="acme"))
-    assert in_sequence(began_at, site.starts[1]) <= 4, site.commands(began_at, site.starts[1])
+    assert in_sequence(began_at, site.starts[1]) <= 4
 
 
 @pytest.mark.parametrize("code", ["router", "key", "receiver", "override"])
