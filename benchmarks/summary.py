@@ -132,6 +132,19 @@ _SERIAL = (
     _beside_celery("Events for 100 ms bots, 16 processes", "bots-16", HIGHER),
     _beside_celery("Events for no-op bots", "events-single", HIGHER),
 )
+_START = (
+    Row("8 idle processes, median", "start-floor", _figures("outbox", "celery"), LOWER),
+    Row("The same with bare PyMongo in place of the outbox", "start-floor", _figures("pymongo", "celery"), LOWER),
+    *(
+        Row(f"{rate} calls/s, {label}", "start", _figures(f"{rate}/outbox/{name}", f"{rate}/celery/{name}"), LOWER)
+        for rate in (60, 100)
+        for name, label in (("p50", "median"), ("p99", "99th percentile"))
+    ),
+)
+_TEMPORAL = tuple(
+    Row(label, "steps-temporal", _figures("rates/outbox", f"rates/{name}"), HIGHER)
+    for name, label in (("temporal", "Steps as activities"), ("temporal-local", "Steps as local activities"))
+)
 _COST = (
     _cost("An idle worker and its share of MongoDB, CPU ms/s", "cost-idle", "idle"),
     _cost("100 tasks/s, CPU ms per task in all processes", "cost-busy", "cpu"),
@@ -212,6 +225,7 @@ _EVENTS = (
 
 TABLES = {
     "tasks": (("Workload", _OURS, "Celery", "Ratio"), _TASKS),
+    "start": (("Call to start, ms", _OURS, "Celery", "Ratio"), _START),
     "serial": (("Sent and finished per second", _OURS, "Celery", "Ratio"), _SERIAL),
     "sizing": (("Load on MongoDB", "Measured"), _SIZING),
     "cost": (("Workload", _OURS, "Celery", "Ratio"), _COST),
@@ -220,6 +234,7 @@ TABLES = {
     "losses": (("Tasks", _OURS, "Celery"), _LOSSES),
     "sql": (("Workload", _OURS, _DJANGO, "Ratio"), _SQL),
     "steps": (("Workflows/s", _OURS, "DBOS", "Ratio"), _STEPS),
+    "temporal": (("Workflows/s", _OURS, "Temporal", "Ratio"), _TEMPORAL),
     "batches": (("No-op jobs/s", _OURS, "Other", "Ratio"), _BATCHES),
     "async": (("Coroutines of 1 s", _OURS, "Other", "Ratio"), _ASYNC),
     "awaiting": (("One task on an idle worker", "ms"), _AWAITING),

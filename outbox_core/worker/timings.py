@@ -72,7 +72,7 @@ GROUP_GAP_S = 0.08
 GROUP_WINDOW_S = 0.25
 """Their frequency is measured over this time, so that a small burst is not delayed."""
 
-STREAM_GAP_S = 0.015
+STREAM_GAP_S = 0.02
 """The least time between two reads of new effects, so that frequent ones share their claims."""
 
 RECENT_S = 0.5
