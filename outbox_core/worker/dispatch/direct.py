@@ -91,7 +91,8 @@ class DirectClaims:
             own = {one.effect_id: replace(one, holder=direct.holder) for one in startable[: direct.room]}
             direct.effects = [decode_effect(effect_document(one, now)) for one in own.values()]
             direct.contexts = {one: _context(reads[one]) for one in {effect.tenant_id for effect in direct.effects}}
-            direct.launched = self._launch(direct)
+            if direct.room == len(startable):  # Otherwise the other launches would wait for these tasks' processes.
+                direct.launched = self._launch(direct)
             for job, _outcome, call in direct.launched:
                 own[job.effect.effect_id] = replace(own[job.effect.effect_id], call=call)
                 direct.effects = [*direct.effects, decode_effect(claimed_task_document(call, direct.holder, now))]
