@@ -164,7 +164,7 @@ class Dispatcher:
         for loop in self._settler.loops:
             loop.join(patience_s)
         with suppress(OutboxError):  # The effects that were last stored as claimed are then released.
-            self.claimer.read_messages()
+            self.claimer.finish(patience_s)
         self.held.give_up_waiting()
         try:
             for write in (self.held.mark_shutdown, self.held.flush):

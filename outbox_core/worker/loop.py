@@ -104,7 +104,7 @@ class Loop:
             try:
                 wait_s = self._step()
             except Exception as error:  # noqa: BLE001 - the worker depends on this thread
-                self._report(error)
+                self.report(error)
                 self._stopped.wait(_RETRY_S)
                 continue
             self._may_rest = wait_s > self._busy_wait_s
@@ -117,7 +117,8 @@ class Loop:
         with suppress(OutboxError):
             self._finish()
 
-    def _report(self, error: Exception) -> None:
+    def report(self, error: Exception) -> None:
+        """Log the error of a step, at most once a minute."""
         now = time.monotonic()
         if now - self._warned_at < _WARNING_INTERVAL_S or self._stopped.is_set():
             return

@@ -157,3 +157,20 @@ def test_a_call_that_changes_before_its_announcement_arrives_starts_promptly_wit
     server.on_write = change_once
     site.run(partial(task.delay, text="old"), 6 * ROUND_TRIP_S)
     assert texts == ["new"]
+
+
+def test_a_shutdown_releases_the_call_that_the_streams_thread_is_claiming(site):
+    simulation = site.simulation
+    site.run(lambda: None, 0.1)
+    (worker,) = simulation.workers
+
+    def delay_the_response(collection, when):
+        if (collection, when) == ("trigger_effects", "after") and simulation.scheduler.process.root is worker.process:
+            simulation.server.on_write = lambda *_: None
+            worker.shut_down()
+            simulation.scheduler.sleep(3)
+
+    simulation.server.on_write = delay_the_response
+    site.run(site.note.delay, 6)
+    assert worker.process.is_dead
+    assert [(row["state"], row["claims"]) for row in simulation.rows()] == [("pending", 1)]

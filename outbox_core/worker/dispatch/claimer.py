@@ -104,8 +104,9 @@ class Claimer:
         wait_s = 0.0
         if not self.planner.has_due and self._planning.acquire(blocking=False):
             try:
-                with suppress(OutboxError):  # Other workers' polls find the effects, as after any failed claim.
-                    wait_s = self._step() or self.planner.idle_wait_s()
+                wait_s = self._step() or self.planner.idle_wait_s()
+            except OutboxError as error:  # Polls find the effects, as after any failed claim.
+                self.loop.report(error)
             finally:
                 self._planning.release()
         if wait_s < timings.RUNNING_CHECK_S:
@@ -145,6 +146,14 @@ class Claimer:
             self.planner.return_room(room)
             # A drain, which has contexts, has seen that its tenants and their own subscriptions are not paused.
             self._accept(claim, dict.fromkeys(contexts, frozenset()), contexts)
+
+    def finish(self, patience_s: float) -> None:
+        """After the loop has stopped, wait for a claim in another thread, and hold what was last stored as claimed."""
+        if self._planning.acquire(timeout=patience_s):
+            try:
+                self.read_messages()
+            finally:
+                self._planning.release()
 
     def step(self) -> float:
         """Make at most one claim, and return the seconds until the next step."""
