@@ -289,7 +289,7 @@ def test_the_periodic_search_for_queues_without_workers_gives_up_on_a_silent_bro
     append(shop, ASKING)
     shop.worker()
     with stopped(shop.redis.pid):
-        wait_until(lambda: shop.notes().count("unconsumed []") == 2, 15, "both questions end")
+        wait_until(lambda: shop.notes().count("unconsumed []") == 2, 10, "both questions end")
 
 
 DELAYED_LOOP = """

@@ -7,11 +7,13 @@ import socket
 import time
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.concurrency import prefork, solo
 from celery.worker import state
 
+from outbox_core.common.background import in_background
 from outbox_core.effects.job import Job
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
@@ -26,6 +28,7 @@ from outbox_core.worker.pool import Duties
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from concurrent.futures import Future
 
     from outbox_core.worker.celery.install import Installation
     from outbox_core.worker.celery.pool_process import PoolCall
@@ -86,6 +89,7 @@ class PoolFeeder:
         self._prefork: PreforkPool | None = None
         self._check_due = False
         self._events_flush_at = 0.0
+        self._asking: Future[list[str] | None] | None = None
         self.stopper = RunStopper(pool)
         self.loop = Loop("starting requests", self._step, busy_wait_s=_CHECK_S)
         if consumer.hub is not None:
@@ -252,8 +256,12 @@ class PoolFeeder:
 
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
         """Return the queues that no worker consumes, or nothing if the workers cannot be asked."""
-        with suppress(UnreachableError):
-            return self._installation.without_workers(queues, timeout_s=_ASK_S) or []
+        if self._asking is not None and not self._asking.done():
+            return []
+        # Celery publishes the question through the app's pool of connections, which has no timeouts.
+        self._asking = in_background("asking the workers", partial(self._installation.without_workers, queues))
+        with suppress(UnreachableError, TimeoutError):
+            return self._asking.result(_ASK_S) or []
         return []
 
     def _wake(self) -> None:

@@ -17,7 +17,7 @@ import billiard
 from celery import Celery, bootsteps, signals
 from celery.utils.imports import symbol_by_name
 
-from outbox_core.common.background import result_within
+from outbox_core.common.background import in_background
 from outbox_core.common.terminal import report_error
 from outbox_core.effects.hints import NoHints
 from outbox_core.errors import ConfigurationError, OutboxError, StrictModeError, UnreachableError
@@ -239,15 +239,14 @@ class Installation:
         extend_sending(app)
         _extend_control(app)
 
-    def without_workers(self, queues: Sequence[str], *, own: bool = False, timeout_s: float = 0) -> list[str] | None:
+    def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
         """Return the queues that no worker consumes. With `own`, also check `duty_queues`.
 
         Returns None without remote control. Raises UnreachableError.
         """
-        timeout_s = timeout_s or self.settings.limits.op_timeout.total_seconds() + _REPLIES_S
         try:
-            # Celery publishes the question through the app's pool of connections, which has no timeouts.
-            consumed = result_within(timeout_s, "asking the workers", partial(consumed_queues, self.app))
+            asked = in_background("asking the workers", partial(consumed_queues, self.app))
+            consumed = asked.result(self.settings.limits.op_timeout.total_seconds() + _REPLIES_S)
         except Exception as error:  # Each transport has its own errors.
             raise UnreachableError(f"the broker cannot be reached: {type(error).__name__}: {error}") from error
         if consumed is None:
