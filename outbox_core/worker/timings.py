@@ -75,6 +75,12 @@ GROUP_WINDOW_S = 0.25
 STREAM_GAP_S = 0.02
 """The least time between two reads of new effects, so that frequent ones share their claims."""
 
+SLOW_CLAIM_S = 0.05
+"""A claim that takes this much longer than the quickest recent one is slow because of its size or of MongoDB's load."""
+
+OTHER_WORK_S = 5.0
+"""After work has arrived beside a backlog, more is expected for this long."""
+
 RECENT_S = 0.5
 """Only jobs that have finished within this time show that the next ones will be quick."""
 

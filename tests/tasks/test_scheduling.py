@@ -16,6 +16,7 @@ from outbox_core.effects.model import DueEffect, NewTask
 from outbox_core.effects.outcomes import Delivered
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.tasks.sending.storing import enqueue_tasks
+from outbox_core.worker.dispatch.claim_size import ClaimSize
 from outbox_core.worker.dispatch.claimer import Claimer
 from outbox_core.worker.dispatch.messages import Found, RunEnded
 from outbox_core.worker.dispatch.peers import Peers
@@ -147,6 +148,24 @@ def test_a_stream_of_new_tasks_does_not_stop_a_backlog(harness):
     for number in range(40):
         announce(worker, call(f"quiet{number}"))
     assert sum(job.effect.tenant_id != "busy" for job in worker.jobs) == 30
+
+
+@pytest.mark.promise("E58")
+@pytest.mark.parametrize(
+    ("distance_s", "effect_s", "other_work_ago_s", "sizes"),
+    [(0.005, 0.01, 0, range(8, 17)), (0.005, 0.01, 6, [200]), (0.3, 0.0001, 0, [200])],
+    ids=["overloaded", "no other work", "distant"],
+)
+def test_a_backlogs_claims_are_small_only_if_other_work_waits_for_them(distance_s, effect_s, other_work_ago_s, sizes):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    size = ClaimSize(clock, 200)
+    size.note_other_work()
+    clock.monotonic = lambda: other_work_ago_s
+    size.note_claim(1, distance_s)
+    for _ in range(30):
+        claimed = size.limit(4)
+        size.note_claim(claimed, distance_s + claimed * effect_s)
+    assert size.limit(4) in sizes
 
 
 @pytest.mark.parametrize(("in_order", "expected"), [(True, "hhhlll"), (False, "lhlhlh")])

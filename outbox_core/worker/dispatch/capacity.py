@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.worker import timings
+from outbox_core.worker.dispatch.claim_size import ClaimSize
 from outbox_core.worker.loop import POLL_S
 from outbox_core.worker.pacing import Rate
 
@@ -43,6 +44,7 @@ class Capacity:
         self._finished = Rate(clock, timings.RECENT_S, limits.claim_batch)
         self._busy_since: float | None = None
         self._full = False
+        self.claim_size = ClaimSize(clock, limits.claim_batch)
         self._job_s = POLL_S
         """The average duration of recent jobs."""
         self.backlog = False
@@ -123,7 +125,7 @@ class Capacity:
         self.refill_at = processes + ahead // 2
         if unfinished > self.refill_at or self._held.slowdown().is_total:
             return 0
-        return min(processes + ahead - unfinished, self._limits.claim_batch)
+        return min(processes + ahead - unfinished, self.claim_size.limit(processes))
 
     def has_quick_backlog(self) -> bool:
         """Return whether there is a backlog whose jobs are so quick that some are claimed ahead."""
@@ -141,7 +143,7 @@ class Capacity:
         expected = int(processes * within_s / max(self._job_s, 1e-6))
         later_jobs_finished = max(0, self._finished_since_caught_up - self._held_when_caught_up)
         finished = min(self._finished.recent(), later_jobs_finished)
-        return min(expected, 2 * finished, self._limits.claim_batch)
+        return min(expected, 2 * finished, self.claim_size.limit(processes))
 
     def is_full(self, *, has_work: bool) -> bool:
         """Return whether no process has been free for a while. That lasts until one has nothing to do."""

@@ -238,6 +238,7 @@ class Claimer:
         if not tenant_ids:
             return None
         slowed = [work for work in slowed if work.tenant_id in tenant_ids]
+        started_at = runtime.clock.monotonic()
         with self._slowed.timed() if slowed else nullcontext():
             claim = self._store.group(tenant_ids).effects.claim_due(
                 wanted,
@@ -252,7 +253,7 @@ class Claimer:
             )
         if claim.lost:
             self._crowded_until = runtime.clock.monotonic() + POLL_S
-        planner.note_claimed_in_order(queue, tenant_ids, claim)
+        planner.note_claimed_in_order(queue, tenant_ids, claim, runtime.clock.monotonic() - started_at)
         return claim
 
     def _accept(

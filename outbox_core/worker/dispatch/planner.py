@@ -235,8 +235,10 @@ class Planner:
         """Note a claim of announced effects, which does not show whether others are due."""
         self._capacity.backlog = queue in self._due or self.has_backlog
 
-    def note_claimed_in_order(self, queue: str, tenant_ids: Sequence[str], claim: Claim) -> None:
-        """Note a claim of the oldest effects."""
+    def note_claimed_in_order(self, queue: str, tenant_ids: Sequence[str], claim: Claim, seconds: float) -> None:
+        """Note a claim of the oldest effects, and how long it took."""
+        if claim.effects:
+            self._capacity.claim_size.note_claim(len(claim.effects), seconds)
         self._capacity.backlog = claim.more or queue in self._due
         if claim.more or claim.dead_lettered:
             self._due.add_again(queue, tenant_ids, claim)
@@ -254,6 +256,7 @@ class Planner:
     def note_started_first(self, claimed: int) -> None:
         """Note a claim beside a backlog, which it has not ended."""
         self._started_first.note(max(1, claimed))
+        self._capacity.claim_size.note_other_work()
         self._capacity.backlog = bool(self._due)
 
     def note_submitted(self, jobs: Sequence[Job]) -> None:
@@ -270,6 +273,7 @@ class Planner:
         """Note whether a claim has met a backfill."""
         if any(effect.rank == BACKFILL_RANK for effect in claim.effects):
             self._backfills[queue] = _BACKFILL_CHECKS
+            self._capacity.claim_size.note_other_work()  # A live event may come to wait for the key of any outcome.
         elif not self._backfills.get(queue):
             self._backfills.pop(queue, None)
 
