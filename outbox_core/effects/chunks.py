@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 from outbox_core.common.ids import join_key, split_key
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 LARGE = "outbox_large"
 """The first field of an outline. It lists each moved value's field, its key in that field, and its chunks."""
@@ -37,6 +37,9 @@ MOVED_BYTES = 2_000
 
 _PREFIX = f'{{"{LARGE}"'
 CHUNK_CHARS = 1_000_000
+_CHAIN_CHUNK_CHARS = (CHUNK_CHARS, 250_000, 50_000, 10_000, 2_000)
+"""Celery keeps a chain in reverse, so its text begins alike in all its calls. With these sizes they share most of it."""
+
 _MAX_ITEMS = 50
 """A field with more items is moved as a whole."""
 
@@ -95,7 +98,8 @@ def split(
         text = to_json(value)
         if len(text) <= MOVED_BYTES:
             return value
-        pieces = [_chunk(tenant_id, text[start : start + CHUNK_CHARS]) for start in range(0, len(text), CHUNK_CHARS)]
+        sizes = _CHAIN_CHUNK_CHARS if field == "chain" else (CHUNK_CHARS,)
+        pieces = [_chunk(tenant_id, piece) for piece in _pieces(text, sizes)]
         chunks.update((piece.chunk_id, piece) for piece in pieces)
         moved.append((field, key, [piece.chunk_id for piece in pieces]))
         return f"({len(text):,} bytes)"
@@ -109,6 +113,17 @@ def split(
             outlined = {name: kept(field, str(name), item) for name, item in value.items()}
         outline[OUTLINED_ARGS if field == "args" else field] = outlined
     return Encoded(to_json(outline), tuple(chunks.values()))
+
+
+def _pieces(text: str, sizes: Sequence[int]) -> Iterator[str]:
+    """Yield as many pieces of each size as fit, and then the rest."""
+    start = 0
+    for size in sizes:
+        while start + size <= len(text):
+            yield text[start : start + size]
+            start += size
+    if start < len(text):
+        yield text[start:]
 
 
 def _chunk(tenant_id: str, text: str) -> Chunk:

@@ -82,6 +82,8 @@ class Delivered:
     run: RunRecord | None = None
     outcome: str = DELIVERED
     result: str = ""
+    message: str = ""
+    """Replaces a task's stored message, unless it is empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +218,7 @@ class TransitionValues:
     traceback: str = ""
     log: str = ""
     result: str = ""
+    message: str = ""
     by: str = ""
     why: str = ""
     operation: str = ""
@@ -252,6 +255,7 @@ class Settlement:
     traceback: str = ""
     log: str = ""
     result: str = ""
+    message: str = ""
     ran: RunPeriod | None = None
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
@@ -276,6 +280,7 @@ class Settlement:
             traceback=self.traceback,
             log=self.log,
             result=self.result,
+            message=self.message,
             failed_steps=self.failed_steps,
             path=self.path,
             replaced_by=self.replaced_by,
@@ -300,8 +305,8 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
     `now` is the worker's estimate of server time. `jitter` scales the backoff, from 0.8 to 1.2.
     """
     match outcome:
-        case Delivered(run, name, result):
-            return Settlement(edge=states.DONE, outcome=name, run=run, result=result)
+        case Delivered(run, name, result, message):
+            return Settlement(edge=states.DONE, outcome=name, run=run, result=result, message=message)
         case Crashed(error):
             earlier = min(effect.due_at - now, timedelta(0))
             return Settlement(edge=states.RETRY, error=bounded(error), error_class=states.CRASHED, delay=earlier)

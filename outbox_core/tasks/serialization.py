@@ -15,7 +15,7 @@ from outbox_core.common.ids import is_object_id, split_key
 from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_CALL_BYTES, MAX_CANVAS_BYTES
 from outbox_core.common.payload import json_bytes
 from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
-from outbox_core.effects.chunks import Encoded, is_large, joined, listed_chunks, split, without_moved
+from outbox_core.effects.chunks import LARGE, Encoded, is_large, joined, listed_chunks, split, without_moved
 from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.tasks.display import EMBEDDED, ENCODED, WITHOUT_CANVAS
 from outbox_core.tasks.internals import has_kombus_json
@@ -206,6 +206,20 @@ def serializer_name(text: str, app: Any, usual: str) -> str:
     registry = serialization.registry
     content_type = read_fields(text, app).get(ENCODED, [_JSON])[0]
     return usual if registry.name_to_type.get(usual) == content_type else str(registry.type_to_name[content_type])
+
+
+def without_chain(text: str, app: Any, usual_serializer: str) -> str:
+    """Return a stored call without the later tasks of its chain. A large one that is not JSON stays as it is."""
+    fields = json.loads(text)
+    if ENCODED not in fields:
+        fields.pop("chain", None)
+        if LARGE in fields:
+            fields[LARGE] = [[field, key, ids] for field, key, ids in fields[LARGE] if field != "chain"]
+        return _to_json(fields)
+    if LARGE in fields:
+        return text
+    request = {**decode_message(text, app, usual_serializer), "chain": None}
+    return encode_message(request, serializer_name(text, app, usual_serializer), len(text))
 
 
 class MissingChunkError(DefinitiveError):

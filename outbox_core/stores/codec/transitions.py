@@ -232,16 +232,13 @@ def _retry_fields(retry: NewTask) -> dict[str, Any]:
 
 def _given(values: TransitionValues) -> dict[str, Any]:
     """Return the fields that an outcome writes."""
-    fields: dict[str, Any] = {}
-    if values.outcome:
-        fields["outcome"] = {"$literal": values.outcome}
+    texts = {"outcome": values.outcome, "result": values.result, "message": values.message}
+    fields: dict[str, Any] = {name: {"$literal": text} for name, text in texts.items() if text}
     if values.error:
         fields |= {"last_error": {"$literal": values.error}, "error_class": {"$literal": values.error_class}}
         details = {"traceback": values.traceback, "error_at": values.error_at, "log": values.log}
         details["error_step"] = values.error_step
         fields |= {name: {"$literal": text} if text else "$$REMOVE" for name, text in details.items()}
-    if values.result:
-        fields["result"] = {"$literal": values.result}
     if values.from_start:
         fields |= dict.fromkeys(("steps", "waits_for", "set_aside", *PATH_FIELDS), "$$REMOVE")
     if values.path is not None:

@@ -1,17 +1,18 @@
 """Store a very wide group in several transactions, because one must fit in MongoDB's cache.
 
-The outcome of the task that precedes the group is stored with the first members, and with one call of STORE_CALLS for
-each further batch. The outcome of that call is stored with its batch, so each member is still stored exactly once.
+The first transaction stores the first members, and one call of STORE_CALLS for each further batch. The outcome of that
+call is stored with its batch, so each member is still stored exactly once.
 """
 
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from outbox_core.effects.chunks import KEPT, chunk_ids, packed, split, unpacked
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.chunks import KEPT, chunk_ids, distinct, packed, split, unpacked
+from outbox_core.effects.model import NewTask, Origin
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.tasks.sql.rows import decode_row, encode_row
 
@@ -26,22 +27,32 @@ BATCH = 2_000
 
 
 def in_batches(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> list[NewTask]:
-    """Return follow-on calls, with those beyond the first batch inside calls of STORE_CALLS in a stored queue."""
-    later = [call for call in calls[BATCH:] if _can_wait(call)]
-    if not later:
-        return list(calls)
-    first = [*calls[:BATCH], *(call for call in calls[BATCH:] if not _can_wait(call))]
-    return [*first, *(_holding(entropy, queue, later[start : start + BATCH]) for start in range(0, len(later), BATCH))]
+    """Return the calls, with those beyond the first batch inside calls of STORE_CALLS in a stored queue."""
+    stored_now = []
+    later: dict[tuple[str, Origin | None], list[NewTask]] = defaultdict(list)
+    count = 0
+    for call in calls:
+        count += call.chord_write is None
+        if count > BATCH and _can_wait(call):
+            later[call.tenant_id, call.origin].append(call)
+        else:
+            stored_now.append(call)
+    for alike in later.values():
+        stored_now += [_holding(entropy, queue, alike[start : start + BATCH]) for start in range(0, len(alike), BATCH)]
+    return stored_now
 
 
 def _can_wait(call: NewTask) -> bool:
     """The others depend on their order, or on the task that they follow."""
-    return call.follows and not (call.chord_write or call.key or call.unique or call.replaces or call.continues)
+    if call.bot_id == STORE_CALLS or not (call.follows or call.members):
+        return False
+    return not (call.chord_write or call.key or call.unique or call.continues)
 
 
 def _holding(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> NewTask:
     tenant_id = calls[0].tenant_id
-    fields = {"args": [packed(encode_row(calls))], "kwargs": {}, "argsrepr": f"({len(calls):,} calls)"}
+    row = encode_row(calls, origin=calls[0].origin)
+    fields = {"args": [packed(row)], "kwargs": {}, "argsrepr": f"({len(calls):,} calls)"}
     outline, chunks = split(fields, tenant_id, ["args"])
     kept = sorted({chunk_id for call in calls for chunk_id in chunk_ids(call.message)})
     return NewTask(
@@ -51,11 +62,16 @@ def _holding(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> NewTask:
         message=json.dumps({**json.loads(outline), KEPT: kept}),
         queue=broker_queue(queue),
         members=tuple(member for call in calls for member in call.members),
-        chunks=chunks,
+        default_queue=calls[0].default_queue,
+        trace=calls[0].trace,
+        chunks=(*chunks, *distinct(chunk for call in calls for chunk in call.chunks)),
     )
 
 
 def held_calls(text: str, waited: timedelta) -> list[NewTask]:
     """Return the calls in the argument of a call of STORE_CALLS that was stored `waited` ago."""
-    calls = cast("list[NewTask]", decode_row(unpacked(text), waited))
-    return [replace(call, follows=True, relayed=False) for call in calls]
+    row = unpacked(text)
+    calls = cast("list[NewTask]", decode_row(row, waited))
+    origin_fields = json.loads(row).get("origin")
+    origin = Origin(*origin_fields) if origin_fields else None
+    return [replace(call, follows=True, relayed=False, origin=origin) for call in calls]

@@ -19,6 +19,7 @@ from outbox_core.common.redaction import REDACTED, redact_arguments
 from outbox_core.common.user_code import positional_parameters
 from outbox_core.effects.model import PUBLISH
 from outbox_core.effects.running import acting_for, assigned, current_tenant
+from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
 from outbox_core.tasks.canvas.signatures import first_durable, task_of
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
@@ -50,11 +51,11 @@ def send_canvas(canvas: Canvas, session: object, *, follows: bool) -> None:
     _subscribe(canvas)
     has_chord = any(call.chord_write for call in canvas.calls)
     if follows or has_chord or transaction_of(session, canvas.app.outbox) is not None:
-        store_calls(
-            canvas.app,
-            [*without_members_places(canvas.calls), *(relayed(canvas, one) for one in canvas.messages)],
-            session,
-        )
+        calls = [*without_members_places(canvas.calls), *(relayed(canvas, one) for one in canvas.messages)]
+        attempt = current_attempt.get()
+        if attempt is None or not attempt.is_ending:  # A run divides the calls that follow it when it ends.
+            calls = in_batches(canvas.app.outbox.runtime.entropy, canvas.queue, calls)
+        store_calls(canvas.app, calls, session)
         return
     for message in canvas.messages:
         dump_body((message.args, message.kwargs), _serializer(canvas, message))

@@ -170,7 +170,6 @@ class Attempt:
             outcome = Retried(self._retry.call, outcome if isinstance(outcome, Failed) else Failed(""))
         if not committed:
             self._follow_ons.keep_chord_results(outcome)
-        if not committed and not self._state.is_replacing:  # A replaced task lists its replacement's calls.
             self._follow_ons.divide()
         return self._with_result(outcome)
 
@@ -294,6 +293,7 @@ class Attempt:
     def _call_in_transaction(self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None) -> Outcome:
         """Also encode the result, because the outcome is committed before the tracer does that."""
         outcome = self._call(body, hard, soft)
+        self._follow_ons.divide()
         backend = self.task.backend
         request = self.task.request
         if isinstance(backend, OutboxBackend) and not request.ignore_result and not self._state.is_replacing:
