@@ -237,6 +237,9 @@ class Maintenance(LifecycleMaintenance, Protocol):
     def estimated_now(self) -> datetime:
         """Return the server time, up to one round trip early. It usually needs no command."""
 
+    def cache_bytes(self) -> int | None:
+        """Return the size of MongoDB's cache, or None if the server does not say. Raises no store error."""
+
     def remember_revoked(self, keys: Sequence[str]) -> None:
         """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`."""
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from bson.datetime_ms import DatetimeMS
 from pymongo import UpdateOne
-from pymongo.errors import DuplicateKeyError
+from pymongo.errors import DuplicateKeyError, PyMongoError
 
 from outbox_core.common.ids import ALL_TENANTS, is_id
 from outbox_core.effects.chunks import CHUNK_CHECK
@@ -19,7 +19,7 @@ from outbox_core.stores.codec.effects import EFFECTS, revocation_times
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import LAST_DATE, NOW
 from outbox_core.stores.mongo.audit import AUDIT
-from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now, is_stand_in, server_now
 from outbox_core.stores.mongo.due_queues import DueQueues
 from outbox_core.stores.mongo.effects.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.stores.mongo.errors import translated
@@ -52,6 +52,15 @@ class MongoMaintenance:
 
     def estimated_now(self) -> datetime:
         return estimated_now(self._database)
+
+    def cache_bytes(self) -> int | None:
+        if is_stand_in(self._database):
+            return None
+        try:
+            status = self._database.command("serverStatus")
+            return int(status["wiredTiger"]["cache"]["maximum bytes configured"])
+        except (PyMongoError, KeyError):  # The user may lack the privilege, and mongos has no cache.
+            return None
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
         ticks = self._tolerant("ticks")

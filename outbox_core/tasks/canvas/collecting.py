@@ -22,6 +22,7 @@ from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.placing import place_of_message, without_members_places
 from outbox_core.tasks.canvas.signatures import first_durable, task_of
+from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fit
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
 from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas
@@ -46,6 +47,7 @@ _SUBSCRIPTIONS_PER_DEADLINE = 200
 
 def send_canvas(canvas: Canvas, session: object, *, follows: bool) -> None:
     """Store the calls. The ordinary ones are published now or, if they must wait for a commit, by a stored task."""
+    require_calls_fit(canvas.app, canvas.calls)
     for chord in canvas.chords.values():
         chord.store()
     _subscribe(canvas)
@@ -182,6 +184,7 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
         send = partial(original, signature, *args, **options)
         if app.conf.task_always_eager:
             return send()
+        require_headers_fit(app, signature)
         tenant = options.get("tenant", signature.options.get("tenant"))
         if tenant is None and not isinstance(signature, group):  # A group's members may have different tenants.
             tenant = durable["options"].get("tenant")

@@ -59,8 +59,11 @@ class Chords(EffectCollections):
             self._require_own(task)
         if carrying:
             chords = collection_in(transaction, self._database[CHORDS])
+            writes = _chord_writes(carrying, self._now())
+            size = self._limits.command_rows
             with translated():
-                chords.bulk_write(_chord_writes(carrying, self._now()), session=session_of(transaction))
+                for start in range(0, len(writes), size):
+                    chords.bulk_write(writes[start : start + size], session=session_of(transaction))
 
     def end_checks(self, effect_ids: Collection[str]) -> None:
         self._move(CHECKED, effect_ids, TransitionValues(outcome=DELIVERED))

@@ -1,0 +1,106 @@
+"""Long chains and wide chords."""
+
+import bson
+import pytest
+from celery import chain, chord, group
+
+from outbox_core import InvalidInputError
+from outbox_core.stores.mongo.maintenance import MongoMaintenance
+from outbox_core.tasks.canvas import batches, width
+from outbox_core.tasks.canvas.batches import STORE_CALLS
+from tests.tasks.flows import Flows
+from tests.tasks.test_canvas import OPERATOR
+from tests.tasks.test_large_calls import BIG
+
+
+def stored_bytes(database):
+    return sum(len(bson.encode(one)) for name in ("trigger_effects", "chunks") for one in database[name].find())
+
+
+@pytest.mark.parametrize(("serializer", "padding"), [("json", 0), ("pickle", 0), ("json", 3_000)])
+def test_a_finished_chain_keeps_bytes_in_proportion_to_its_length(app, mongo_harness, serializer, padding):
+    flows = Flows(app)
+    app.conf.accept_content = ["json", "pickle"]
+    sizes = []
+    for length in (20, 200):
+        links = [flows.value.si("x" * padding, number).set(serializer=serializer) for number in range(length)]
+        result = chain(links).delay()
+        flows.work()
+        assert flows.result(result) == length - 1
+        sizes.append(stored_bytes(mongo_harness.database) - sum(sizes))
+    assert sizes[1] <= 12 * sizes[0]
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+@pytest.mark.parametrize("argument", ["small", BIG], ids=["small", "large"])
+def test_a_task_of_a_long_chain_can_be_retried_shown_and_repeated(flows, serializer, argument):
+    flows.app.conf.accept_content = ["json", "pickle"]
+    outbox = flows.app.outbox
+    values = [0, argument, *range(2, 12)]
+    links = [flows.value.si(one).set(serializer=serializer, task_id=f"link-{at}") for at, one in enumerate(values)]
+    flows.broken.add(3)
+    chain(links).delay()
+    flows.work()
+    flows.broken.clear()
+    assert outbox.find_tasks("link-3").change("retry", **OPERATOR).settled == 1
+    flows.work()
+    assert [node.id for node in outbox.workflow("link-2").nodes] == [f"link-{at}" for at in range(12)]
+    assert outbox.find_tasks("link-1").change("again", **OPERATOR).settled == 1
+    flows.work()
+    assert flows.ran("value") == [*values, argument]
+
+
+def called(flows, members):
+    return chord(members, flows.total.s()).delay()
+
+
+def as_replacement(flows, members):
+    return flows.become.delay(chord(members, flows.total.s()))
+
+
+def as_step(flows, members):
+    return flows._task("caller", lambda task: task.step.call("all", members)).delay()
+
+
+def after_transaction(flows, members):
+    first = flows._task("first", lambda _: None, transactional=True)
+    return (first.si() | members | flows.total.s()).delay()
+
+
+@pytest.mark.parametrize("start", [called, as_replacement, as_step, after_transaction])
+def test_a_wide_chord_is_stored_in_batches(flows, monkeypatch, start):
+    monkeypatch.setattr(batches, "BATCH", 3)
+    result = start(flows, group([flows.value.si(BIG if number == 7 else "", number) for number in range(8)]))
+    flows.work()
+    assert flows.result(result) == sorted(flows.ran("value")) == list(range(8))
+    assert (len(list(flows.app.outbox.find_tasks(name=STORE_CALLS))), flows.unfinished()) == (2, {})
+
+
+def test_a_member_can_be_revoked_while_it_waits_in_a_batch(flows, monkeypatch):
+    monkeypatch.setattr(batches, "BATCH", 3)
+    result = called(flows, [flows.value.si(number) for number in range(5)])
+    flows.app.outbox.revoke(result.parent.results[4].id)
+    flows.work()
+    assert (result.state, sorted(flows.ran("value"))) == ("FAILURE", [0, 1, 2, 3])
+
+
+@pytest.mark.parametrize("start", [called, after_transaction])
+def test_a_chord_above_the_limit_is_refused_by_its_call(flows, monkeypatch, start):
+    monkeypatch.setattr(width, "MEMBERS_IN_SMALLEST_CACHE", 2)
+    monkeypatch.setattr(width, "MAX_MEMBERS", 4)
+    with pytest.raises(InvalidInputError, match="has 5 members, above the limit of 4;"):
+        start(flows, group(flows.value.si(number) for number in range(5)))
+    assert flows.unfinished() == {}
+
+
+def test_the_limit_grows_with_the_cache_and_is_lower_for_keys(timed, monkeypatch):
+    monkeypatch.setattr(width, "MEMBERS_IN_SMALLEST_CACHE", 2)
+    monkeypatch.setattr(MongoMaintenance, "cache_bytes", lambda _: 2**30)
+    called(timed, [timed.value.si(number) for number in range(8)])
+    with pytest.raises(InvalidInputError, match="3 have a key and count 3 times, above the limit of 8 for"):
+        called(timed, [timed.value.si(number).set(ordering_key="a") for number in range(3)])
+    assert timed.unfinished() == {"pending": 8}
+
+
+def test_the_size_of_the_cache_is_read_from_the_server(mongo_harness):
+    assert mongo_harness.store.maintenance.cache_bytes() == 256 * 2**20
