@@ -154,6 +154,7 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
             "following",
             "deliveries",
             "named",
+            "history",
         ]
         site.progress()
         new_worker = psutil.Process(site.worker().pid)

@@ -24,6 +24,7 @@ from outbox_core.effects.model import BOARD, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.effects.workers import WORKER_TTL
 from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
 from outbox_core.stores.codec.named import LACKS_KEYS, NAMED_POSITION
 from outbox_core.stores.mongo.errors import REFUSALS, translated
 from outbox_core.stores.mongo.features import require_fit, required_features
@@ -634,6 +635,16 @@ _NAMED = (
     ),
 )
 
+_HISTORY = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Erasure: the finished built-in tasks that may still have copies of other tasks' data.
+            _index("built_in", "tenant_id", "bot_id", partialFilterExpression={**DONE_BUILT_IN, "$or": WITH_MESSAGE}),
+        ),
+    ),
+)
+
 STEPS = (
     SchemaStep(number=1, name="log", collections=_LOG, needed=True),
     SchemaStep(number=2, name="drain", collections=_DRAIN, needed=True),
@@ -671,6 +682,8 @@ STEPS = (
     SchemaStep(number=26, name="deliveries", collections=_DELIVERIES, needed=False),
     # Until this is applied, the calls by name that lack their keys are found among a tenant's unfinished effects.
     SchemaStep(number=27, name="named", collections=_NAMED, needed=False),
+    # Until this is applied, an erasure reads all of a tenant's finished tasks.
+    SchemaStep(number=28, name="history", collections=_HISTORY, needed=False),
 )
 
 

@@ -22,12 +22,14 @@ from outbox_core.effects.stored import StoredEffect
 from outbox_core.effects.stored_queues import moved_queue
 from outbox_core.stores.codec.chords import CHORDS, chord_key
 from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.erasure import DONE_BUILT_IN, ERASED_MESSAGE, WITH_MESSAGE
 from outbox_core.stores.codec.paths import PATH_FIELDS
 from outbox_core.stores.codec.results import RESULTS, result_key
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.effects.chunks import CHUNKS
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.transactions import session_of
 
@@ -57,10 +59,9 @@ _DATA = (
     "chunks",
     "review_at",
 )
-_ERASED_MESSAGE = '{"args":[],"kwargs":{},"argsrepr":"(erased)"}'
 _ERASE = {
     **dict.fromkeys(_DATA, "$$REMOVE"),
-    "message": _ERASED_MESSAGE,
+    "message": ERASED_MESSAGE,
     "result": "",
     "trace": {"$cond": [f"$trace.{SOURCE}", {SOURCE: f"$trace.{SOURCE}"}, "$$REMOVE"]},
     "ordering_key": {"$cond": ["$key_changed", "$ordering_key", "$$REMOVE"]},
@@ -340,18 +341,25 @@ class MongoTenantTasks:
             self._database[CHUNKS].delete_many(query, session=session)
 
     def erase_own_tasks(self) -> None:
-        done = {"tenant_id": self._tenant, "state": _DONE, "kind": TASK, "erased": None}
-        without_result = {**done, "bot_id": {"$regex": OWN_TASKS.pattern, "$ne": ACCUMULATE}}
-        with_result = {**done, "bot_id": ACCUMULATE, "message": {"$ne": _ERASED_MESSAGE}}
-        with translated(), pymongo.timeout(SCAN_S):
-            self._effects.update_many(without_result, [{"$set": _ERASE}], hint="done")
-            self._erase_messages(with_result)
+        with UnlessIndexIsPending():
+            for with_message in WITH_MESSAGE:
+                self._erase_own_tasks(with_message, "built_in")
+            return
+        self._erase_own_tasks({"$or": WITH_MESSAGE}, "done")
 
-    def _erase_messages(self, query: Document) -> None:
+    def _erase_own_tasks(self, with_message: Document, index: str) -> None:
+        done = {"tenant_id": self._tenant, "kind": TASK, "erased": None, "$and": [DONE_BUILT_IN, with_message]}
+        without_result = {**done, "bot_id": {"$regex": OWN_TASKS.pattern, "$ne": ACCUMULATE}}
+        with_result = {**done, "bot_id": ACCUMULATE}
+        with translated(), pymongo.timeout(SCAN_S):
+            self._effects.update_many(without_result, [{"$set": _ERASE}], hint=index)
+            self._erase_messages(with_result, index)
+
+    def _erase_messages(self, query: Document, index: str) -> None:
         """Erase the messages of done tasks, which contain the later calls of their chains. Their results stay."""
-        erased = {"message": _ERASED_MESSAGE}
-        self._effects.update_many({**query, CHUNKS: {"$exists": False}}, {"$set": erased}, hint="done")
-        for task in self._effects.find(query, ["result", CHUNKS], hint="done"):
+        erased = {"message": ERASED_MESSAGE}
+        self._effects.update_many({**query, CHUNKS: {"$exists": False}}, {"$set": erased}, hint=index)
+        for task in self._effects.find(query, ["result", CHUNKS], hint=index):
             result = stored_text(task, "result")
             result_chunks = [chunk_id for chunk_id in stored_ids(task.get(CHUNKS)) if chunk_id in result]
             update = {"$set": {**erased, CHUNKS: result_chunks}}

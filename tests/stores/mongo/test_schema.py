@@ -161,6 +161,7 @@ def test_indexes_of_active_work_exclude_finished_work(databases: Databases) -> N
     keys = {name: database.command("validate", name)["keysPerIndex"] for name in ("trigger_effects", "event_sequences")}
     assert keys["trigger_effects"] == {
         "named": 0,
+        "built_in": 0,
         "by_event": 0,
         "dead_by_name": 10,
         "dead_by_error": 10,

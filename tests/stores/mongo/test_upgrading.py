@@ -73,6 +73,7 @@ def test_workers_wait_for_every_unique_index():
         "following",
         "deliveries",
         "named",
+        "history",
     }
 
 
