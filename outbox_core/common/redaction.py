@@ -26,7 +26,11 @@ _NOT_A_PORT = r"""(?!\d*+(?:[\s/?#,;.:'")\]>\\]|$))"""
 _UNESCAPED_CREDENTIALS = re.compile(rf"""(?<=://)[\w.%~+-]{{0,200}}+:{_NOT_A_PORT}[^\s"'@]{{1,200}}+@""", re.ASCII)
 _PASSWORD_WITHOUT_HOST = re.compile(rf"""(://[\w.%~+-]{{1,200}}+:){_NOT_A_PORT}[^\s/?#"']+""", re.ASCII)
 _SIGNING_SECRET = re.compile(r"whsec_[A-Za-z0-9+/=]{8,}", re.ASCII)
-_SENSITIVE = r"passw|(?<![a-z])pwd|secret|token|authorization|credential|cookie|(?:api|access|private).?key"
+_SENSITIVE_WORDS = ("passw", "secret", "token", "authorization", "credential", "cookie")
+_SENSITIVE = "|".join((*_SENSITIVE_WORDS, "(?<![a-z])pwd", "(?:api|access|private).?key"))
+_MARKERS = (*_SENSITIVE_WORDS, "pwd", "key", "bearer ", "://", "whsec_")
+"""Every pattern needs one of these, in any case."""
+
 _SENSITIVE_KEY = re.compile(_SENSITIVE, re.IGNORECASE)
 _COUNT_KEY = re.compile(r"tokens|token.?(?:count|limit)", re.IGNORECASE)
 _HEADER_NAME = re.compile(r"[\w-]{0,40}(?:authorization|cookie|api.?key|-token)", re.IGNORECASE)
@@ -47,6 +51,10 @@ _SECRET_HEADER = re.compile(
     re.IGNORECASE | re.ASCII,
 )
 _SOURCE_LINE = re.compile(r'  File "[^\n]*", line \d+, in [^\n]*\n[ |]*    [^\n]*\Z')
+_LONGEST_TEXT = 50_000
+_KEPT_START = 20_000
+_KEPT_END = 10_000
+_CUT_TOKEN = re.compile(r"(?:Bearer |whsec_)\S{0,16}\Z", re.IGNORECASE)
 _LONGEST_FRAME = 400
 _SHORTEST_ARGUMENT = 6
 _LONGEST_ARGUMENT = 4_096
@@ -85,6 +93,8 @@ def _secret_pattern(secret: str) -> str:
     backtracking through a long run would take minutes.
     """
     pattern = "".join(map(_char_pattern, re.sub(r"\\+", r"\\", secret)))
+    if _is_plain(secret[:1]):  # A pattern that begins with a literal is found much faster.
+        return pattern
     # A match starts with the first of a run of backslashes. Trying each of them would take quadratic time.
     return r"(?!(?<=\\)\\)" + pattern
 
@@ -113,8 +123,52 @@ def redact(text: str) -> str:
 
 
 def redact_text(text: str, hidden: Iterable[str] = ()) -> str:
-    """Redact an error, a traceback or a log line. Also hides `hidden`, and values named as `password` is."""
-    text = redact(without_values(text, hidden))
+    """Redact an error, a traceback or a log line. Also hides `hidden`, and values named as `password` is.
+
+    Of a very long text, only the start and the last lines are kept, because searching all of it would take seconds.
+    """
+    text = without_values(text, hidden)
+    if len(text) > _LONGEST_TEXT:
+        text = _without_registered(text)
+    if len(text) <= _LONGEST_TEXT:
+        return _redact_all(text)
+    # Only the values that were removed above can span lines, so no secret is split at a line break.
+    _, line_break, last_lines = text[-_KEPT_END:].partition("\n")
+    return f"{_redact_start(text)}… (shortened from {len(text):,} characters){line_break}{_redact_all(last_lines)}"
+
+
+def may_have_secret(text: str, hidden: Iterable[str]) -> bool:
+    """Return False if there is nothing to redact. This is quick even for a very long text."""
+    folded = text.casefold()
+    return any(marker in folded for marker in _MARKERS) or _without_registered(without_values(text, hidden)) != text
+
+
+def _without_registered(text: str) -> str:
+    return without_values(text, sorted(_known.texts, key=len, reverse=True))
+
+
+def _redact_start(text: str) -> str:
+    """Return the redacted start of a long text. It omits any secret that the cut has made unrecognizable."""
+    cut = _cut_outside_named_values(text)
+    start = _redact_all(text[:cut])
+    last_word_at = max(map(start.rfind, " \n\"'")) + 1
+    before_url, _, _ = start[last_word_at:].partition("://")
+    return _CUT_TOKEN.sub("", start[:last_word_at] + before_url)
+
+
+def _cut_outside_named_values(text: str) -> int:
+    """Return _KEPT_START or, if that is inside a value such as `password="..."`, the start of the value."""
+    position = 0
+    while name := _SENSITIVE_KEY.search(text, position, _KEPT_START):
+        named = _NAMED_SECRET.match(text, name.start())
+        if named and named.end() > _KEPT_START:
+            return named.start(2)
+        position = named.end() if named else name.start() + 1
+    return _KEPT_START
+
+
+def _redact_all(text: str) -> str:
+    text = redact(text)
     if not _SENSITIVE_KEY.search(text) and "earer " not in text:
         return text
     text = _SECRET_HEADER.sub(lambda found: (found[1] or found[2]) + REDACTED, text)
@@ -124,9 +178,13 @@ def redact_text(text: str, hidden: Iterable[str] = ()) -> str:
 def without_values(text: str, hidden: Iterable[str]) -> str:
     """Return `text` without these strings, in their plain and escaped forms."""
     for secret in hidden:
-        is_plain = secret.isascii() and secret.isprintable() and not any(mark in secret for mark in "\\\"'")
-        text = text.replace(secret, REDACTED) if is_plain else re.sub(_secret_pattern(secret), REDACTED, text)
+        text = text.replace(secret, REDACTED) if _is_plain(secret) else re.sub(_secret_pattern(secret), REDACTED, text)
     return text
+
+
+def _is_plain(text: str) -> bool:
+    """Return whether escaping leaves a text unchanged."""
+    return text.isascii() and text.isprintable() and not any(mark in text for mark in "\\\"'")
 
 
 def _without_value(found: re.Match[str]) -> str:
@@ -211,7 +269,7 @@ def redact_value(value: object, key: object = "", within: tuple[int, ...] = ()) 
     if id(value) in within or len(within) > MAX_ARGUMENT_DEPTH + 1:
         return "..."
     if isinstance(value, str):
-        return redact_text(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
+        return _redact_all(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
     within = (*within, id(value))
     if isinstance(value, Mapping):
         return {redact(str(name)): redact_value(item, name, within) for name, item in value.items()}

@@ -28,7 +28,7 @@ def stored_traceback(error: BaseException, *, messages: bool = True, hidden: Seq
     if messages:
         summary = traceback.TracebackException.from_exception(error, lookup_lines=False)
         _trim(summary, error)
-        parts = list(summary.format())
+        parts = list(summary.format())[-MAX_TRACEBACK_CHARS:]  # Each line of a note is a part.
     else:
         frames = traceback.extract_tb(error.__traceback__, limit=-_FRAMES)
         parts = [*(f'  File "{f.filename}", line {f.lineno}, in {f.name}\n' for f in frames), type(error).__name__]

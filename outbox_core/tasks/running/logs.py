@@ -14,7 +14,7 @@ from billiard.process import current_process
 from celery.app import trace
 
 from outbox_core.common.ids import is_built_in
-from outbox_core.common.redaction import redact_text
+from outbox_core.common.redaction import may_have_secret, redact_text
 from outbox_core.effects.running import assigned
 from outbox_core.tasks.current import current_attempt
 
@@ -127,6 +127,6 @@ def adjust_tracer_record(record: logging.LogRecord) -> bool:
             record.args[name] = redact_text(record.args[name], attempt.hidden)
     if isinstance(record.exc_info, tuple) and record.exc_info[1] is not None:
         text = logging.Formatter().formatException(record.exc_info)
-        if (redacted := redact_text(text, attempt.hidden)) != text:
+        if may_have_secret(text, attempt.hidden) and (redacted := redact_text(text, attempt.hidden)) != text:
             record.exc_text = redacted
     return True
