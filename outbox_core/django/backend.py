@@ -9,7 +9,6 @@ from celery import states
 from django import conf as django_conf
 from django.db import connections
 from django.utils import timezone
-from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import is_event_id, task_bot_id
 from outbox_core.django import running
@@ -20,6 +19,7 @@ from outbox_core.django.transactions import pending_rows
 from outbox_core.effects.chunks import is_large
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks import framework
+from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.sending.calls import RANK
 from outbox_core.tasks.serialization import decode_message, decode_outline
 from outbox_core.tasks.sql.rows import decode_row, texts_about
@@ -47,7 +47,7 @@ class OutboxBackend(BaseTaskBackend):
         self.validate_task(task)
         app = installed_app()
         header = running.header_of(task)
-        result = running.new_result(task, uuid(), header, args, kwargs)
+        result = running.new_result(task, new_task_id(app), header, args, kwargs)
         options = {"task_id": result.id, "headers": {running.HEADER: header}, RANK: -int(task.priority)}
         if task.queue_name != base.DEFAULT_TASK_QUEUE_NAME:
             options["queue"] = task.queue_name

@@ -8,7 +8,6 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl
-from uuid import uuid4
 
 from tornado.web import RequestHandler
 
@@ -34,6 +33,7 @@ from outbox_core.operations.tasks.changes import TaskAction, states_for
 from outbox_core.operations.tasks.names import unknown_scope
 from outbox_core.operations.tasks.pausing import task_scope
 from outbox_core.operations.tasks.signals import parse_value, send_audited
+from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
@@ -290,7 +290,8 @@ class ActionPage(Page):
     def _call_again(self) -> _Action:
         target = self.filters("id", "tenant")
         task = self.outbox.task(self.given("id"), target.get("tenant")).task
-        new_id = self.given("new_id") or str(uuid4())  # With its id in the form, a second click calls nothing more.
+        # With its id in the form, a second click calls nothing more.
+        new_id = self.given("new_id") or new_task_id(self.capp)
 
         def run(_job: ActionRun, *, by: str, why: str) -> str:
             report = self.outbox.find_tasks(task.effect_id).change("again", by=by, why=why, new_id=new_id)

@@ -175,6 +175,26 @@ def wrap_canvas(wrap: Callable[[Any], Any], wrap_chain: Callable[[Any], Any]) ->
     _chord.apply_async = wrap(_chord.apply_async)
 
 
+@cache
+def choose_canvas_ids(new_id: Callable[[Any], str | None]) -> None:
+    """Take the default ids of a canvas's tasks from `new_id`, unless it returns None for their app."""
+    original_freeze = Signature.freeze
+    original_run = _chord.run
+
+    @wraps(original_freeze)
+    def freeze(self: Any, _id: str | None = None, *args: Any, **options: Any) -> Any:
+        if not _id and "task_id" not in self.options:
+            _id = new_id(self._app or _state.get_current_app())
+        return original_freeze(self, _id, *args, **options)
+
+    @wraps(original_run)
+    def run(self: Any, *args: Any, task_id: str | None = None, **options: Any) -> Any:
+        return original_run(self, *args, task_id=task_id or new_id(self.app), **options)
+
+    Signature.freeze = freeze
+    _chord.run = run
+
+
 def is_unread_generator(signatures: object) -> bool:
     """Return whether these are a group's members, from a generator that has not been consumed."""
     return isinstance(signatures, _regen) and not getattr(signatures, "_regen__done", True)

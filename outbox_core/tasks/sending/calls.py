@@ -7,7 +7,6 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery.utils.functional import maybe_list
-from kombu.utils.uuid import uuid
 
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.ids import TASKS, as_id, is_built_in, require_event_id, require_id, task_bot_id
@@ -22,6 +21,7 @@ from outbox_core.tasks.canvas.signatures import chord_members, held_keys, requir
 from outbox_core.tasks.current import current_canvas
 from outbox_core.tasks.display import PARAMETERS
 from outbox_core.tasks.headers import INTERNAL_FIELDS, NEW_KEYWORDS, RESERVED_HEADERS, RESULTS_OF
+from outbox_core.tasks.ids import new_task_id
 from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError, default_queue_of, expected_route, routed
@@ -113,7 +113,7 @@ def _build(
     options = routed(task, args, kwargs, given)
     new_keywords = options.pop(NEW_KEYWORDS, None)
     _check(task, tenant_id, options)
-    task_id = as_id(options["task_id"]) if "task_id" in options else uuid()
+    task_id = as_id(options["task_id"]) if "task_id" in options else new_task_id(task.app)
     due = _due(options)
     request = _request(task.app, options, due)
     embedded = _embedded_signatures(options)

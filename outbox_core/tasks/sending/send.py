@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from celery.backends.base import DisabledBackend
 from celery.utils.nodenames import anon_nodename
-from kombu.utils.uuid import uuid
 
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import checks_of
@@ -28,6 +27,7 @@ from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, relaye
 from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, chord_members, require_mappable, with_tenant
 from outbox_core.tasks.current import Canvas, Message, current_attempt
 from outbox_core.tasks.deadlines import NoAnswerError
+from outbox_core.tasks.ids import new_task_id, ordered_id
 from outbox_core.tasks.internals import (
     add_async_methods,
     add_attributes,
@@ -72,13 +72,25 @@ def extend_sending(app: Any) -> None:
     app.outbox_broker = PerProcess(partial(Broker, app))
     app.outbox_result_servers = {}
     app.outbox._close_others = partial(_close_connections, app)  # noqa: SLF001 - it is not for applications
-    divert_send_task(app, partial(send_task, app, publisher(app)))
+    divert_send_task(app, partial(send_task, app, partial(_publish_with_id, app, publisher(app))))
     wrap_backends(app, extend_backend)
     extend_canvas()
     add_attributes(StepAttribute())
     add_async_methods(RESULT_METHODS, SIGNATURE_METHODS)
     extend_current_task(coroutine_task)
     on_finalize(app, partial(register_builtins, app))
+
+
+def _publish_with_id(
+    app: Any, publish: Callable[..., Any], name: str, args: Any, kwargs: Any, /, *rest: Any, **options: Any
+) -> Any:
+    """Give an ordinary call an ordered id. It is a key in the result backend, and its receiver may store the call."""
+    task_id = ordered_id(app)
+    if task_id is None or len(rest) > len(_POSITIONAL):
+        return publish(name, args, kwargs, *rest, **options)
+    options = {**dict(zip(_POSITIONAL, rest, strict=False)), **options}
+    options["task_id"] = options.get("task_id") or task_id
+    return publish(name, args, kwargs, **options)
 
 
 def _close_connections(app: Any) -> None:
@@ -103,7 +115,7 @@ def send_task(
     canvas = canvas_of(app)
     task = _durable_task(app, name, options) or _builtin(app, name, kwargs, options, canvas)
     if canvas is None and not _should_send(name, task, options):
-        return app.AsyncResult(options.get("task_id") or uuid())
+        return app.AsyncResult(options.get("task_id") or new_task_id(app))
     if task is None:
         if options.get("session") is not None:
             raise InvalidInputError(f"task {name} cannot join a transaction, because it is not durable")
@@ -134,7 +146,7 @@ def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
     if len(positional) > len(_POSITIONAL) or not is_in_task or not may_postpone(app):
         return publish(*positional, **message.options)
     options = {**dict(zip(_POSITIONAL, positional, strict=False)), **message.options}
-    options["task_id"] = options.get("task_id") or uuid()
+    options["task_id"] = options.get("task_id") or new_task_id(app)
     retry = app.conf.task_publish_retry if options.get("retry") is None else options["retry"]
     producer = bounded_producer(app, options.get("producer") or options.get("publisher"), verify=True, retry=retry)
     with suppress(NoAnswerError):
@@ -269,7 +281,7 @@ def _defer(canvas: Canvas, message: Message) -> Any:
     app = canvas.app
     options = {name: value for name, value in message.options.items() if value is not None}
     options.pop("producer", None)  # It returns to its pool before the call is published.
-    options.setdefault("task_id", uuid())
+    options.setdefault("task_id", new_task_id(app))
     tenant_id = options.pop("tenant", current_tenant.get())
     for name in FOLLOW_ON_OPTIONS:
         check_follow_ons(app, tenant_id, options.get(name))

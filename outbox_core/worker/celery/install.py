@@ -24,7 +24,8 @@ from outbox_core.errors import ConfigurationError, OutboxError, StrictModeError,
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
-from outbox_core.tasks.internals import after_purge, default_app, extend_flower, on_finalize
+from outbox_core.tasks.ids import ordered_id
+from outbox_core.tasks.internals import after_purge, choose_canvas_ids, default_app, extend_flower, on_finalize
 from outbox_core.tasks.running.app_tasks import AppTasks
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.selection import (
@@ -63,7 +64,7 @@ _WORKER_MODULES = (
 """Imported before a worker starts threads. A process forked during an import in another thread could hang."""
 
 
-def install(
+def install(  # noqa: PLR0913 - keyword options
     app: Celery,
     settings: Settings | None = None,
     *,
@@ -72,6 +73,7 @@ def install(
     lifespan: Callable[..., AbstractAsyncContextManager[object]] | None = None,
     strict: bool = False,
     allow: str | Iterable[str] = (),
+    ordered_ids: bool = False,
 ) -> Outbox:
     """Add the outbox to a Celery app and return it. It is also available as `app.outbox`.
 
@@ -85,13 +87,15 @@ def install(
     "shop.*", of tasks to make durable whatever their base class. With `periodic`, workers fire the durable entries of
     `beat_schedule` instead of beat. Each process enters `lifespan` before its first async task, which finds what it
     yields in `self.lifespan`. With `strict`, a failed check raises StrictModeError instead of issuing an OutboxWarning.
-    `allow` holds the ids of checks to exempt, each alone or as "id:task". If the process has no default app, this one
-    becomes it. Raises ConfigurationError.
+    `allow` holds the ids of checks to exempt, each alone or as "id:task". With `ordered_ids`, default task ids are
+    UUIDs of version 7, which need less of MongoDB's cache. If the process has no default app, this one becomes it.
+    Raises ConfigurationError.
     """
     if not isinstance(app, Celery):
         raise ConfigurationError(f"install() takes a Celery app, not {app!r:.80}")
-    if not isinstance(periodic, bool):
-        raise ConfigurationError(f"periodic: {periodic!r:.80} must be True or False")
+    for name, value in {"periodic": periodic, "ordered_ids": ordered_ids}.items():
+        if not isinstance(value, bool):
+            raise ConfigurationError(f"{name}: {value!r:.80} must be True or False")
     patterns = parse_patterns(durable)
     if not hasattr(app, "outbox"):
         if _has_running_worker(app):
@@ -103,6 +107,9 @@ def install(
     app.outbox_installation.tasks.checks.configure(strict=strict, allow=allow)
     select_tasks(app, patterns)
     app.outbox_installation.is_periodic |= periodic
+    if ordered_ids:
+        app.outbox_installation.has_ordered_ids = True
+        choose_canvas_ids(ordered_id)
     if lifespan is not None:
         app.outbox_installation.tasks.lifespan.define(lifespan, app)
     return outbox
@@ -141,6 +148,7 @@ class Installation:
 
     def __init__(self, app: Any, settings: Settings | Callable[[], Settings]) -> None:
         self.in_worker = False
+        self.has_ordered_ids = False
         self.is_periodic = False
         """Whether workers, instead of beat, fire the durable entries of `beat_schedule`."""
         self.dedicated_queues: DutyQueues | None = None
