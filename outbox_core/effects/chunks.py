@@ -38,7 +38,7 @@ MOVED_BYTES = 2_000
 _PREFIX = f'{{"{LARGE}"'
 CHUNK_CHARS = 1_000_000
 _CHAIN_CHUNK_CHARS = (CHUNK_CHARS, 250_000, 50_000, 10_000, 2_000)
-"""Celery keeps a chain in reverse, so its text begins alike in all its calls. With these sizes they share most of it."""
+"""Celery keeps a chain in reverse, so its text begins alike in all its calls. These sizes let them share most."""
 
 _MAX_ITEMS = 50
 """A field with more items is moved as a whole."""

@@ -13,6 +13,13 @@ from tests.tasks.test_canvas import OPERATOR
 from tests.tasks.test_large_calls import BIG
 
 
+@pytest.fixture(autouse=True)
+def accepting_pickle(app, monkeypatch):
+    """An unpickled signature belongs to the current app."""
+    app.conf.accept_content = ["json", "pickle"]
+    monkeypatch.setattr("celery._state._tls.current_app", app)
+
+
 def stored_bytes(database):
     return sum(len(bson.encode(one)) for name in ("trigger_effects", "chunks") for one in database[name].find())
 
@@ -20,7 +27,6 @@ def stored_bytes(database):
 @pytest.mark.parametrize(("serializer", "padding"), [("json", 0), ("pickle", 0), ("json", 3_000)])
 def test_a_finished_chain_keeps_bytes_in_proportion_to_its_length(app, mongo_harness, serializer, padding):
     flows = Flows(app)
-    app.conf.accept_content = ["json", "pickle"]
     sizes = []
     for length in (20, 200):
         links = [flows.value.si("x" * padding, number).set(serializer=serializer) for number in range(length)]
@@ -34,7 +40,6 @@ def test_a_finished_chain_keeps_bytes_in_proportion_to_its_length(app, mongo_har
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
 @pytest.mark.parametrize("argument", ["small", BIG], ids=["small", "large"])
 def test_a_task_of_a_long_chain_can_be_retried_shown_and_repeated(flows, serializer, argument):
-    flows.app.conf.accept_content = ["json", "pickle"]
     outbox = flows.app.outbox
     values = [0, argument, *range(2, 12)]
     links = [flows.value.si(one).set(serializer=serializer, task_id=f"link-{at}") for at, one in enumerate(values)]
