@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.check_catalogue import Check
 from outbox_core.common.checks import Finding
 from outbox_core.common.ids import TASKS
-from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.workers import Service
 from outbox_core.errors import AccessDeniedError, OutboxError
@@ -25,15 +24,16 @@ from outbox_core.operations.limits.stale import stale_overrides
 from outbox_core.operations.observer_checks import observers_without_consumers, unobserved_deletes
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.operations.services import Services
+from outbox_core.operations.storage import describe_storage
 from outbox_core.stores.mongo.admin import (
     bots_in_use,
     data_members,
     missing_privileges,
-    storage_in_use,
     unfinished_chords,
 )
 from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.schema import background_steps
+from outbox_core.stores.mongo.storage import read_storage
 from outbox_core.stores.mongo.store import driver_database
 from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT
 from outbox_core.tasks.periodic.stored import beat_key
@@ -379,19 +379,10 @@ class Doctor:
 
     def _storage(self) -> CheckResult:
         try:
-            storage = storage_in_use(driver_database(self._outbox.store))
+            storage = read_storage(driver_database(self._outbox.store))
         except AccessDeniedError:
             return CheckResult("warning", "the user may not read its size", "run `outbox schema --roles`")
-        kept = 0.0
-        for name, count in storage.last_hour.items():
-            handler = self._outbox.tasks.get(name)
-            kept += count * ((handler.keep if handler else DONE_TTL) / timedelta(hours=1))
-        rate = f"{sum(storage.last_hour.values()):,.0f} finished in the last hour"
-        return CheckResult(
-            "ok",
-            f"{storage.used / 1e6:,.1f} MB in use; {rate}, "
-            f"so the projected size of the history is {kept * storage.per_effect / 1e6:,.1f} MB",
-        )
+        return CheckResult("ok", describe_storage(storage, self._outbox.tasks, self._outbox.settings.event_retention))
 
     def _going_back(self, code: Dependencies) -> CheckResult:
         own = ", ".join(f"{name} ({', '.join(features)})" for name, features in code.features.items())

@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 import shlex
 import time
-from collections import Counter
 from datetime import timedelta
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import pymongo
 from pymongo import MongoClient, UpdateOne
@@ -35,13 +34,13 @@ from outbox_core.stores.mongo.schema_changes import INDEX_BUILD_S
 from outbox_core.telemetry.metrics import sequence_or_zero
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     from pymongo.database import Database
 
     from outbox_core.effects.dead_letters import OperatorRequest
 
-_COLLECTIONS = sorted({"schema_versions", *(one.name for step in STEPS for one in step.collections)})
+COLLECTIONS = sorted({"schema_versions", *(one.name for step in STEPS for one in step.collections)})
 _APPLICATION = {
     "changeStream": "lifecycle_outbox",
     "insert": "board_events lifecycle_outbox run_audit trigger_cursors",
@@ -59,7 +58,7 @@ _WORKER = {
     "counters activity alarms workers",
     "insert update remove": "rule_sets rule_versions pauses lifecycle_dead_letters",
 }
-_ERASER = {"remove": " ".join(name for name in _COLLECTIONS if name != "schema_versions"), "update": "board_events"}
+_ERASER = {"remove": " ".join(name for name in COLLECTIONS if name != "schema_versions"), "update": "board_events"}
 ROLES = {
     "monitor": (),
     "application": (_APPLICATION,),
@@ -79,7 +78,6 @@ _OLDEST_SHARDED_SERVER = 8
 """A claim for several tenants uses findAndModify without an exact shard key, which 7.0 refuses."""
 
 _SAMPLE = 10_000
-_SMALL_TASK_BYTES = 450
 
 _SCAN_S = 86_400
 _RESTORED_CODE = "database:restored"
@@ -103,7 +101,7 @@ _CALL_TIMEOUT_MS = 2_000
 
 def _actions(role: str) -> dict[str, set[str]]:
     """Return a role's actions by collection. "" is the whole database."""
-    actions = {"": {"listCollections"}, **{name: {"find", "listIndexes", "collStats"} for name in _COLLECTIONS}}
+    actions = {"": {"listCollections"}, **{name: {"find", "listIndexes", "collStats"} for name in COLLECTIONS}}
     for writes in ROLES[role]:
         for granted, collections in writes.items():
             for name in collections.split():
@@ -204,36 +202,6 @@ def data_members(database: Database[dict[str, Any]]) -> int | None:
     with translated():
         hello = database.command("hello")
     return len(hello["hosts"]) + len(hello.get("passives", ())) if "hosts" in hello else None
-
-
-class Storage(NamedTuple):
-    """Bytes on disk with indexes, in all and for each effect, and the effects that ended in the last hour, by name."""
-
-    used: int
-    per_effect: float
-    last_hour: Mapping[str, float]
-
-
-def storage_in_use(database: Database[dict[str, Any]]) -> Storage:
-    """Measure the outbox's collections. The names come from a sample."""
-    sizes: Counter[str] = Counter()
-    effects = database["trigger_effects"]
-    recent = {"state": State.DONE.value, "done_at": {"$gt": server_now(database) - timedelta(hours=1)}}
-    with translated():
-        for name in _COLLECTIONS:
-            for shard in database[name].aggregate([{"$collStats": {"storageStats": {}}}]):
-                sizes[name] += int(shard["storageStats"]["totalSize"])
-        stored = effects.estimated_document_count()
-        ended = effects.count_documents(recent, hint="done_ttl")
-        names = Counter(
-            str(one.get("bot_id")) for one in effects.find(recent, ["bot_id"], hint="done_ttl", limit=_SAMPLE)
-        )
-    per_effect = (sizes["trigger_effects"] + sizes["chunks"]) / stored if stored >= _SAMPLE else 0
-    return Storage(
-        sizes.total(),
-        max(per_effect, _SMALL_TASK_BYTES),
-        {name: ended * count / names.total() for name, count in names.items()},
-    )
 
 
 def unfinished_chords(database: Database[dict[str, Any]]) -> int:
