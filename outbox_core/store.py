@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.events.data import EventData
     from outbox_core.events.following.store import EventFeed
     from outbox_core.events.model import Event, LogEntry, Undecodable
+    from outbox_core.events.run_records import RunRecords
     from outbox_core.events.schedules import ScheduleStore
     from outbox_core.events.search import EventSearch
     from outbox_core.events.store import (
@@ -267,6 +268,10 @@ class Maintenance(LifecycleMaintenance, Protocol):
 
 class RetentionStore(Protocol):
     """The retention of all tenants' tasks and events. Every call can be repeated, and may raise TransientError."""
+
+    @property
+    def runs(self) -> RunRecords:
+        """The run records of subscribed tasks and webhooks."""
 
     def to_review(self, now: datetime, limit: int) -> Sequence[StoredEffect]:
         """Return the done tasks whose retention may have ended, without their arguments and results."""

@@ -35,7 +35,7 @@ from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
 
 from outbox_core.common.ids import task_bot_id, task_key
-from outbox_core.common.limits import DONE_TTL, RUN_TTL
+from outbox_core.common.limits import DONE_TTL, RUN_TTL, SHORTEST_RETENTION
 from outbox_core.effects.chords import (
     CHECK,
     END,
@@ -130,22 +130,23 @@ def register_builtins(app: Any) -> None:
     shared = {"base": own_class(app, _OwnTask), "bind": True, "shared": False}
     quiet = {**shared, "ignore_result": True, "send_events": False, "max_retries": None, "retry_backoff": True}
     plain = {**quiet, "serializer": "json", "outbox_plain_call": True}
+    brief = {"outbox_keep": SHORTEST_RETENTION}  # For tasks that carry another task's data, which must not outlast it.
     app.task(name=CHECK, autoretry_for=(TransientError,), **plain)(_check_chord)
     app.task(name=END, autoretry_for=(TransientError,), **plain)(_end_chord)
     app.task(name=PUBLISH, autoretry_for=_PUBLISH_ERRORS, retry_backoff_max=30, **quiet)(_publish)
-    app.task(name=FAIL_CANVAS, serializer="json", **quiet)(_fail_canvas)
-    app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet)(_store_result)
-    app.task(name=DELIVER, autoretry_for=(TransientError,), **plain)(_deliver)
+    app.task(name=FAIL_CANVAS, serializer="json", **quiet, **brief)(_fail_canvas)
+    app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet, **brief)(_store_result)
+    app.task(name=DELIVER, autoretry_for=(TransientError,), **plain, **brief)(_deliver)
     app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
     app.task(name=END_REPLACED, autoretry_for=(TransientError,), **plain)(_end_replaced)
     app.task(name=STORE_REVOKED, autoretry_for=(Exception,), **plain)(_store_revoked)
     app.task(name=CLOSE_REPLACED, autoretry_for=(TransientError,), **plain)(_close_replaced)
     app.task(name=RELAY, **plain)(_relay)
-    app.task(name=STORE_CALLS, **plain)(_store_calls)
-    app.task(name=STORE_CHUNK, autoretry_for=(TransientError,), **plain)(_store_chunk)
+    app.task(name=STORE_CALLS, **plain, **brief)(_store_calls)
+    app.task(name=STORE_CHUNK, autoretry_for=(TransientError,), **plain, **brief)(_store_chunk)
     app.task(name=COPY_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_copy_result)
     slow = {**plain, "retry_backoff": FIRST_RETRY_S, "retry_backoff_max": 30}
-    app.task(name=WRITE_RESULT, autoretry_for=(Exception,), **slow)(_write_result)
+    app.task(name=WRITE_RESULT, autoretry_for=(Exception,), **slow, **brief)(_write_result)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)

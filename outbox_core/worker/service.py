@@ -12,6 +12,7 @@ from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
 from outbox_core.operations.letter_retention import discard_old_letters
 from outbox_core.operations.limits.stale import stale_overrides
+from outbox_core.operations.run_retention import review_runs
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
@@ -96,6 +97,7 @@ class WorkerService:
             if retention.is_used:
                 review = after_step(outbox.store, "retention", retention.step)
                 self._loops.append(Loop("ending the retention of tasks", review))
+            self._loops.append(Loop("reviewing run records", partial(review_runs, outbox.store, outbox.runtime)))
             self._loops.append(schema_completion_loop(outbox.store))
             if settings.postgres_url:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)

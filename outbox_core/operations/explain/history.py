@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind
@@ -120,11 +121,12 @@ def describe_run(run: Mapping[str, Any]) -> RunSummary:
     """Describe a run record. Argument values are omitted because they include subscription variables."""
     arguments = run.get("args")
     error = run.get("error")
+    finished_at = stored_time(run, "finished_at")
     return RunSummary(
         bot_id=stored_text(run, "bot_id"),
         worker=stored_text(run, "claimed_by"),
         started_at=stored_time(run, "started_at"),
-        finished_at=stored_time(run, "finished_at"),
+        finished_at=None if finished_at == EPOCH else finished_at,  # Retention has expired it.
         result=redact_value(run.get("result")),
         result_dropped=run.get("result_dropped") is True,
         error=error if isinstance(error, str) else None,

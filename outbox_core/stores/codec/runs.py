@@ -4,12 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.ids import join_key, split_key
 from outbox_core.common.limits import MAX_RESULT_BYTES
 from outbox_core.common.payload import json_bytes
 
 if TYPE_CHECKING:
     from outbox_core.effects.model import Claim, Effect
     from outbox_core.effects.outcomes import RunRecord
+
+LAUNCHED = "launched"
+"""The field of an event that lists its successful launches whose run records have expired."""
+
+
+def split_launch_id(launch_id: str) -> tuple[str, str]:
+    """Return the key of a launch's event, and the launch's entry in LAUNCHED."""
+    parts = split_key(launch_id)
+    return join_key(*parts[:2]), join_key(*parts[2:])
 
 
 def run_document(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import MongoEventSearch
 from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.run_records import MongoRunRecords
 from outbox_core.stores.mongo.subscriptions import SubscriptionHistory
 from outbox_core.stores.mongo.task_data import MongoTaskData
 from outbox_core.telemetry.metrics import sequence_or_zero
@@ -40,6 +41,10 @@ class MongoRetention:
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
+
+    @property
+    def runs(self) -> MongoRunRecords:
+        return MongoRunRecords(self._database)
 
     def to_review(self, now: datetime, limit: int) -> Sequence[StoredEffect]:
         return MongoTaskData(self._database).to_review(now, limit)

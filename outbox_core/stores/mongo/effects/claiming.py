@@ -11,7 +11,9 @@ import bson
 import pymongo
 from bson.raw_bson import RawBSONDocument
 
+from outbox_core.common.ids import join_key
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
+from outbox_core.common.payload import stored_ids
 from outbox_core.effects import states
 from outbox_core.effects.model import MALFORMED_ROW, SUSPECT_ATTEMPTS, Claim, Effect
 from outbox_core.effects.order import EPOCH, batchable_ids, candidate_limit, in_run_order, select_candidates
@@ -20,6 +22,7 @@ from outbox_core.effects.states import State
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_effect
+from outbox_core.stores.codec.runs import LAUNCHED, split_launch_id
 from outbox_core.stores.codec.tasks import one_queue
 from outbox_core.stores.codec.transitions import DUE, MALFORMED, NOW, edge_filter, edge_update, own_entry
 from outbox_core.stores.mongo.client import LINEARIZABLE, TOLERANT
@@ -281,7 +284,17 @@ class Claiming(EffectCollections):
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
         ids = list(effect_ids)
         query = {"_id": {"$in": ids}, "tenant_id": self._tenant, "finished_at": {"$type": "date"}, "error": None}
-        return frozenset(run["_id"] for run in self._find(RUNS, query, ["_id"], hint=BY_ID, batch_size=len(ids) + 1))
+        recorded = frozenset(ids_of(self._find(RUNS, query, ["_id"], hint=BY_ID, batch_size=len(ids) + 1)))
+        # The events come second, because a success is stored there before its record expires.
+        return recorded | self._marked_in_events(set(ids) - recorded)
+
+    def _marked_in_events(self, launch_ids: set[str]) -> set[str]:
+        if not launch_ids:
+            return set()
+        keys = sorted({event_key for event_key, _name in map(split_launch_id, launch_ids)})
+        query = {"_id": {"$in": keys}, "tenant_id": self._tenant, LAUNCHED: {"$exists": True}}
+        events = self._find("board_events", query, [LAUNCHED], hint=BY_ID, batch_size=len(keys) + 1)
+        return launch_ids & {join_key(event["_id"], name) for event in events for name in stored_ids(event[LAUNCHED])}
 
     def next_in_queue(self, queue: str, limit: int, default_queue: str = "") -> Sequence[str]:
         query = self._due_filter(one_queue(queue, default_queue), suspects=True)
