@@ -134,6 +134,15 @@ def describe_run(run: Mapping[str, Any]) -> RunSummary:
     )
 
 
+def called_task_text(run: RunSummary | None) -> str:
+    """Describe an expired launch that has called a task, which may be unfinished. Returns "" for a bot's run."""
+    if run is None or not isinstance(run.result, dict):
+        return ""
+    task_id = stored_text(run.result, "task_id")
+    has_duration = run.started_at not in {None, run.finished_at}  # A bot may also return a task's id.
+    return f"it has called the task {run.bot_id}[{task_id}]" if task_id and not has_duration else ""
+
+
 def moment(value: datetime | None) -> str:
     """Format a UTC time to the second."""
     return "an unknown time" if value is None else value.strftime("%Y-%m-%d %H:%M:%SZ")
