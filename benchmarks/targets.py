@@ -230,7 +230,7 @@ TARGETS = (
     Target("memory to backfill 200,000 events vs 20,000", None, 1.05, _figure("backfill-memory", "growth")),
     *(
         Target(f"live start beside a backfill ({kind}), s", None, 5, _figure(f"backfill-{kind}", "longest_wait"))
-        for kind in ("plain", "ordered", "limited", "bot", "rate", "slow")
+        for kind in ("plain", "ordered", "limited", "bot", "rate", "slow", "again")
     ),
     Target("slowest page of 1,000,000 events vs 10,000", None, 5, _figure("event-lists", "growth")),
     Target("commands per effect, full batches", None, 0.05, _figure("commands", "full", "total")),

@@ -37,6 +37,7 @@ _SUBSCRIBERS = {
     "bot": "a bot with an ordering key",
     "rate": "a task with a rate of 10/s",
     "slow": "an ordered task of 0.4 s",
+    "again": "an ordered task that has had them, with --again",
 }
 _WATCHED_STARTS = {"rate": 400, "slow": 400}
 """These backfills would take over half an hour, so only their first runs are measured."""
@@ -75,8 +76,17 @@ def _start_worker(stage: OutboxStage, supervisor: Supervisor, name: str, kind: s
     worker.await_ready(lambda: b" ready." in log.read_bytes(), timedelta(minutes=2))
 
 
-def _kill_and_repeat(stage: OutboxStage) -> None:
-    command = [str(Path(sys.executable).with_name("outbox")), *_COMMAND, "--why", "benchmark", "--yes"]
+def _run_history(stage: OutboxStage, count: int) -> list[str]:
+    """Deliver the history as live events, forget their starts, and return the options that repeat only those."""
+    _store_history(stage, count)
+    _wait(lambda: len(_starts(stage)) >= count, 1)
+    _wait(lambda: not stage.database["trigger_effects"].find_one({"state": {"$ne": "done"}}), 1)
+    (stage.ledger / "started").write_text("")
+    return ["--again", "--until", stage.outbox.store.maintenance.now().isoformat()]
+
+
+def _kill_and_repeat(stage: OutboxStage, options: Sequence[str]) -> None:
+    command = [str(Path(sys.executable).with_name("outbox")), *_COMMAND, *options, "--why", "benchmark", "--yes"]
     midway = stage.outbox.tenant(sorted(_TENANTS)[len(_TENANTS) // 2])
     with subprocess.Popen(command, env=stage.environment) as process:
         try:
@@ -94,11 +104,13 @@ def _starts(stage: OutboxStage) -> list[tuple[int, float]]:
     return [(int(event_number), float(at)) for event_number, at in map(str.split, lines)]
 
 
-def _publish_during_backfill(bench: Bench, stage: OutboxStage, count: int, watched: int) -> dict[int, float]:
+def _publish_during_backfill(
+    bench: Bench, stage: OutboxStage, count: int, watched: int, options: Sequence[str]
+) -> dict[int, float]:
     """Publish until `watched` past events have started. Returns the time at which each live event was published."""
     published: dict[int, float] = {}
     with ThreadPoolExecutor(1) as thread:
-        backfill = thread.submit(_kill_and_repeat, stage)
+        backfill = thread.submit(_kill_and_repeat, stage, options)
 
         def publish_and_check() -> bool:
             event_number = count + 37 * len(published)  # This step visits every tenant and key.
@@ -129,19 +141,21 @@ def run_beside_live_events(kind: str, bench: Bench) -> Outcome:
     """Measure how late live events start. Raises if an event runs twice, never, or out of its key's order."""
     count = bench.size(20_000, 2_000)
     with bench.folder("backfill") as folder, outbox_stage(folder) as stage, Supervisor() as supervisor:
-        _store_history(stage, count)
+        if kind != "again":
+            _store_history(stage, count)
         if kind == "bot":
             _subscribe_each_tenant(stage)
         for name in ("first", "second"):
             _start_worker(stage, supervisor, name, kind)
         _wait(lambda: stage.outbox.subscriptions(_TENANTS[0]))
-        published = _publish_during_backfill(bench, stage, count, _WATCHED_STARTS.get(kind, count))
+        options = _run_history(stage, count) if kind == "again" else []
+        published = _publish_during_backfill(bench, stage, count, _WATCHED_STARTS.get(kind, count), options)
         starts = _starts(stage)
     started_at = dict(starts)
     if len(started_at) != len(starts):
         raise RuntimeError(f"{len(starts) - len(started_at)} runs were repeats")
     past = [event_number for event_number in started_at if event_number < count]
-    if kind in {"ordered", "bot", "slow"}:
+    if kind in {"ordered", "bot", "slow", "again"}:
         _require_order(past)
     waits = [started_at[event_number] - at for event_number, at in published.items()]
     seconds = max(started_at.values()) - min(published.values())

@@ -21,6 +21,7 @@ from outbox_core.cli.options import declared_or_tenant_option, stacked, tenant_c
 from outbox_core.cli.output import print_json, print_result, print_table
 from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import as_duration, duration_text
+from outbox_core.common.terminal import say
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.declaring import remove_declared
@@ -260,8 +261,16 @@ def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     JSON: {"sub_id", "changed": true or false}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        changed = store_to_change(outbox.store, tenant, sub_id).set_enabled(sub_id, enabled=False)
+        stored = store_to_change(outbox.store, tenant, sub_id)
+        changed = stored.set_enabled(sub_id, enabled=False)
         end_automatic_pause(outbox.store, outbox.runtime, tenant, sub_id)
+        backlogs = backlogs_of(outbox.store, [one for one in stored.all() if one.sub_id == sub_id])
+    for waiting, _failed in backlogs.values():
+        if waiting.number:
+            say(
+                f"warning: its waiting calls ({waiting.text}) are dropped as they become due; to keep them, enable it "
+                "and use `outbox pause subscription`, or deliver them later with `outbox subscriptions backfill`"
+            )
     _print_changed(sub_id, "disabled", changed=changed, as_json=as_json)
 
 

@@ -26,7 +26,7 @@ LAUNCH_KEYS = "#launch|"
 
 MAX_PRIORITY = 255
 BACKFILL_RANK = 1_000
-"""The rank of a backfill's launches and their calls, which follows that of every priority."""
+"""The rank of a backfill's work and of the calls of `tasks again`, which follows that of every priority."""
 
 BACKFILL_POSITIONS = 2**62
 """Added to their positions, so that live effects get an ordering key before them."""

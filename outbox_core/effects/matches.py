@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 import re
+from typing import TYPE_CHECKING
 from uuid import NAMESPACE_URL, uuid5
+
+from outbox_core.effects.repeats import REPEAT, LaunchName
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.effects.model import Origin
 
 _UUID5 = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 
@@ -11,6 +19,11 @@ _UUID5 = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{
 def call_id_of(launch_id: str) -> str:
     """Return the task id of the call that a launch makes."""
     return str(uuid5(NAMESPACE_URL, launch_id))
+
+
+def launch_id_of(tenant_id: str, origin: Origin, trace: Mapping[str, str]) -> str:
+    """Return the id of the launch that has made a call with this origin and trace context."""
+    return LaunchName(origin.sub_id, trace.get(REPEAT, "")).key(tenant_id, origin.event_id)
 
 
 def may_be_call_id(task_id: str) -> bool:

@@ -11,11 +11,12 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex
 
-from outbox_core.common.ids import ALL_TENANTS, dead_event_key, launch_key, projection_key, task_key
+from outbox_core.common.ids import ALL_TENANTS, dead_event_key, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.effects import states
 from outbox_core.effects.chunks import is_large
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.effects.stored_queues import broker_queue, large_queue
 from outbox_core.errors import InvariantError
 
@@ -177,11 +178,11 @@ def id_taken(task_id: str) -> str:
     return f"the task id {task_id} was stored already"
 
 
-def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
+def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str, repeat: str = "") -> str | None:
     """Return the effect id of a launch, projection or task, or None for other kinds."""
     match kind:
         case "launch":
-            return launch_key(tenant_id, event_id, sub_id)
+            return LaunchName(sub_id, repeat).key(tenant_id, event_id)
         case "projection":
             return projection_key(tenant_id, event_id)
         case "task":
@@ -228,11 +229,13 @@ class NewEffect:
     holder: Holder | None = None
     is_match: bool = field(default=False, compare=False)
     """Whether it is known to be the launch of a task."""
+    repeat: str = ""
+    """The token of a repeated launch; see `effects/repeats.py`."""
     effect_id: str = field(init=False)
     """A deterministic key, so draining an event twice creates one effect."""
 
     def __post_init__(self) -> None:
-        key = key_of(self.kind, self.tenant_id, self.event_id, self.sub_id)
+        key = key_of(self.kind, self.tenant_id, self.event_id, self.sub_id, self.repeat)
         object.__setattr__(self, "effect_id", dead_event_key(self.tenant_id, self.document_id) if key is None else key)
 
     @property

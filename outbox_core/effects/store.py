@@ -526,6 +526,9 @@ class EffectStore(EffectWriter, Protocol):
     def history_of(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Mapping[str, Any]]:
         """Return the raw effects of these events in id order, including dead events of these events or documents."""
 
+    def launches_of(self, event_ids: Iterable[str], sub_id: str) -> Sequence[StoredEffect]:
+        """Return one subscription's first and repeated launches of these events, ordered by id."""
+
     def runs_of(self, event_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """Return the raw run records of these events by effect id. A run record can outlive its effect."""
 

@@ -17,6 +17,7 @@ from outbox_core.effects.named import Named, read_named
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, ENQUEUED, PROMOTED, UNSUCCESSFUL_OUTCOMES, DropReason
 from outbox_core.effects.paths import OpenWait, read_open_wait
 from outbox_core.effects.places import Place, stored_place
+from outbox_core.effects.repeats import REPEAT
 from outbox_core.effects.staged import EVENTS_KEY, UNMERGED, StagedKey
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.steps import StepKind
@@ -175,10 +176,12 @@ class StoredEffect:
     @property
     def cause_trace(self) -> dict[str, str]:
         """The entries of its trace context that a copy of the call needs, so that it is erased with the same event."""
+        return {name: text for name in (CAUSE, SOURCE, REPEAT) if (text := self.trace_entry(name))}
+
+    def trace_entry(self, name: str) -> str:
+        """Return an entry of its trace context."""
         trace = self.document.get("trace")
-        if not isinstance(trace, dict):
-            return {}
-        return {name: trace[name] for name in (CAUSE, SOURCE) if stored_text(trace, name)}
+        return stored_text(trace, name) if isinstance(trace, dict) else ""
 
     @property
     def has_message(self) -> bool:

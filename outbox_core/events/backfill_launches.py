@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import BACKFILL_RANK, LAUNCH_KEYS, OrderingKey, Placement
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import DIRECT
@@ -80,8 +81,16 @@ def record_backfilled(store: TenantStore, effects: Sequence[Effect], events: Map
     unrecorded = defaultdict(list)
     for effect in effects:
         event = events.get(effect.event_id)
-        if effect.rank == BACKFILL_RANK and isinstance(event, Event) and effect.sub_id not in event.backfilled:
-            unrecorded[effect.sub_id].append(event.seq)
-    for sub_id, seqs in unrecorded.items():
+        name = LaunchName.parse(effect.effect_id)
+        is_backfilled = effect.rank == BACKFILL_RANK or name.repeat
+        if is_backfilled and isinstance(event, Event) and str(name) not in event.backfilled:
+            unrecorded[name].append(event.seq)
+    for name, seqs in unrecorded.items():
         with suppress(AccessDeniedError):  # With the role of release 0.4.0, only the next backfill records them.
-            store.log.mark_backfilled(sub_id, seqs)
+            store.log.mark_backfilled(str(name), seqs)
+
+
+def launch_ids_of(event: Event, sub_id: str) -> list[str]:
+    """Return the id of an event's first launch for a subscription, and then those of its recorded repeats."""
+    repeats = [name for name in event.backfilled_launches if name.sub_id == sub_id and name.repeat]
+    return [name.key(event.tenant_id, event.event_id) for name in (LaunchName(sub_id), *repeats)]

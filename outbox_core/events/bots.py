@@ -53,6 +53,8 @@ class Run:
     transaction: BotTransaction | None = None
     on_hold: Callable[[HoldTime], None] | None = field(default=None, repr=False, compare=False)
     endpoints: EndpointHolds | None = field(default=None, repr=False, compare=False)
+    unsuccessful_id: str = field(default="", repr=False, compare=False)
+    """If a backfill repeats an event whose runs have all been unsuccessful, the `effect_id` of the first."""
 
     def hold_limit(self, until: HoldTime) -> None:
         """Let nothing start under the bot's limit, as `DurableTask.hold_limit` does."""

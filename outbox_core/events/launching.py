@@ -37,6 +37,7 @@ from outbox_core.effects.outcomes import (
     bounded,
 )
 from outbox_core.effects.pauses import holds
+from outbox_core.effects.repeats import WEBHOOK_ID
 from outbox_core.effects.running import (
     acting_for,
     assigned,
@@ -430,6 +431,7 @@ class Launch:
             transaction=transaction,
             on_hold=self.hold if self.bot.flow.limited else None,
             endpoints=self.endpoints,
+            unsuccessful_id=self.effect.trace.get(WEBHOOK_ID, ""),
         )
 
     def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result

@@ -16,6 +16,7 @@ from outbox_core.common.ids import require_event_id
 from outbox_core.common.limits import MAX_MARKS
 from outbox_core.common.payload import copy_json, to_json
 from outbox_core.effects.causes import Cause, read_cause
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -105,7 +106,9 @@ class Event:
     erased: bool = False
     """Whether an operator has removed its subject and data."""
     backfilled: tuple[str, ...] = ()
-    """The subscriptions that were given it by a backfill instead of its drain."""
+    """The subscriptions that backfills have given it to, in order. A repeated call adds `#` and a token to the id."""
+    dropped: tuple[str, ...] = ()
+    """Its calls that were dropped because their subscriptions were disabled or removed, in the same form."""
 
     def copy(self) -> Event:
         """Return a copy that user code may modify without affecting other runs. Faster than `replace`."""
@@ -121,7 +124,13 @@ class Event:
             awaits_subscriber=self.awaits_subscriber,
             erased=self.erased,
             backfilled=self.backfilled,
+            dropped=self.dropped,
         )
+
+    @property
+    def backfilled_launches(self) -> list[LaunchName]:
+        """The entries of `backfilled`, each as a subscription and a token."""
+        return list(map(LaunchName.parse, self.backfilled))
 
     @property
     def cause(self) -> Cause | None:

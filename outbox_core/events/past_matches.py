@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 from outbox_core.events.matching import POISON, UNDECODABLE
@@ -26,6 +26,8 @@ class PastMatch(Enum):
     """What the drain has done with one event for one subscription, or will do if the event is undrained."""
 
     MATCHED = "matched"
+    WAITING = "waiting"
+    """It is undrained, and will be matched."""
     UNMATCHED = "unmatched"
     UNKNOWN = "unknown"
 
@@ -43,6 +45,35 @@ def past_subscriptions(store: TenantStore, name: str) -> Sequence[Subscription] 
     return subscriptions
 
 
+def past_receivers(store: TenantStore, events: Sequence[Event]) -> dict[int, set[str]]:
+    """Return the subscriptions that the drain has matched, by sequence number, for events in the order of the log."""
+    subscriptions_of = lru_cache(maxsize=_CACHED_SETS)(partial(past_subscriptions, store))
+    sub_ids: dict[int, set[str]] = {event.seq: set() for event in events}
+    for event, entry, skip in _drains(store, events):
+        if entry.rows and entry.rules and not skip:
+            sub_ids[event.seq].update(one.sub_id for one in receivers(event, subscriptions_of(entry.rules) or ()))
+    return sub_ids
+
+
+def _drains(store: TenantStore, events: Sequence[Event]) -> Iterator[tuple[Event, JournalEntry, str]]:
+    """Yield each event with every journal entry that covers it, and the reason why that drain skipped it."""
+    seqs = [event.seq for event in events]
+    for entry in _entries(store, seqs):
+        skips = dict(entry.skips)
+        for event in events[bisect_left(seqs, entry.first_seq) : bisect_right(seqs, entry.last_seq)]:
+            yield event, entry, skips.get(event.seq, "")
+
+
+def _entries(store: TenantStore, seqs: Sequence[int]) -> Iterator[JournalEntry]:
+    """Yield the entries that may cover these ascending numbers."""
+    while seqs:
+        entries = store.progress.journal(seqs[0] - 1, seqs[-1], _JOURNAL_PAGE)
+        yield from entries
+        if len(entries) < _JOURNAL_PAGE:
+            return
+        seqs = seqs[bisect_right(seqs, entries[-1].last_seq) :]
+
+
 class PastMatches:
     """Reads one tenant's journal for one subscription. The journal is kept as long as its events."""
 
@@ -55,26 +86,15 @@ class PastMatches:
         """Return the results by sequence number, for events in the order of the log. May raise TransientError."""
         cursor = self._store.progress.look()
         drained_seq = cursor.seq if cursor else 0
-        seqs = [event.seq for event in events]
-        results: dict[int, set[PastMatch]] = {seq: set() for seq in seqs}
-        for entry in self._entries(seqs):
-            skips = dict(entry.skips)
-            for event in events[bisect_left(seqs, entry.first_seq) : bisect_right(seqs, entry.last_seq)]:
-                results[event.seq].add(self._in_batch(event, entry, skips.get(event.seq, "")))
+        results: dict[int, set[PastMatch]] = {event.seq: set() for event in events}
+        for event, entry, skip in _drains(self._store, events):
+            results[event.seq].add(self._in_batch(event, entry, skip))
         if undrained := [event for event in events if event.seq > drained_seq]:
             enabled = self._store.subscriptions.enabled()
             for event in undrained:
-                results[event.seq].add(self._among(event, enabled))
+                will_match = drain_matches(event, enabled, self._sub_id)
+                results[event.seq].add(PastMatch.WAITING if will_match else PastMatch.UNMATCHED)
         return {seq: _combined(found) for seq, found in results.items()}
-
-    def _entries(self, seqs: Sequence[int]) -> Iterator[JournalEntry]:
-        """Yield the entries that may cover these ascending numbers."""
-        while seqs:
-            entries = self._store.progress.journal(seqs[0] - 1, seqs[-1], _JOURNAL_PAGE)
-            yield from entries
-            if len(entries) < _JOURNAL_PAGE:
-                return
-            seqs = seqs[bisect_right(seqs, entries[-1].last_seq) :]
 
     def _in_batch(self, event: Event, entry: JournalEntry, skip: str) -> PastMatch:
         if skip in {POISON, UNDECODABLE}:  # The replay of a dead event leaves no journal entry.
@@ -99,4 +119,6 @@ def _combined(results: set[PastMatch]) -> PastMatch:
     """An event has several results if its cursor was rewound, and none if its journal entry is lost."""
     if PastMatch.MATCHED in results:
         return PastMatch.MATCHED
+    if PastMatch.WAITING in results:
+        return PastMatch.WAITING
     return PastMatch.UNMATCHED if results == {PastMatch.UNMATCHED} else PastMatch.UNKNOWN

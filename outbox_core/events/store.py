@@ -157,8 +157,11 @@ class EventLog(Protocol):
     def read_range(self, wanted: EventRange, after: int, upto: int, limit: int) -> Sequence[LogEntry]:
         """Return the first `limit` wanted events with sequence numbers in (after, upto], without their `data`."""
 
-    def mark_backfilled(self, sub_id: str, seqs: Sequence[int]) -> None:
-        """Add a subscription to `Event.backfilled` of these events. Safe to repeat."""
+    def mark_backfilled(self, name: str, seqs: Sequence[int]) -> None:
+        """Add a launch's name to `Event.backfilled` of these events. Safe to repeat."""
+
+    def mark_dropped(self, name: str, seqs: Sequence[int]) -> None:
+        """Add a launch's name to `Event.dropped` of these events. Safe to repeat."""
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
         """Return up to `limit` board events of a card below sequence number `before`, newest first."""

@@ -10,7 +10,7 @@ from outbox_core.effects.dead_letters import operator_request
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.actions import ActionPage
 from outbox_core.flower.base import ActionRun
-from outbox_core.operations.backfill.report import as_progress, summary
+from outbox_core.operations.backfill.report import as_progress, notices, summary
 
 if TYPE_CHECKING:
     from outbox_core.operations.backfill.report import BackfillReport
@@ -24,6 +24,7 @@ class BackfillPage(ActionPage):
 
     def _backfill(self, **options: Any) -> BackfillReport:
         filters: dict[str, Any] = {name: self.given(name) or None for name in ("until", "tenant", "type")}
+        filters["again"] = self.given("again") == "1"
         return self.outbox.backfill(self.given("id"), since=self.given("since"), **filters, **options)
 
     def _variables(self) -> dict[str, Any]:
@@ -33,7 +34,7 @@ class BackfillPage(ActionPage):
             preview = self.count(("backfill", self.request.query), partial(self._backfill, dry_run=True))
         except InvalidInputError as error:
             return {"preview": None, "error": str(error)}
-        return {"preview": preview, "error": "", "refresh": int(preview is None)}
+        return {"preview": preview, "notices": notices, "error": "", "refresh": int(preview is None)}
 
     def _start(self) -> str:
         request = operator_request(self.operator, self.given("why"), secrets.token_hex(8))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import launch_key, task_key
+from outbox_core.common.ids import task_key
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.matches import call_id_of
@@ -13,6 +13,7 @@ from outbox_core.effects.outcomes import CANCELLED, TransitionValues
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.states import State
 from outbox_core.events.backfill import give_events
+from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.model import Event
 from outbox_core.events.moving import can_move
 from outbox_core.events.subscriptions import mismatch
@@ -102,7 +103,7 @@ class Handovers:
 
     def _undo_cancellations(self, tenant: TenantStore, sub_id: str, events: Sequence[Event]) -> None:
         """After a rollback, events return to a task whose work for them an earlier handover has cancelled."""
-        launch_ids = [launch_key(tenant.tenant_id, event.event_id, sub_id) for event in events]
+        launch_ids = [launch_id for event in events for launch_id in launch_ids_of(event, sub_id)]
         call_ids = [task_key(tenant.tenant_id, call_id_of(launch_id)) for launch_id in launch_ids]
         stored = tenant.effects.stored([*launch_ids, *call_ids])
         cancelled = [effect_id for effect_id, work in stored.items() if _was_handed_over(work)]

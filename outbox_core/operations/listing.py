@@ -7,7 +7,7 @@ import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import TASKS, dead_event_key, join_key, launch_key, split_key, task_key
+from outbox_core.common.ids import TASKS, dead_event_key, join_key, split_key, task_key
 from outbox_core.effects.order import BY_EVENT, EffectPosition, in_ms, parse_position, position_text
 from outbox_core.effects.states import State
 from outbox_core.effects.store import MAX_SCANNED, EffectPage
@@ -103,8 +103,11 @@ def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) ->
 def _launches_of(store: TenantStore, entries: Sequence[LogEntry], sub_id: str) -> _EffectsBySeq:
     """Read one subscription's effects for these entries."""
     seq_by_event = seqs_by_event_id(store.tenant_id, entries)
-    keys = {launch_key(store.tenant_id, event_id, sub_id): seq for event_id, seq in seq_by_event.items()}
-    return {keys[key]: [effect] for key, effect in store.effects.stored(keys).items()}
+    found: dict[int, list[StoredEffect]] = {}
+    for launch in store.effects.launches_of(seq_by_event, sub_id):
+        event_id = split_key(launch.effect_id)[1]
+        found.setdefault(seq_by_event[event_id], []).append(launch)
+    return found
 
 
 def effects_of(store: TenantStore, entries: Sequence[LogEntry]) -> _EffectsBySeq:

@@ -4,7 +4,7 @@ Load it with OUTBOX_BOTS=outbox_core.webhook. Its vars are `url` and `secret`, t
 OUTBOX_WEBHOOK_SECRETS. The optional `headers` maps the names of headers to such entries.
 
 The body is the event in `args_var` format, plus `timestamp`. `webhook-id` is the effect id with `.` replaced by `~`.
-It is the same on every attempt, so receivers can deduplicate.
+It is the same on every attempt, so receivers can deduplicate. A backfill keeps it until a delivery has succeeded.
 
 docs/reference/webhooks.md says what each response leads to, and how addresses are checked.
 """
@@ -77,7 +77,7 @@ def webhook(
         "content-type": "application/json",
         "user-agent": "effect-outbox",
         **added,
-        **signed_headers(run.effect_id, now, body, secrets),
+        **signed_headers(run.unsuccessful_id or run.effect_id, now, body, secrets),
     }
     proxy = Proxy.of(settings)
     if run.endpoints:

@@ -52,5 +52,20 @@ def test_choose_a_range_see_its_size_and_backfill_it(stack, tmp_path):  # noqa: 
         page.goto(preview_url)
         expect(page.get_by_text("This range has no new event")).to_be_visible()
         assert page.evaluate("document.documentElement.scrollWidth") == 360
-    (record,) = stack.outbox.store.database["run_audit"].find()
-    assert (record["by"], record["why"]) == ("ann", "a new reader")
+
+        page.get_by_role("link", name="Change the range").click()
+        page.get_by_label("Since").fill("7d")
+        page.get_by_label("Also repeat").check()
+        page.keyboard.press("Enter")
+        expect(page.locator("dd strong")).to_have_text("3")
+        page.get_by_label("Reason").fill("a fixed reader")
+        page.screenshot(path=tmp_path / "backfill-again.png", full_page=True)
+        page.get_by_role("button", name="Backfill").click()
+        expect(page.locator(".alert-success")).to_contain_text("3 of them again")
+        wait_until(lambda: stack.outbox.store.database["runs"].count_documents({"error": None}) == 6, 60)
+        page.get_by_role("link", name="Continue").click()
+        page.locator("td a[href*='%23']").first.click()
+        expect(page.locator("body")).to_contain_text("succeeded")
+        page.screenshot(path=tmp_path / "backfill-repeated-run.png", full_page=True)
+    records = stack.outbox.store.database["run_audit"].find()
+    assert sorted((one["by"], one["why"]) for one in records) == [("ann", "a fixed reader"), ("ann", "a new reader")]

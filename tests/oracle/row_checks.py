@@ -26,7 +26,7 @@ def each_match_has_its_row(stored: Stored) -> Iterator[str]:
         if row is None:
             yield f"event {event['event_id']} owes {rule.sub_id} a row, and there is none"
             continue
-        sub_id = "" if rule.sub_id == PROJECTION else rule.sub_id
+        sub_id = "" if rule.sub_id == PROJECTION else rule.sub_id.partition("#")[0]  # A repeat adds a token.
         wanted = (_KINDS.get(rule.sub_id, "launch"), event["event_id"], sub_id, event["seq"])
         found = (row.get("kind"), row.get("event_id"), row.get("sub_id"), row.get("seq"))
         if found != wanted:

@@ -313,9 +313,10 @@ def _rebuild(effect: NewEffect, event: Event, subscription: Subscription | str |
         attributes=event.attributes,
         sub_id=effect.sub_id,
         bot_id=effect.bot_id,
-        trace=event.trace,
+        trace={**event.trace, **effect.trace},
         paused=isinstance(subscription, Subscription) and subscription.paused,
         again=True,
+        repeat=effect.repeat,
         not_before=effect.not_before,
     )
 

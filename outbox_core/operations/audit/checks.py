@@ -14,6 +14,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.dead_letters import SETTLED_BY_OPERATORS
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, MACHINE_REASONS, PROJECTION, NewEffect, key_of
 from outbox_core.effects.outcomes import bounded
+from outbox_core.effects.repeats import REPEAT, LaunchName
 from outbox_core.events.matching import (
     CARD_GONE,
     MACHINE_CAUSED,
@@ -197,7 +198,7 @@ class LogAuditor:
 
     def _backfilled(self, event: Event) -> Iterator[NewEffect]:
         """Yield the launches that backfills have recorded in the event. No journal entry counts them."""
-        for sub_id in event.backfilled:
+        for sub_id, repeat in event.backfilled_launches:
             yield NewEffect(
                 tenant_id=event.tenant_id,
                 seq=event.seq,
@@ -206,6 +207,8 @@ class LogAuditor:
                 attributes=event.attributes,
                 sub_id=sub_id,
                 bot_id=self._bot_of(sub_id),
+                repeat=repeat,
+                trace={REPEAT: repeat} if repeat else {},
             )
 
     def _read_bot(self, sub_id: str) -> str:
@@ -386,7 +389,7 @@ class EffectAuditor:
     def check_task(self, stored: CreatedEffect) -> Iterator[Finding]:
         """Check a task against its key. No other record of it exists, so a deleted task cannot be detected."""
         tenant_id = self._store.tenant_id
-        if key_of(stored.kind, tenant_id, stored.event_id, stored.sub_id) == stored.effect_id:
+        if _expected_key(tenant_id, stored) == stored.effect_id:
             self.counts["standing"] += 1
             return
         text = "its key does not match its kind and task id"
@@ -461,7 +464,7 @@ class EffectAuditor:
         tenant_id = self._store.tenant_id
         if not isinstance(event, Event):
             return
-        if key_of(stored.kind, tenant_id, stored.event_id, stored.sub_id) != stored.effect_id:
+        if _expected_key(tenant_id, stored) != stored.effect_id:
             yield self._finding(
                 Fault.ROW_ALTERED, stored, item, "its key does not match its kind, event and subscription"
             )
@@ -505,6 +508,10 @@ class EffectAuditor:
             effect_id=stored.effect_id,
             event_id=stored.event_id,
         )
+
+
+def _expected_key(tenant_id: str, stored: CreatedEffect) -> str | None:
+    return key_of(stored.kind, tenant_id, stored.event_id, stored.sub_id, LaunchName.parse(stored.effect_id).repeat)
 
 
 def _earliest_creation(item: Expected, since: datetime | None) -> datetime | None:

@@ -1,1 +1,1 @@
-"""Backfills: an operator gives a subscription the stored events that it has never had."""
+"""Backfills: an operator gives a subscription stored events."""

@@ -34,10 +34,26 @@ class BackfillReport:
     """The first 1,000 of those errors, by the id of the event, launch or tenant."""
     ended: bool = True
     """False if it was stopped. Repeat the call to continue."""
+    again: bool = False
+    """Whether it repeats events. Then `already_had` counts those that were given for the same reason."""
+    repeated: int = 0
+    """How many of the given events the subscription had before, and gets because of `again`."""
+    dropped: int = 0
+    """How many of the given events had a call that was dropped while the subscription was disabled or removed."""
+    unfinished: int = 0
+    """The number of events that `again` has skipped, because their calls are unfinished."""
+    with_failed_call: int = 0
+    """How many of the repeated events have a failed call, which stays failed."""
+    awaiting_upgrade: int = 0
+    """The number of events with a dropped call that were skipped, because a worker of an earlier release runs."""
+    former_subscribers: Mapping[str, int] = field(default_factory=dict)
+    """For each task that no longer subscribes to some of the new events, how many of those it has had."""
+    ordered: bool = False
+    """Whether the subscriber may have an ordering key or a debounce, and so may depend on the order of events."""
 
     @property
     def warnings(self) -> list[str]:
-        """Sentences about the events that the backfill could not cover."""
+        """Sentences about the events that the backfill could not cover, and about its side effects."""
         warnings = []
         if self.pruned_tenants:
             tenants = _counted(self.pruned_tenants, "tenant")
@@ -45,15 +61,39 @@ class BackfillReport:
         if self.unknown:
             events = _counted(self.unknown, "event")
             warnings.append(f"Skipped {events} that it may have had, because the record of their matches is missing.")
+        if self.awaiting_upgrade:
+            calls = _counted(self.awaiting_upgrade, "dropped call")
+            warnings.append(f"Skipped {calls}. Upgrade all workers, and then run the backfill again.")
+        if self.with_failed_call:
+            events = _counted(self.with_failed_call, "event")
+            warnings.append(f"For {events}, an earlier call stays failed, and can block its ordering key. Cancel it.")
+        for name, count in sorted(self.former_subscribers.items()):
+            warnings.append(
+                f"{name} had {count:,} of these events before it stopped subscribing to them. "
+                "If this task has replaced it, the backfill repeats that work."
+            )
         return warnings
+
+
+def notices(report: BackfillReport) -> list[str]:
+    """Return what an operator should know before a backfill."""
+    out_of_order = "The subscriber can get these events after newer ones, even with the same ordering key."
+    return [*report.warnings, out_of_order] if report.ordered else report.warnings
 
 
 def summary(report: BackfillReport, sub_id: str, *, dry_run: bool = False) -> str:
     """Describe the result in one line."""
     verb = "would be given" if dry_run else "given"
     parts = [f"{_counted(report.given, 'event')} {verb} to {sub_id}"]
+    if report.repeated:
+        parts.append(f"{report.repeated:,} of them again")
+    if report.dropped:
+        parts.append(f"{report.dropped:,} of them had been dropped")
     if report.already_had:
-        parts.append(f"it already had {report.already_had:,}")
+        scope = " for this reason" if report.again else ""
+        parts.append(f"it already had {report.already_had:,}{scope}")
+    if report.unfinished:
+        parts.append(f"skipped {report.unfinished:,} with an unfinished call")
     if report.failed:
         parts.append(_counted(report.failed, "error"))
     if not report.ended:

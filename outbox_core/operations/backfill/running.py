@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.effects.dead_letters import MAX_REPORTED_FAILURES
-from outbox_core.errors import AccessDeniedError, OutboxError, TransientError
+from outbox_core.effects.repeats import LaunchName
+from outbox_core.errors import AccessDeniedError, InvalidInputError, OutboxError, TransientError
 from outbox_core.events.backfill import EventGiver
 from outbox_core.events.model import Event, Undecodable
+from outbox_core.operations.backfill.former import count_by_former_subscriber
 from outbox_core.operations.backfill.report import BackfillReport
-from outbox_core.operations.backfill.selecting import subscription_in
+from outbox_core.operations.backfill.selecting import earlier_worker, subscription_in
 from outbox_core.operations.replay import with_retries
 
 if TYPE_CHECKING:
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.events.model import LogEntry
-    from outbox_core.events.store import EventRange
+    from outbox_core.events.store import Declaration, EventRange
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
@@ -33,10 +36,20 @@ _SCANNED = 10_000
 
 
 class Backfill:
-    """One run. Without a `request`, it is a dry run. `report` has the result so far."""
+    """One run. Without a `request`, it is a dry run. `report` has the result so far.
+
+    `again_for` is the reason for which events are repeated. Raises InvalidInputError if a worker cannot run those.
+    """
 
     def __init__(
-        self, store: Store, runtime: Runtime, sub_id: str, wanted: EventRange, request: OperatorRequest | None
+        self,
+        store: Store,
+        runtime: Runtime,
+        sub_id: str,
+        wanted: EventRange,
+        request: OperatorRequest | None,
+        *,
+        again_for: str | None = None,
     ) -> None:
         self._store = store
         self._runtime = runtime
@@ -44,7 +57,20 @@ class Backfill:
         self._wanted = wanted
         self._request = request
         self._audited_tenant = ""
-        self.report = BackfillReport(since=wanted.since, until=wanted.until)
+        self._again = None if again_for is None else LaunchName(sub_id).for_reason(again_for)
+        self.report = BackfillReport(since=wanted.since, until=wanted.until, again=self._again is not None)
+        if self._again and self._earlier_worker:
+            raise InvalidInputError(
+                f"again: worker {self._earlier_worker} runs a release that cannot repeat events; upgrade it first"
+            )
+
+    @cached_property
+    def _earlier_worker(self) -> str:
+        return self._retried(earlier_worker, self._store)
+
+    @cached_property
+    def _declarations(self) -> Mapping[str, Declaration]:
+        return self._retried(self._store.declarations.all)
 
     def run_tenant(self, tenant_id: str) -> Iterator[BackfillReport]:
         """Backfill a tenant, and yield the report after each page. Damaged data ends only that tenant's part."""
@@ -53,9 +79,10 @@ class Backfill:
             if subscription is None or not subscription.enabled:
                 return
             store = self._store.tenant(tenant_id)
+            declarations = self._declarations if subscription.declared else {}
             giver = EventGiver(store, self._runtime, subscription)
             for entries in self._pages(store):
-                self._give(store, giver, entries)
+                self._give(store, giver, entries, declarations)
                 yield self.report
             if self._retried(self._is_pruned, store):  # Checked last, because pruning may have overtaken the pages.
                 self.report = replace(self.report, pruned_tenants=self.report.pruned_tenants + 1)
@@ -73,9 +100,21 @@ class Backfill:
             yield entries
             after = entries[-1].seq if len(entries) == _PAGE else upto
 
-    def _give(self, store: TenantStore, giver: EventGiver, entries: Sequence[LogEntry]) -> None:
-        selection = self._retried(giver.select, [entry for entry in entries if isinstance(entry, Event)])
-        launches = self._retried(giver.build_behind_live_work, selection.new)
+    def _give(
+        self,
+        store: TenantStore,
+        giver: EventGiver,
+        entries: Sequence[LogEntry],
+        declarations: Mapping[str, Declaration],
+    ) -> None:
+        selection = self._retried(giver.select, [entry for entry in entries if isinstance(entry, Event)], self._again)
+        if selection.dropped and self._earlier_worker:
+            self.report = replace(self.report, awaiting_upgrade=self.report.awaiting_upgrade + len(selection.dropped))
+            selection.dropped = []
+        launches = self._retried(giver.build_behind_live_work, selection)
+        built = {launch.seq for launch in launches.effects}
+        is_ordered = any(launch.placement and launch.placement.key for launch in launches.effects)
+        former = self._retried(count_by_former_subscriber, store, declarations, self._sub_id, selection.new)
         given = len(launches.effects)
         if self._request is not None:
             if launches.effects and self._audited_tenant != store.tenant_id:
@@ -86,6 +125,12 @@ class Backfill:
             given=self.report.given + given,
             already_had=self.report.already_had + selection.had + len(launches.effects) - given,
             unknown=self.report.unknown + len(selection.unknown),
+            dropped=self.report.dropped + sum(event.seq in built for event in selection.dropped),
+            repeated=self.report.repeated + sum(event.seq in built for event in selection.repeated),
+            unfinished=self.report.unfinished + selection.unfinished,
+            with_failed_call=self.report.with_failed_call + selection.with_failed_call,
+            former_subscribers=dict(Counter(self.report.former_subscribers) + former),
+            ordered=self.report.ordered or is_ordered,
         )
         self._add_failures(launches.failures)
         self._add_failures({entry.document_id: entry.error for entry in entries if isinstance(entry, Undecodable)})
@@ -95,6 +140,8 @@ class Backfill:
         store.log.mark_backfilled(self._sub_id, [])  # Fails now if the database user lacks this privilege.
         wanted = self._wanted
         detail = {"since": wanted.since.isoformat(), "until": wanted.until.isoformat(), "types": ",".join(wanted.types)}
+        if self._again:
+            detail["again"] = self._again.repeat
         with store.transactions.begin() as transaction:
             store.audit.note(AUDIT_BACKFILLED, self._sub_id, request, transaction, **detail)
             transaction.commit()

@@ -14,6 +14,7 @@ from outbox_core.common.redaction import redact_value
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.outcomes import ENQUEUED, REMATCHED
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.effects.states import State
 from outbox_core.events.matching import MATCHING_SKIPS, POISON, effects_for_event
 from outbox_core.events.past_matches import past_subscriptions
@@ -64,7 +65,7 @@ class _Records:
         self._now = store.maintenance.now()
         self._subscription_sets: dict[str, Sequence[Subscription] | None] = {}
         self._dead = {join_key(one.tenant_id, one.event_id): one for one in effects if one.kind == DEAD_EVENT}
-        work = {key: StartedWork(split_key(key)[-1], run.name, _ENDED) for key, run in self._runs.items()}
+        work = {key: StartedWork(LaunchName.parse(key).sub_id, run.name, _ENDED) for key, run in self._runs.items()}
         work |= {one.effect_id: self._of_effect(one) for one in effects if one.kind != DEAD_EVENT}
         self._work: dict[str, dict[str, StartedWork]] = defaultdict(dict)
         for effect_id, started in work.items():
@@ -107,7 +108,8 @@ class _Records:
         run = self._runs.get(launch_id)
         if run is None:
             return None
-        tenant_id, *_, sub_id = split_key(launch_id)
+        tenant_id = split_key(launch_id)[0]
+        sub_id = LaunchName.parse(launch_id).sub_id
         task = self._tasks.get(task_key(tenant_id, run.task_id))
         if task is None or not (task.has_origin or task.name == run.name):  # A bot may also return a task's id.
             return None
@@ -122,7 +124,8 @@ class _Records:
         event = found.event
         matches = () if found.damage else self._matches(event)
         work = {one.effect_id: StartedWork(one.sub_id, one.bot_id or one.kind, _ENDED) for one in matches}
-        work |= {join_key(found.key, sub_id): StartedWork(sub_id, sub_id, _ENDED) for sub_id in event.backfilled}
+        for name in event.backfilled_launches:
+            work[name.key(event.tenant_id, event.event_id)] = StartedWork(name.sub_id, name.sub_id, _ENDED)
         work |= self._work[found.key]
         started = tuple(work[effect_id] for effect_id in sorted(work))
         return StoredEvent(

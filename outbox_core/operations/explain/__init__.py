@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import is_event_id, launch_key, split_key, task_key
+from outbox_core.common.ids import is_event_id, split_key, task_key
 from outbox_core.effects.dead_letters import (
     AUDIT_CALLED_AGAIN,
     AUDIT_CANCELLED,
@@ -18,10 +18,13 @@ from outbox_core.effects.dead_letters import (
     AUDIT_TERMINATED,
     REPAIRED,
 )
+from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import ENQUEUED
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.effects.states import State
 from outbox_core.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError, SubscriptionNotFoundError
+from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.matching import MATCHING_SKIPS
 from outbox_core.events.model import Event
 from outbox_core.operations.explain.context import ExplainContext
@@ -213,16 +216,19 @@ def explain_stored(
 
 
 def _subscription_in(effect_id: str) -> str:
-    """Return the last part of a launch's id."""
+    """Return the subscription in a launch's id."""
     parts = split_key(effect_id)
-    return parts[-1] if len(parts) == _LAUNCH_PARTS else ""
+    return LaunchName.parse(effect_id).sub_id if len(parts) == _LAUNCH_PARTS else ""
 
 
 def _summary_in(event: EventExplanation, effect_id: str) -> EffectSummary | None:
     """Return one of an event's effects. The text of a launch includes that of the task which it has called."""
     sub_id = _subscription_in(effect_id)
     effect = next((item for item in event.rows if item.effect_id == effect_id), None)
-    task = next((item for item in event.rows if item.kind == TASK and item.sub_id == sub_id), None)
+    tasks = [item for item in event.rows if item.kind == TASK and item.sub_id == sub_id]
+    if sum(item.kind != TASK and item.sub_id == sub_id for item in event.rows) > 1:  # A backfill has repeated it.
+        tasks = [item for item in tasks if item.effect_id == task_key(event.tenant_id, call_id_of(effect_id))]
+    task = next(iter(tasks), None)
     if effect is None or task is None:
         return effect
     return replace(effect, text=f"{effect.text}; task {split_key(task.effect_id)[-1]}: {task.text}")
@@ -345,7 +351,7 @@ def _match_result(
     context: ExplainContext, sub_id: str, entry: LogEntry, journal: Sequence[JournalEntry]
 ) -> tuple[str, str]:
     """Return a match if the entry matched in a backfill or any batch, otherwise the result of its latest batch."""
-    if isinstance(entry, Event) and sub_id in entry.backfilled:
+    if isinstance(entry, Event) and any(name.sub_id == sub_id for name in entry.backfilled_launches):
         return "", ""
     batches: Sequence[JournalEntry | None] = context.covering(journal, entry.seq) or [None]
     results = [_batch_result(context, sub_id, entry, item) for item in batches]
@@ -375,7 +381,7 @@ def _batch_result(
 
 def _effect_counts(context: ExplainContext, sub_id: str, matched: Sequence[Event]) -> Mapping[str, int]:
     store = context.store
-    keys = [launch_key(store.tenant_id, event.event_id, sub_id) for event in matched]
+    keys = [launch_ids_of(event, sub_id)[-1] for event in matched]
     found = dict(store.effects.stored(keys))
     enqueued = [key for key in keys if key not in found or found[key].outcome == ENQUEUED]
     found |= context.tasks_of(store.effects.runs(enqueued))

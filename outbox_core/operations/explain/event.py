@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
 
-from outbox_core.common.ids import launch_key, projection_key, split_key
+from outbox_core.common.ids import projection_key, split_key
 from outbox_core.common.limits import DONE_TTL, duration_text
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, TASK
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.effects.states import State
 from outbox_core.errors import EventNotFoundError
+from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.matching import MATCHING_SKIPS
 from outbox_core.events.model import Event, Undecodable, contiguous_length
 from outbox_core.events.subscriptions import Subscription, differences
@@ -177,7 +179,7 @@ class _EventExplainer:
     def _describe_task(self, launch_id: str) -> EffectSummary:
         task = self.tasks[launch_id]
         summary = describe_effect(task, self.context.now, obstacles(self.context, task))
-        return replace(summary, sub_id=split_key(launch_id)[-1])
+        return replace(summary, sub_id=LaunchName.parse(launch_id).sub_id)
 
     def _describe_event(self) -> EventSummary:
         if not isinstance(self.entry, Event):
@@ -269,14 +271,15 @@ class _EventExplainer:
     def _with_backfills(self, matches: Sequence[SubscriptionMatch]) -> tuple[SubscriptionMatch, ...]:
         """Replace the drain's verdicts on the subscriptions that were given the event later."""
         by_id = {match.sub_id: match for match in matches}
-        backfilled = self.entry.backfilled if isinstance(self.entry, Event) else ()
-        for sub_id in backfilled:
+        backfilled = self.entry.backfilled_launches if isinstance(self.entry, Event) else ()
+        for sub_id, _repeat in backfilled:
+            is_repeat = sub_id in by_id and by_id[sub_id].verdict is MatchOutcome.MATCHED
             current = self.context.subscriptions.get(sub_id)
             by_id[sub_id] = SubscriptionMatch(
                 sub_id=sub_id,
                 bot_id=current.bot_id if current else "",
                 verdict=MatchOutcome.MATCHED,
-                text="matched in a backfill",
+                text="matched again in a backfill" if is_repeat else "matched in a backfill",
                 since=() if current else ("removed since",),
             )
         return tuple(by_id.values())
@@ -362,9 +365,7 @@ class _EventExplainer:
         text = "call is missing; run `outbox audit`"
         if self.context.now - event.recorded_at >= DONE_TTL:
             text = f"call may have been deleted: finished calls are kept for {DONE_TTL.days} days"
-        expected = [
-            (LAUNCH, item.sub_id, launch_key(tenant, event.event_id, item.sub_id)) for item in _matched(matches)
-        ]
+        expected = [(LAUNCH, item.sub_id, launch_ids_of(event, item.sub_id)[-1]) for item in _matched(matches)]
         bound = any(
             attributes.snapshot.board in entry.boards and dict(entry.skips).get(self.seq, "") in MATCHING_SKIPS
             for entry in entries
@@ -414,7 +415,7 @@ def _expired_effect(effect_id: str, run: Mapping[str, Any]) -> AbsentEffect:
     """Describe an expired effect from its run record."""
     summary = describe_run(run)
     text = "its bot finished" if summary.error is None else f"its last run failed: {summary.error}"
-    sub_id = split_key(effect_id)[-1]
+    sub_id = LaunchName.parse(effect_id).sub_id
     return AbsentEffect(
         effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"call is no longer stored; {text}", run=summary
     )
@@ -464,7 +465,11 @@ def _drained_summary(
 def _fired(effects: Sequence[EffectSummary], absent: Sequence[AbsentEffect]) -> str:
     """Summarize the event's effects, excluding dead-event records. Return "" if there are none."""
     with_task = {effect.sub_id for effect in effects if effect.kind == TASK}
-    latest = [effect for effect in effects if effect.kind == TASK or effect.sub_id not in with_task]
+    latest = [
+        effect
+        for effect in effects
+        if effect.kind == TASK or effect.sub_id not in with_task or effect.state != State.DONE
+    ]
     launched = _worst_first([effect for effect in latest if effect.kind != DEAD_EVENT])
     parts = [*map(_effect_text, launched), *(_absent_text(one) for one in absent if one.sub_id not in with_task)]
     more = f"; and {len(parts) - _MAX_LISTED} more" if len(parts) > _MAX_LISTED else ""

@@ -10,14 +10,17 @@ an interrupted command has stored the beginning of each ordering key. The calls 
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import NAMESPACE_OID, uuid5
 
-from outbox_core.common.ids import join_key, task_key
+from outbox_core.common.ids import join_key, launch_key, task_key
+from outbox_core.common.limits import duration_text
 from outbox_core.effects.dead_letters import AUDIT_CALLED_AGAIN, SettleReport
 from outbox_core.effects.flow import BACKFILL_POSITIONS
 from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.matches import call_id_of, launch_id_of
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
@@ -31,8 +34,11 @@ if TYPE_CHECKING:
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
+    from outbox_core.tasks.scan import TaskScan
 
 _CALLS_PER_TRANSACTION = 25
+_COMMAND_TIME = timedelta(minutes=1)
+"""An age that equals the retention gives no warning, although it was computed a little earlier."""
 
 
 class _Selected(NamedTuple):
@@ -139,8 +145,36 @@ class Repeater:
         return {copy.task_id for copy in copies}
 
     def _copy_id(self, row: StoredEffect) -> str:
-        name = join_key(row.tenant_id, row.first_call.task_id, self._request.why)
+        name = join_key(row.tenant_id, _first_id(row), self._request.why)
         return self._new_id or str(uuid5(NAMESPACE_OID, name))
+
+
+def _first_id(task: StoredEffect) -> str:
+    """Return the id of the first call. The calls that backfills have repeated count as copies of it too."""
+    task_id = task.first_call.task_id
+    origin = task.origin
+    if origin and task_id == call_id_of(launch_id_of(task.tenant_id, origin, task.cause_trace)):
+        return call_id_of(launch_key(task.tenant_id, origin.event_id, origin.sub_id))
+    return task_id
+
+
+def retention_warnings(runtime: Runtime, scan: TaskScan, default_retention: timedelta) -> tuple[str, ...]:
+    """Return a warning if the scan's range begins before the oldest succeeded tasks that are kept."""
+    handler = runtime.tasks.get(scan.name or scan.subscription or "")
+    retention = handler.keep if handler else default_retention
+    if scan.since is None or scan.since >= scan.now - retention - _COMMAND_TIME:
+        return ()
+    words = [
+        "outbox subscriptions backfill",
+        scan.subscription or "ID",
+        f"--again --since {scan.since:%Y-%m-%dT%H:%M:%S%z}",
+    ]
+    if scan.until:
+        words.append(f"--until {scan.until:%Y-%m-%dT%H:%M:%S%z}")
+    if scan.tenant_id:
+        words.append(f"--tenant {scan.tenant_id}")
+    left_out = f"succeeded tasks are kept for {duration_text(retention)}, so the older ones of this range are left out"
+    return (f"{left_out}; to repeat all of a subscriber's events, use `{' '.join(words)}`",)
 
 
 def with_copies(tenant: TenantStore, effect_ids: Iterable[str]) -> set[str]:

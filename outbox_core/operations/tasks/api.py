@@ -99,7 +99,15 @@ class TaskOperatorMethods(OperatorMethods):
             subscription=as_id(subscription),
             among=None if event is None else tuple(dict.fromkeys(self._work_of(as_id(event), tenant_id))),
         )
-        return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)), receipts=self._receipts)
+        return TaskQuery(
+            self.store,
+            self.runtime,
+            scan,
+            words,
+            list(dict.fromkeys(ids)),
+            retention=self.settings.task_retention,
+            receipts=self._receipts,
+        )
 
     def _stored_queues(self, queue: str | None) -> tuple[str, ...]:
         """Return the names under which a queue's tasks are stored. Some of the default queue's have none."""

@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_text, require_event_id
-from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.limits import DEFAULT_RATE, DONE_TTL
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
 from outbox_core.effects.model import TASK
@@ -22,7 +22,7 @@ from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
 from outbox_core.operations.replay import RateLimiter, with_retries
 from outbox_core.operations.tasks.accepting import Accepter
-from outbox_core.operations.tasks.again import Repeater
+from outbox_core.operations.tasks.again import Repeater, retention_warnings
 from outbox_core.operations.tasks.changes import (
     UNFINISHED_STATES,
     TaskAction,
@@ -93,11 +93,13 @@ class TaskQuery:
         ids: Sequence[str],
         *,
         receipts: Receipts | None = None,
+        retention: timedelta = DONE_TTL,
     ) -> None:
         """`ids` are effect ids. If there are any, the scan's other terms are not used."""
         self._store = store
         self._runtime = runtime
         self._scan = scan
+        self._retention = retention
         self._search = search
         self._ids = ids
         self._receipts = receipts
@@ -227,6 +229,9 @@ class TaskQuery:
             scan, warnings = self._without_suspended(scan)
             report = replace(report, warnings=warnings)
         if wanted is TaskAction.AGAIN:
+            report = replace(
+                report, warnings=retention_warnings(runtime, replace(scan, until=self._scan.until), self._retention)
+            )
             repeater = Repeater(self._store, runtime, request, new_id)
             report += repeater.select(self._pages(scan, _CHANGED_ROWS))
             if dry_run:

@@ -15,6 +15,7 @@ from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.model import LAUNCH, TASK, TASK_ATTRIBUTES, Effect, Holder, Origin, StoredCall, key_of
 from outbox_core.effects.named import NAMED
 from outbox_core.effects.order import EPOCH
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
 from outbox_core.effects.stored_queues import unlimited_queue
@@ -93,7 +94,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     effect_id = fields["effect_id"]
     kind = fields["kind"] or LAUNCH
     owner = split_key(effect_id)[0]
-    expected_key = key_of(kind, owner, fields["event_id"], fields["sub_id"])
+    repeat = LaunchName.parse(effect_id).repeat if kind == LAUNCH else ""
+    expected_key = key_of(kind, owner, fields["event_id"], fields["sub_id"], repeat)
     if expected_key is not None and expected_key != effect_id:
         raise ValueError("the key does not match the effect's kind, tenant, event and subscription")
 

@@ -45,6 +45,7 @@ class EventDocument(StoredAttributes):
     awaits_subscriber: bool = False
     erased: bool = False
     backfilled: list[str] | None = None
+    dropped: list[str] | None = None
 
 
 def encode_event(tenant_id: str, event: Event) -> dict[str, Any]:
@@ -96,6 +97,7 @@ def decode_log_entry(seq: int, document: dict[str, Any]) -> LogEntry:
         awaits_subscriber=stored.awaits_subscriber,
         erased=stored.erased,
         backfilled=tuple(stored.backfilled or ()),
+        dropped=tuple(stored.dropped or ()),
     )
 
 

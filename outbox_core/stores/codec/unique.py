@@ -56,14 +56,15 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     origin = waiting.get("origin") or {}
     if origin.get("shared") or origin.get("sub_id") != (call.origin and call.origin.sub_id):
         fields |= _shared(waiting, call)
-    becomes_live = _is_backfilled(waiting) and call.rank != BACKFILL_RANK
-    if becomes_live:
+    if _is_backfilled(waiting) and call.rank != BACKFILL_RANK:
         fields |= _as_live_work(waiting, call)
     is_debounced = unique.debounce is not None
-    is_older = call.origin is not None and call.origin.seq < origin.get("seq", 0)
+    is_older = call.origin is not None and _has_newer_data(
+        waiting, call.origin.seq, is_backfilled=call.rank == BACKFILL_RANK
+    )
     if is_debounced and is_older:  # The newest event wins.
         return fields
-    if is_debounced or (becomes_live and not is_older):
+    if is_debounced or (_is_backfilled(waiting) and not is_older):
         fields["message"] = _expiring(call.message, expires) if own else call.message
         fields |= _fields_of_arguments(waiting, call, is_shared="origin" in fields)
     elif expires != earlier:
@@ -75,6 +76,23 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     if requested < waiting["not_before"]:
         fields["not_before"] = requested
     return fields
+
+
+def is_superseded_by(task: Mapping[str, Any], later: Mapping[str, Any]) -> bool:
+    """Return whether a task that was stored later also has newer arguments."""
+    origin = later.get("origin")
+    if not origin or (origin.get("shared") and not _is_backfilled(later)):
+        return True
+    return not _has_newer_data(task, origin.get("seq", 0), is_backfilled=_is_backfilled(later))
+
+
+def _has_newer_data(task: Mapping[str, Any], seq: int, *, is_backfilled: bool) -> bool:
+    """Compare a task with an event. A direct call has no number, but it is newer than any backfilled event."""
+    origin = task.get("origin") or {}
+    may_be_direct = not origin or origin.get("shared")
+    if is_backfilled and may_be_direct and not _is_backfilled(task):
+        return True
+    return bool(seq < origin.get("seq", 0))
 
 
 def _fields_of_arguments(waiting: Mapping[str, Any], call: NewTask, *, is_shared: bool) -> dict[str, Any]:

@@ -151,10 +151,16 @@ class MongoEventLog:
             query["type"] = {"$in": list(wanted.types)}
         return self._read_fields(query, "by_seq", pymongo.ASCENDING, limit, {"data": 0})
 
-    def mark_backfilled(self, sub_id: str, seqs: Sequence[int]) -> None:
-        query = {"tenant_id": self._tenant, "seq": {"$in": list(seqs)}, "backfilled": {"$ne": sub_id}}
+    def mark_backfilled(self, name: str, seqs: Sequence[int]) -> None:
+        self._add_to_list("backfilled", name, seqs)
+
+    def mark_dropped(self, name: str, seqs: Sequence[int]) -> None:
+        self._add_to_list("dropped", name, seqs)
+
+    def _add_to_list(self, field: str, name: str, seqs: Sequence[int]) -> None:
+        query = {"tenant_id": self._tenant, "seq": {"$in": list(seqs)}, field: {"$ne": name}}
         with translated():
-            self._events.update_many(query, {"$push": {"backfilled": sub_id}}, hint="by_seq")
+            self._events.update_many(query, {"$push": {field: name}}, hint="by_seq")
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
         query: dict[str, Any] = {"tenant_id": self._tenant, "source": BOARD, "subject": card_id}

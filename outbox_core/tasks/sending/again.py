@@ -36,7 +36,7 @@ def why_not_again(effect: StoredEffect) -> str:
 
 
 def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
-    """Return a call with the same arguments, queue, key, context and origin, but without the canvas."""
+    """Return a call with the same arguments, queue, key, context and origin, but no canvas, behind live work."""
     has_own_limit = task_of(effect.queue) == effect.name
     origin = effect.origin
     return NewTask(
@@ -46,7 +46,7 @@ def copy_of_call(effect: StoredEffect, task_id: str) -> NewTask:
         message=_message(effect),
         queue=effect.queue if has_own_limit else broker_queue(effect.queue),
         default_queue=effect.default_queue,
-        rank=0 if effect.rank == BACKFILL_RANK else effect.rank,
+        rank=BACKFILL_RANK,
         key=OrderingKey(effect.ordering_key, effect.blocks_when_failed) if effect.ordering_key else None,
         # An operator has asked for this call, so it runs even if its subscription is gone.
         origin=origin._replace(dependent=False) if origin else None,

@@ -13,6 +13,7 @@ from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.effects.batches import BatchCall
+from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.effects.running import current_batch_effects, current_launch, current_tenant
 from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
@@ -78,7 +79,8 @@ def _stored_receipt(
     workflow = effect.call.workflow if effect.call else None
     key = _key(name, session, workflow.replacement if workflow else "")
     called_at = effect.first_created_at or effect.created_at
-    return Receipt(name, effect.effect_id, key, called_at, _id_window(runtime, effect), task_arguments, own_arguments)
+    effect_id = effect.trace.get(RECEIPTS_OF, effect.effect_id)
+    return Receipt(name, effect_id, key, called_at, _id_window(runtime, effect), task_arguments, own_arguments)
 
 
 def _eager_receipt(name: str, session: object, task: Any, own_arguments: int) -> Receipt:

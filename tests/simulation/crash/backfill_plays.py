@@ -5,13 +5,17 @@ from functools import partial
 
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import Flow
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.operations.backfill.running import Backfill
 from outbox_core.operations.backfill.selecting import event_range
 from outbox_core.worker.slice import run_slice
 from tests.effects.world import first_letter, run_queues
+from tests.oracle.evidence import Execution
 from tests.simulation.crash.plays import THING, Play, appended, drained, nothing, rules, says, subscribe
+from tests.simulation.play import run_whole
 
 _ORDER = ("a2", "a1")
+_REPEAT = str(LaunchName("s").for_reason("history"))
 
 
 def _history(scene):
@@ -20,10 +24,21 @@ def _history(scene):
     subscribe(scene)
 
 
-def _backfill(scene, store, runtime):
+def _delivered(scene):
+    subscribe(scene)
+    appended(scene, *_ORDER)
+    drained(scene)
+
+    def record(run):
+        scene.executions.append(Execution(effect_id=run.effect_id))
+
+    run_whole(scene.store, scene.harness.runtime({"bot": record}))
+
+
+def _backfill(scene, store, runtime, **options):
     wanted = event_range("1d", None, None, scene.harness.now())
     request = operator_request("ann", "history", runtime.entropy.token())
-    list(Backfill(store, runtime, "s", wanted, request).run_tenant(scene.tenant))
+    list(Backfill(store, runtime, "s", wanted, request, **options).run_tenant(scene.tenant))
 
 
 def _backfilled_without_the_bot(scene):
@@ -40,12 +55,12 @@ def _run(scene, actor):
     run_queues(actor.faulty, actor.runtime, scene.tenant)
 
 
-def _given_in_order(scene):
-    ran = [one.effect_id.split("|")[1] for one in scene.executions if one.ended]
+def _given_in_order(scene, name="s"):
+    ran = [one.effect_id.split("|")[1] for one in scene.executions if one.ended and one.effect_id.endswith(name)]
     if tuple(dict.fromkeys(ran)) != _ORDER:
         yield f"the events ran as {ran}"
     for event in scene.raw("board_events"):
-        if event.get("backfilled") != ["s"]:
+        if event.get("backfilled") != [name]:
             yield f"{event['_id']} records the backfills {event.get('backfilled')}"
     if not scene.raw("run_audit"):
         yield "the backfill has no audit record"
@@ -64,6 +79,15 @@ OF_BACKFILLS = (
         name="backfill a subscription",
         prepare=_history,
         act=lambda scene, actor: _backfill(scene, actor.faulty, actor.runtime),
+        sent_again=True,
+        must_be_sent=True,
+    ),
+    _play(
+        name="backfill a subscription again",
+        prepare=_delivered,
+        act=lambda scene, actor: _backfill(scene, actor.faulty, actor.runtime, again_for="history"),
+        rules=rules(THING, replace(THING, sub_id=_REPEAT, backfilled=True)),
+        check=partial(_given_in_order, name=_REPEAT),
         sent_again=True,
         must_be_sent=True,
     ),

@@ -97,6 +97,7 @@ READS = frozenset(
         "effects.runs",
         "effects.history_of",
         "effects.runs_of",
+        "effects.launches_of",
         "log.read_before",
         "log.of_card",
         "log.read_range",

@@ -613,6 +613,12 @@ def _disabled(scene: Scene) -> None:
     scene.harness.change("trigger_subscriptions", join_key(scene.tenant, "edited"), match={"types": ["another"]})
 
 
+def _drops_are_recorded(scene: Scene) -> Iterable[str]:
+    for event in scene.raw("board_events"):
+        if sorted(event.get("dropped", ())) != ["gone", "off"]:
+            yield f"{event['_id']} records the drops {event.get('dropped')}"
+
+
 def _first_time(run: Run) -> None:
     if run.attempt == 1:
         raise ValueError("the first try")
@@ -772,6 +778,7 @@ SLICES = (
         name="drop",
         promises=("E34", "E35"),
         prepare=_disabled,
+        check=_drops_are_recorded,
         act=one_slice,
         claims=CLAIM,
         rules=rules(

@@ -226,6 +226,7 @@ ATTACKS: dict[str, Attack] = {
         [],
     ),
     "log.mark_backfilled": (lambda acme, _: acme.log.mark_backfilled("s", [1, 2]), None),
+    "log.mark_dropped": (lambda acme, _: acme.log.mark_dropped("s", [1, 2]), None),
     "log.head": (lambda acme, _: acme.log.head().last_seq, 0),
     "log.horizon": (lambda acme, _: acme.log.horizon(0), Horizon(0)),
     "log.clear_undrained": (lambda acme, _: acme.log.clear_undrained(2), True),
@@ -395,6 +396,7 @@ ATTACKS: dict[str, Attack] = {
         frozenset(),
     ),
     "progress.look": (lambda acme, _: acme.progress.look(), None),
+    "effects.launches_of": (lambda acme, _: list(acme.effects.launches_of(["e1", "other|e1"], "sub")), []),
     "effects.runs_of": (lambda acme, _: dict(acme.effects.runs_of(["e1", "other|e1"])), {}),
     "effects.pause_due": (lambda acme, _: acme.effects.pause_due({"sub"}, 10), 0),
     "effects.history_of": (

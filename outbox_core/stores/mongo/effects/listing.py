@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, join_key
 from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
+from outbox_core.effects.repeats import launch_id_range
 from outbox_core.effects.states import State
 from outbox_core.effects.store import MAX_SCANNED, EffectPage
 from outbox_core.effects.stored import StoredEffect
@@ -76,6 +77,10 @@ class Listing(EffectCollections):
         found = self._by_ids(EFFECTS, dead) | self._by_events(EFFECTS, events)
         return [found[key] for key in sorted(found)]
 
+    def launches_of(self, event_ids: Iterable[str], sub_id: str) -> Sequence[StoredEffect]:
+        found = self._by_events(EFFECTS, event_ids, sub_id)
+        return [StoredEffect(found[key]) for key in sorted(found)]
+
     def runs_of(self, event_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         return self._by_events(RUNS, event_ids)
 
@@ -84,7 +89,10 @@ class Listing(EffectCollections):
         bounds = prefix_range(join_key(self._tenant, ""))["_id"]
         return {"_id": {**bounds, "$gt": max(after, bounds["$gt"])}, "tenant_id": self._tenant}
 
-    def _event_range(self, event_id: str) -> dict[str, Any]:
+    def _event_range(self, event_id: str, sub_id: str = "") -> dict[str, Any]:
+        if sub_id:
+            first, end = launch_id_range(self._tenant, event_id, sub_id)
+            return {"_id": {"$gte": first, "$lt": end}}
         return prefix_range(join_key(self._tenant, event_id, ""))
 
     def _by_ids(self, collection: str, effect_ids: Iterable[str]) -> dict[str, Mapping[str, Any]]:
@@ -94,10 +102,10 @@ class Listing(EffectCollections):
             found += self._find(collection, query, hint=BY_ID, batch_size=len(ids) + 1)
         return {document["_id"]: document for document in found}
 
-    def _by_events(self, collection: str, event_ids: Iterable[str]) -> dict[str, Mapping[str, Any]]:
+    def _by_events(self, collection: str, event_ids: Iterable[str], sub_id: str = "") -> dict[str, Mapping[str, Any]]:
         found: list[Mapping[str, Any]] = []
         for ids in _chunks(event_ids, _EVENT_BATCH):
-            query = {"$or": [self._event_range(event_id) for event_id in ids], "tenant_id": self._tenant}
+            query = {"$or": [self._event_range(event_id, sub_id) for event_id in ids], "tenant_id": self._tenant}
             found += self._find(collection, query, hint=BY_ID, batch_size=_BATCH[collection])
         return {document["_id"]: document for document in found}
 

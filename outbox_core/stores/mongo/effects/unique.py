@@ -18,10 +18,11 @@ from hashlib import sha256
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import join_key, launch_key, task_key
+from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.common.system import retry_transient
+from outbox_core.effects.matches import launch_id_of
 from outbox_core.effects.model import Enqueued, Origin
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.staged import StagedKey, key_of_calls
@@ -30,7 +31,7 @@ from outbox_core.errors import InvariantError, TransientError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
-from outbox_core.stores.codec.unique import expires_of, merged_fields, waits
+from outbox_core.stores.codec.unique import expires_of, is_superseded_by, merged_fields, waits
 from outbox_core.stores.mongo.client import LINEARIZABLE
 from outbox_core.stores.mongo.effects.chunks import ChunkWrites
 from outbox_core.stores.mongo.effects.unique_keys import (
@@ -174,14 +175,22 @@ class UniqueWrites(UniqueKeys, ChunkWrites):
     def newer_call(self, task_id: str, key: str) -> str | None:
         newest_first = dict.fromkeys(pair[1] for pair in reversed(stored_receipts(self._key(key, "receipts"))))
         ids = [task_key(self._tenant, one) for one in takewhile(lambda one: one != task_id, newest_first)]
-        fields = ["debounce_key", "message", "revoked", "outcome", "claims", "not_before"]
-        tasks = {task["_id"]: task for task in self._read(self._with_ids(ids), fields)} if ids else {}
+        if not ids:
+            return None
+        own_id = task_key(self._tenant, task_id)
+        fields = ["debounce_key", "message", "revoked", "outcome", "claims", "not_before", "origin", "rank", "position"]
+        tasks = {task["_id"]: task for task in self._read(self._with_ids([own_id, *ids]), fields)}
         soon = self._now() + _STARTS_SOON
-        for task in filter(None, map(tasks.get, ids)):
+        own = tasks.get(own_id, {})
+        newest = own
+        for task in filter(None, map(tasks.get, reversed(ids))):
             is_stopped = task.get("revoked") or task.get("outcome") in CANCELLED_OUTCOMES
-            if task.get("debounce_key") == key and not is_stopped and (task.get("claims") or task["not_before"] < soon):
-                return stored_text(task, "message")
-        return None
+            runs = (
+                task.get("debounce_key") == key and not is_stopped and (task.get("claims") or task["not_before"] < soon)
+            )
+            if runs and is_superseded_by(newest, task):
+                newest = task
+        return None if newest is own else stored_text(newest, "message")
 
     def _key(self, key: str, name: str) -> Document:
         query = {"_id": {"$in": [join_key(self._tenant, key)]}, "tenant_id": self._tenant}
@@ -297,7 +306,7 @@ def launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list[
     """Make the run records of launches name the tasks that their calls were merged into."""
     return [
         {
-            "_id": launch_key(task.tenant_id, task.origin.event_id, task.origin.sub_id),
+            "_id": launch_id_of(task.tenant_id, task.origin, task.trace),
             "tenant_id": task.tenant_id,
             "result": {"task_id": merged[task.task_id]},
         }

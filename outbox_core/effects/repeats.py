@@ -1,0 +1,68 @@
+"""Identify the further launches of one event for one subscription, which backfills make.
+
+The last part of a launch's id is its name. The first launch is named after its subscription, and a repeated one is
+named `SUBSCRIPTION#TOKEN`. Events record launches by these names.
+
+What a repeated launch passes to its run is part of its trace context, which earlier releases store unchanged.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import NamedTuple
+
+from outbox_core.common.ids import launch_key, split_key
+
+REPEAT = "outbox_repeat"
+"""The entry of a call's trace context that holds the token of its launch."""
+
+WEBHOOK_ID = "outbox_webhook_id"
+"""The entry with the id of the earlier launch whose `webhook-id` a delivery keeps."""
+
+RECEIPTS_OF = "outbox_receipts_of"
+"""The entry with the effect id of a dropped call, whose `run_once` writes must not be made again."""
+
+_SEPARATOR = "#"
+_AFTER_SEPARATOR = "$"
+"""It sorts before every character of an id."""
+
+_TOKEN_CHARS = 16
+
+
+class LaunchName(NamedTuple):
+    """A launch of an event. `repeat` is the token, or "" for the first launch."""
+
+    sub_id: str
+    repeat: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> LaunchName:
+        """Read a name, or the name in a launch's id."""
+        name = split_key(text)[-1]
+        sub_id, _, repeat = name.partition(_SEPARATOR)
+        return cls(sub_id, repeat) if sub_id else cls(name)
+
+    def __str__(self) -> str:
+        return f"{self.sub_id}{_SEPARATOR}{self.repeat}" if self.repeat else self.sub_id
+
+    def key(self, tenant_id: str, event_id: str) -> str:
+        """Return the launch's effect id."""
+        return launch_key(tenant_id, event_id, str(self))
+
+    def for_reason(self, why: str) -> LaunchName:
+        """Return the name of the launch that an operator asks for with this reason."""
+        return LaunchName(self.sub_id, _token(f"again {why}"))
+
+    def after_drop(self) -> LaunchName:
+        """Return the name of the launch that replaces this one if it was dropped. It depends on no command."""
+        return LaunchName(self.sub_id, _token(f"dropped {self.repeat}"))
+
+
+def launch_id_range(tenant_id: str, event_id: str, sub_id: str) -> tuple[str, str]:
+    """Return the bounds of the ids of an event's launches for a subscription. The upper one is excluded."""
+    first = launch_key(tenant_id, event_id, sub_id)
+    return first, first + _AFTER_SEPARATOR
+
+
+def _token(text: str) -> str:
+    return sha256(text.encode(errors="replace")).hexdigest()[:_TOKEN_CHARS]
