@@ -193,6 +193,29 @@ def test_each_test_kit_has_its_own_receipts_for_bots(app, ledger):
     assert ledger.results() == []
 
 
+@pytest.mark.parametrize("subscriber", ["bot", "shop.pay"])
+def test_a_backfill_keeps_a_dropped_calls_receipts_but_not_a_repeated_ones(app, ledger, subscriber):
+    returned = []
+
+    def pay(_run=None):
+        returned.append(ledger.book_once())
+        if len(returned) == 1:
+            raise RetryLater(60)
+
+    app.task(name="shop.pay")(pay)
+    with OutboxTest(app=app, bots={"bot": pay}) as kit:
+        app.outbox.subscribe("acme", "payments", subscriber)
+        app.outbox.publish("order", tenant="acme")
+        kit.drain_and_run_all()
+        app.outbox.tenant("acme").subscriptions.remove("payments")
+        kit.run_to_the_end()
+        app.outbox.subscribe("acme", "payments", subscriber)
+        for again in (False, True):
+            kit.backfill("payments", again=again)
+            kit.run_to_the_end()
+    assert returned == [1, 1, 2]
+
+
 def test_eager_and_direct_calls(flows, ledger):
     def pay(task):
         booked = ledger.book_once()

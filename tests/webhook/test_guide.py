@@ -20,7 +20,7 @@ def test_the_customer_gets_every_event_once(kit, endpoints, monkeypatch):
     text = text.replace("https://shop.example/hooks", endpoints.vars("former")["url"])
     text = text.replace("https://new.shop.example/hooks", endpoints.vars("new")["url"])
     blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
-    subscribing, retrying, moving, backfilling = (block for block in blocks if "notify-shop" in block)
+    subscribing, retrying, moving, backfilling, repeating = (block for block in blocks if "notify-shop" in block)
 
     def run(block):
         for command in re.findall(r"^outbox (.*)", block, re.MULTILINE):
@@ -46,3 +46,5 @@ def test_the_customer_gets_every_event_once(kit, endpoints, monkeypatch):
     assert endpoints.accepted("new") == [3]
     run(backfilling)
     assert (endpoints.accepted("former"), endpoints.accepted("new")) == ([1, 2], [3, 4])
+    run(repeating)
+    assert sorted(endpoints.accepted("new")[2:]) == [1, 2, 3, 4]
