@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import pytest
 
 from outbox_core.errors import UnclearCommitError
+from outbox_core.events.append import append_events
 from outbox_core.events.drain import Step
 from outbox_core.events.transaction import run_in_transaction
 from tests.harness.base import ACME
@@ -82,3 +85,23 @@ def test_a_transaction_hints_once_it_is_committed_and_only_where_it_turned_the_t
     drain_whole(store, runtime)
     appending("c")
     assert sent == [0, 1, 1, 1, 1, 2]
+
+
+@pytest.mark.parametrize(("size", "expected"), [(10, [4, 5]), (200_000, [1, 2])])
+def test_an_append_over_a_slow_link_loses_its_numbers_once_at_most(harness, monkeypatch, size, expected):
+    store, runtime = harness.acme, harness.runtime()
+    insert = type(store.log).insert
+    tries = []
+
+    def slow_insert(log, events, *args):
+        if events[0].event_id == "a" and len(tries) < 5:
+            tries.append(events)
+            append(store, runtime, f"other-{len(tries)}")
+            for _ in range(3):
+                drain(store, runtime)
+                harness.advance(timedelta(seconds=2))
+        return insert(log, events, *args)
+
+    monkeypatch.setattr(type(store.log), "insert", slow_insert)
+    events = [replace(new_event(name), data={"text": "x" * size}) for name in "ab"]
+    assert [one.seq for one in append_events(store, runtime, events)] == expected

@@ -12,6 +12,8 @@ from tests.tasks.flows import Flows
 from tests.tasks.test_canvas import OPERATOR
 from tests.tasks.test_large_calls import BIG
 
+pytestmark = pytest.mark.promise("T19")
+
 
 @pytest.fixture(autouse=True)
 def accepting_pickle(app, monkeypatch):
