@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from outbox_core.boards.model import without_labels
 from outbox_core.common.django_schemas import SCHEMA_HEADER
-from outbox_core.common.limits import DONE_TTL
+from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.causes import caused_by, current_cause
 from outbox_core.effects.coroutines import run_coroutine
@@ -83,8 +83,8 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantGroup, TenantStore
 
 _T = TypeVar("_T")
-_RECREATION_MIN_AGE = DONE_TTL / 2
-"""Half the retention of a done effect. The other half is a margin for adjustments of the server clock."""
+_RECREATION_MIN_AGE = SHORTEST_RETENTION / 2
+"""Half the shortest retention of a done effect. The other half is a margin for adjustments of the server clock."""
 
 
 @dataclass(frozen=True, kw_only=True)

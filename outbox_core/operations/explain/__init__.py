@@ -29,7 +29,7 @@ from outbox_core.events.matching import MATCHING_SKIPS
 from outbox_core.events.model import Event
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.event import explain_entries, explain_event, explain_number
-from outbox_core.operations.explain.history import ACCEPTED, describe_effect, describe_run, moment
+from outbox_core.operations.explain.history import ACCEPTED, called_task_text, describe_effect, describe_run, moment
 from outbox_core.operations.explain.model import (
     CardExplanation,
     EffectExplanation,
@@ -295,7 +295,7 @@ def _effect_verdict(effect: EffectSummary | None, run: RunSummary | None) -> str
         claims = f"claimed {effect.claims} times" if effect.claims != 1 else "claimed once"
         return f"{effect.state}: {effect.text} ({claims}, attempts used: {effect.attempts})"
     if run is not None and run.error is None:
-        return f"call is no longer stored; its bot finished at {moment(run.finished_at)}"
+        return called_task_text(run) or f"call is no longer stored; its bot finished at {moment(run.finished_at)}"
     return f"call is no longer stored; its last run failed: {run.error if run is not None else ''}"
 
 

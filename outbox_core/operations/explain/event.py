@@ -16,7 +16,7 @@ from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.matching import MATCHING_SKIPS
 from outbox_core.events.model import Event, Undecodable, contiguous_length
 from outbox_core.events.subscriptions import Subscription, differences
-from outbox_core.operations.explain.history import describe_effect, describe_run, moment
+from outbox_core.operations.explain.history import called_task_text, describe_effect, describe_run, moment
 from outbox_core.operations.explain.model import (
     AbsentEffect,
     DrainBatch,
@@ -414,11 +414,10 @@ def _matched(matches: Iterable[SubscriptionMatch]) -> list[SubscriptionMatch]:
 def _expired_effect(effect_id: str, run: Mapping[str, Any]) -> AbsentEffect:
     """Describe an expired effect from its run record."""
     summary = describe_run(run)
-    text = "its bot finished" if summary.error is None else f"its last run failed: {summary.error}"
+    ending = "its bot finished" if summary.error is None else f"its last run failed: {summary.error}"
+    text = called_task_text(summary) or f"call is no longer stored; {ending}"
     sub_id = LaunchName.parse(effect_id).sub_id
-    return AbsentEffect(
-        effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"call is no longer stored; {text}", run=summary
-    )
+    return AbsentEffect(effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=text, run=summary)
 
 
 def _changes_since(then: Subscription, now: Subscription | None) -> tuple[str, ...]:
