@@ -61,7 +61,7 @@ def _subscribe_each_tenant(stage: OutboxStage) -> None:
         stage.outbox.subscribe(tenant, "index", "index", types=["job"])
 
 
-def _wait(condition: Callable[[], object], gap_s: float = 0.05) -> None:
+def wait_for(condition: Callable[[], object], gap_s: float = 0.05) -> None:
     deadline = time.monotonic() + _TIMEOUT_S
     while not condition():
         if time.monotonic() > deadline:
@@ -79,8 +79,8 @@ def _start_worker(stage: OutboxStage, supervisor: Supervisor, name: str, kind: s
 def _run_history(stage: OutboxStage, count: int) -> list[str]:
     """Deliver the history as live events, forget their starts, and return the options that repeat only those."""
     _store_history(stage, count)
-    _wait(lambda: len(_starts(stage)) >= count, 1)
-    _wait(lambda: not stage.database["trigger_effects"].find_one({"state": {"$ne": "done"}}), 1)
+    wait_for(lambda: len(_starts(stage)) >= count, 1)
+    wait_for(lambda: not stage.database["trigger_effects"].find_one({"state": {"$ne": "done"}}), 1)
     (stage.ledger / "started").write_text("")
     return ["--again", "--until", stage.outbox.store.maintenance.now().isoformat()]
 
@@ -90,7 +90,7 @@ def _kill_and_repeat(stage: OutboxStage, options: Sequence[str]) -> None:
     midway = stage.outbox.tenant(sorted(_TENANTS)[len(_TENANTS) // 2])
     with subprocess.Popen(command, env=stage.environment) as process:
         try:
-            _wait(lambda: midway.audit.rows() or process.poll() is not None)
+            wait_for(lambda: midway.audit.rows() or process.poll() is not None)
         finally:
             process.kill()
     if process.returncode >= 0:
@@ -124,8 +124,8 @@ def _publish_during_backfill(
             bench.tell(f"  {started:,} past events have started")
             return started >= watched
 
-        _wait(publish_and_check, _LIVE_GAP_S)
-    _wait(lambda: published.keys() <= dict(_starts(stage)).keys())
+        wait_for(publish_and_check, _LIVE_GAP_S)
+    wait_for(lambda: published.keys() <= dict(_starts(stage)).keys())
     return published
 
 
@@ -147,7 +147,7 @@ def run_beside_live_events(kind: str, bench: Bench) -> Outcome:
             _subscribe_each_tenant(stage)
         for name in ("first", "second"):
             _start_worker(stage, supervisor, name, kind)
-        _wait(lambda: stage.outbox.subscriptions(_TENANTS[0]))
+        wait_for(lambda: stage.outbox.subscriptions(_TENANTS[0]))
         options = _run_history(stage, count) if kind == "again" else []
         published = _publish_during_backfill(bench, stage, count, _WATCHED_STARTS.get(kind, count), options)
         starts = _starts(stage)
