@@ -202,7 +202,7 @@ def test_a_backfill_keeps_a_dropped_calls_receipts_but_not_a_repeated_ones(app, 
         if len(returned) == 1:
             raise RetryLater(60)
 
-    app.task(name="shop.pay")(pay)
+    app.task(name="shop.pay", shared=False)(pay)
     with OutboxTest(app=app, bots={"bot": pay}) as kit:
         app.outbox.subscribe("acme", "payments", subscriber)
         app.outbox.publish("order", tenant="acme")

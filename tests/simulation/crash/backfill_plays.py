@@ -10,12 +10,14 @@ from outbox_core.operations.backfill.running import Backfill
 from outbox_core.operations.backfill.selecting import event_range
 from outbox_core.worker.slice import run_slice
 from tests.effects.world import first_letter, run_queues
-from tests.oracle.evidence import Execution
+from tests.oracle.evidence import Promise, Rest
 from tests.simulation.crash.plays import THING, Play, appended, drained, nothing, rules, says, subscribe
 from tests.simulation.play import run_whole
 
 _ORDER = ("a2", "a1")
 _REPEAT = str(LaunchName("s").for_reason("history"))
+_REPLACEMENT = str(LaunchName("s").after_drop())
+_DROPPED = replace(THING, promise=Promise.RUNS_NOTHING, rests=frozenset({Rest("done", "subscription_disabled")}))
 
 
 def _history(scene):
@@ -24,15 +26,13 @@ def _history(scene):
     subscribe(scene)
 
 
-def _delivered(scene):
+def _dropped(scene):
     subscribe(scene)
     appended(scene, *_ORDER)
     drained(scene)
-
-    def record(run):
-        scene.executions.append(Execution(effect_id=run.effect_id))
-
-    run_whole(scene.store, scene.harness.runtime({"bot": record}))
+    scene.store.subscriptions.set_enabled("s", enabled=False)
+    run_whole(scene.store, scene.harness.runtime())
+    scene.store.subscriptions.set_enabled("s", enabled=True)
 
 
 def _backfill(scene, store, runtime, **options):
@@ -56,7 +56,7 @@ def _run(scene, actor):
 
 
 def _given_in_order(scene, name="s"):
-    ran = [one.effect_id.split("|")[1] for one in scene.executions if one.ended and one.effect_id.endswith(name)]
+    ran = [one.effect_id.split("|")[1] for one in scene.executions if one.ended]
     if tuple(dict.fromkeys(ran)) != _ORDER:
         yield f"the events ran as {ran}"
     for event in scene.raw("board_events"):
@@ -84,10 +84,19 @@ OF_BACKFILLS = (
     ),
     _play(
         name="backfill a subscription again",
-        prepare=_delivered,
+        prepare=_dropped,
         act=lambda scene, actor: _backfill(scene, actor.faulty, actor.runtime, again_for="history"),
-        rules=rules(THING, replace(THING, sub_id=_REPEAT, backfilled=True)),
+        rules=rules(_DROPPED, replace(THING, sub_id=_REPEAT, backfilled=True)),
         check=partial(_given_in_order, name=_REPEAT),
+        sent_again=True,
+        must_be_sent=True,
+    ),
+    _play(
+        name="backfill dropped launches",
+        prepare=_dropped,
+        act=lambda scene, actor: _backfill(scene, actor.faulty, actor.runtime),
+        rules=rules(_DROPPED, replace(THING, sub_id=_REPLACEMENT, backfilled=True)),
+        check=partial(_given_in_order, name=_REPLACEMENT),
         sent_again=True,
         must_be_sent=True,
     ),
