@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import binascii
 import difflib
+import hashlib
 import ipaddress
 import json
 import os
@@ -20,7 +21,7 @@ from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated, Any
-from urllib.parse import unquote, unquote_plus, urlsplit
+from urllib.parse import parse_qsl, unquote, unquote_plus, urlsplit
 
 from pydantic import BeforeValidator, Field, InstanceOf, PrivateAttr, SecretStr, ValidationError
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
@@ -353,6 +354,18 @@ class Settings(BaseSettings):
         address = self.mongo_url.get_secret_value().partition("://")[2].partition("?")[0]
         name = address.partition("/")[2]
         return self.mongo_db if name in {"", "admin"} else name
+
+    @property
+    def postgres_location(self) -> str:
+        """The PostgreSQL schema as "DATABASE.SCHEMA@DIGEST", with a digest of the server's address, or "" if none."""
+        if self.postgres_url is None:
+            return ""
+        address, _, query = self.postgres_url.get_secret_value().partition("://")[2].partition("?")
+        host, _, database = address.rpartition("@")[2].partition("/")
+        options = dict(parse_qsl(query))
+        server = f"{options.get('host', host)}:{options.get('port', '')}".removesuffix(":").removesuffix(":5432")
+        digest = hashlib.sha256(server.encode()).hexdigest()[:16]
+        return f"{options.get('dbname', unquote(database))}.{self.postgres_schema}@{digest}"
 
     @property
     def uses_mongo(self) -> bool:

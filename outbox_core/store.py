@@ -332,6 +332,9 @@ class TenantData(Protocol):
     def require_privilege(self) -> None:
         """Raise AccessDeniedError unless the user may delete from every collection. Changes nothing."""
 
+    def tasks(self) -> Iterator[Sequence[StoredEffect]]:
+        """Yield the tasks in pages, with the fields that lead to their results."""
+
     def delete_sources(self) -> Iterator[int]:
         """Delete what new work comes from, such as schedules and events, and yield the size of each page."""
 

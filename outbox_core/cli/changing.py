@@ -14,8 +14,20 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.effects.dead_letters import SettleReport
+    from outbox_core.effects.remains import Remains
 
-OTHER_BACKEND_WARNING = "warning: results in a result backend other than `outbox`, such as Redis, are not erased"
+_LISTED = 20
+
+REMAINS_HELP = """
+\b
+JSON also has "complete": BOOL, and "remains": {"tasks": {ID: WHY},
+  "events": {ID: WHY}, "results": {ID: WHY}, "unsearchable": N,
+  "unsearchable_ids": {ID: WHY}, "notes": [TEXT]}
+"""
+
+without_postgres_option = click.option(
+    "--without-postgres", is_flag=True, help="Go ahead although the workers' PostgreSQL cannot be reached."
+)
 
 confirmation_options = stacked(
     click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run."),
@@ -37,3 +49,17 @@ def say_what_remains(report: SettleReport, label: Callable[[str], str]) -> None:
         say(f"{label(key)}: {reason}")
     if not report.ended:
         say("stopped; run the same command to continue")
+
+
+def remains_document(report: SettleReport) -> dict[str, Any]:
+    """Return what --json adds for an erasure."""
+    is_complete = report.ended and not report.failed and not report.remains
+    return {"complete": is_complete, "remains": fields_of(report.remains)}
+
+
+def say_remains(remains: Remains) -> None:
+    """Print what an erasure leaves."""
+    for heading, lines in remains.sections(_LISTED).items():
+        say(f"warning: {heading}")
+        for line in lines:
+            say(f"  {line}")

@@ -7,23 +7,33 @@ from itertools import accumulate
 import click
 
 from outbox_core.cli.bulk import confirm, progress_bar
-from outbox_core.cli.opening import opened
+from outbox_core.cli.changing import REMAINS_HELP, remains_document, say_remains, without_postgres_option
+from outbox_core.cli.opening import load_tasks, opened
 from outbox_core.cli.options import by_or_login_option, json_option, require_why
 from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.effects.dead_letters import SettleReport, operator_request
 from outbox_core.operations.erasure import TenantErasure
 
 
-@click.command("erase-tenant", short_help="Delete all of a tenant's data.")
+@click.command("erase-tenant", short_help="Delete all of a tenant's data.", epilog=REMAINS_HELP)
 @click.argument("tenant")
 @click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run.")
 @by_or_login_option
 @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
 @click.option("--dry-run", is_flag=True, help="Only count.")
 @click.option("--abandon-chords", is_flag=True, help="Go ahead although a chord waits for a lost task.")
+@without_postgres_option
 @json_option
-def erase_tenant(
-    *, tenant: str, why: str, by: str, yes: bool, dry_run: bool, abandon_chords: bool, as_json: bool
+def erase_tenant(  # noqa: PLR0913 - command options
+    *,
+    tenant: str,
+    why: str,
+    by: str,
+    yes: bool,
+    dry_run: bool,
+    abandon_chords: bool,
+    without_postgres: bool,
+    as_json: bool,
 ) -> None:
     """Delete a tenant's tasks, events, schedules and all its other data from MongoDB and PostgreSQL.
 
@@ -37,7 +47,8 @@ def erase_tenant(
         require_why(why)
     with opened() as outbox:
         request = operator_request(by, why or "count", outbox.runtime.entropy.token())
-        erasure = TenantErasure(outbox, tenant, abandon_chords=abandon_chords)
+        load_tasks()
+        erasure = TenantErasure(outbox, tenant, abandon_chords=abandon_chords, without_postgres=without_postgres)
         counts = erasure.counts()
         total = sum(counts.values())
         what = f"{counted(total, 'record')} of tenant {tenant}"
@@ -47,9 +58,11 @@ def erase_tenant(
             with progress_bar("erase", lambda: total, hidden=as_json) as progress:
                 for deleted in accumulate(erasure.erase(request)):
                     progress(SettleReport(settled=deleted))
+        remains = erasure.remains()
     if as_json:
-        print_json({"dry_run": dry_run, "records": counts})
+        print_json({"dry_run": dry_run, "records": counts, **remains_document(SettleReport(remains=remains))})
         return
     echo(f"{what} {'would be ' if dry_run else ''}erased")
     for name, count in counts.items():
         echo(f"  {name}: {count:,}")
+    say_remains(remains)

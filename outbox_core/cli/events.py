@@ -10,8 +10,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.bulk import confirm, ctrl_c, progress_bar
-from outbox_core.cli.changing import OTHER_BACKEND_WARNING, confirmation_options, report_document, say_what_remains
-from outbox_core.cli.opening import opened
+from outbox_core.cli.changing import (
+    REMAINS_HELP,
+    confirmation_options,
+    remains_document,
+    report_document,
+    say_remains,
+    say_what_remains,
+    without_postgres_option,
+)
+from outbox_core.cli.opening import load_tasks, opened
 from outbox_core.cli.options import json_option, options_text, page_options, require_why, stacked
 from outbox_core.cli.output import counted, echo, fields_of, instant_text, print_fields, print_json, print_table
 from outbox_core.common.redaction import redact
@@ -110,13 +118,22 @@ def show(*, event_id: str, tenant: str | None, as_json: bool) -> None:
         _print_detail(detail)
 
 
-@events.command()
+@events.command(epilog=REMAINS_HELP)
 @click.argument("event_ids", metavar="[EVENT_ID]...", nargs=-1)
 @_filter_options
 @confirmation_options
+@without_postgres_option
 @json_option
 def erase(
-    *, event_ids: tuple[str, ...], why: str, by: str, yes: bool, dry_run: bool, as_json: bool, **terms: str | None
+    *,
+    event_ids: tuple[str, ...],
+    why: str,
+    by: str,
+    yes: bool,
+    dry_run: bool,
+    without_postgres: bool,
+    as_json: bool,
+    **terms: str | None,
 ) -> None:
     """Remove the subject and data of events.
 
@@ -136,24 +153,19 @@ def erase(
     if not dry_run:
         require_why(why)
     with opened() as outbox:
-        run = partial(outbox.find_events(*event_ids, **terms).erase, by=by, why=why or "count")
+        load_tasks()
+        run = partial(
+            outbox.find_events(*event_ids, **terms).erase, by=by, why=why or "count", without_postgres=without_postgres
+        )
         report = counts = run(dry_run=True)
-        if terms["search"]:
-            say("warning: --search does not find values that are hidden as secrets")
         if counts.settled and not dry_run:
             if not yes:
+                say_remains(counts.remains)
                 confirm("erase", counted(counts.settled, "event"), "erased")
             with progress_bar("erase", lambda: counts.seen, hidden=as_json) as progress, ctrl_c() as stopping:
                 report = run(as_of=counts.until, progress=progress, stopping=stopping)
-    if report.settled:
-        say(OTHER_BACKEND_WARNING)
-        say(
-            "warning: event ids and types are not erased, nor is any text that your application "
-            "put in an event's optional `reason` field"
-        )
     _print_erasure(report, dry_run=dry_run, as_json=as_json)
-    for warning in report.warnings:
-        say(f"warning: {warning}")
+    say_remains(report.remains)
     click.get_current_context().exit(Exit.REFUSED if report.failed or not report.ended else Exit.OK)
 
 
@@ -203,7 +215,9 @@ def _print_detail(detail: EventDetail) -> None:
 
 def _print_erasure(report: SettleReport, *, dry_run: bool, as_json: bool) -> None:
     if as_json:
-        print_json({**report_document("erase", report, dry_run=dry_run), "failed": report.failed})
+        print_json(
+            {**report_document("erase", report, dry_run=dry_run), "failed": report.failed, **remains_document(report)}
+        )
         return
     parts = [f"{counted(report.settled, 'event')} {'would be ' if dry_run else ''}erased"]
     if report.taken:

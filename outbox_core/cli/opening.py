@@ -118,10 +118,15 @@ def celery_app() -> Any:  # noqa: ANN401 - Celery has no type annotations
     return app if isinstance(getattr(app, "outbox", None), Outbox) else None
 
 
-def load_handlers(outbox: Outbox) -> None:
-    """Import the modules that a worker would: the app's tasks under `celery -A APP`, and OUTBOX_BOTS."""
+def load_tasks() -> None:
+    """Import the app's tasks, under `celery -A APP`."""
     if app := celery_app():
         app.loader.import_default_modules()
+
+
+def load_handlers(outbox: Outbox) -> None:
+    """Import the modules that a worker would: the app's tasks under `celery -A APP`, and OUTBOX_BOTS."""
+    load_tasks()
     load_bots(outbox.settings.bots)
 
 

@@ -9,8 +9,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.bulk import confirm, ctrl_c, parse_rate, progress_bar
-from outbox_core.cli.changing import OTHER_BACKEND_WARNING, confirmation_options, report_document, say_what_remains
-from outbox_core.cli.opening import opened
+from outbox_core.cli.changing import (
+    REMAINS_HELP,
+    confirmation_options,
+    remains_document,
+    report_document,
+    say_remains,
+    say_what_remains,
+    without_postgres_option,
+)
+from outbox_core.cli.opening import load_tasks, opened
 from outbox_core.cli.options import json_option, require_why, stacked
 from outbox_core.cli.output import counted, echo, print_json
 from outbox_core.cli.task_filter import TaskFilter, filter_options, report_unrelayed
@@ -41,7 +49,8 @@ _HELP = {
     TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nAdd --state running to leave the others.",
     TaskAction.MOVE: "Move waiting and failed tasks to another queue.\n\nThey keep their times, order and limits.",
     TaskAction.ERASE: "Remove the data of tasks that have ended.\n\nTheir arguments, results, steps, signals, errors "
-    "and logs are removed, and their ids are kept. Failed ones can no longer be retried. It refuses --all.",
+    "and logs are removed, and their ids are kept. Failed ones can no longer be retried. It refuses --all. It lists "
+    "what remains, such as related tasks.",
     TaskAction.AGAIN: "Run succeeded tasks again, as new calls.\n\nThey keep their arguments, queue and order, but not "
     "the rest of their chains. Each task runs again once for each --why.",
 }
@@ -83,13 +92,21 @@ def change_commands() -> list[click.Command]:
         "--accept-changes", is_flag=True, help="Let tasks continue without returning to the wait that they are in."
     )
     own = {TaskAction.RETRY: [from_start, from_step], TaskAction.RUN: [accept], TaskAction.MOVE: [to]}
+    with_calls = click.option(
+        "--with-calls",
+        is_flag=True,
+        help="Also erase the tasks that these have called, or were followed or replaced by.",
+    )
+    own[TaskAction.ERASE] = [with_calls, without_postgres_option]
     return [_command(action, *own.get(action, ())) for action in TaskAction]
 
 
 def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
     usual_rate = MAX_RATE if action in {TaskAction.MOVE, TaskAction.ERASE} else DEFAULT_RATE
 
-    @click.command(action.value, help=_HELP[action] + _SHARED_HELP)
+    @click.command(
+        action.value, help=_HELP[action] + _SHARED_HELP, epilog=REMAINS_HELP if action is TaskAction.ERASE else None
+    )
     @click.argument("task_ids", metavar="[TASK_ID]...", nargs=-1)
     @filter_options
     @click.option("--all", "every", is_flag=True, help="Select every task that this command applies to.")
@@ -114,6 +131,8 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         from_step: str | None = None,
         to: str | None = None,
         accept_changes: bool = False,
+        with_calls: bool = False,
+        without_postgres: bool = False,
         **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
         filters = TaskFilter(**terms)
@@ -125,28 +144,32 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             require_why(why)
         options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate)}
         options |= {"from_start": from_start, "from_step": from_step, "to": to, "accept_changes": accept_changes}
+        options |= {"with_calls": with_calls, "without_postgres": without_postgres}
+        is_erasure = action is TaskAction.ERASE
         with opened() as outbox:
+            if is_erasure:
+                load_tasks()
             with _explaining_unknown_ids(outbox):
                 query = filters.query(outbox, *task_ids)
                 named = query.page().tasks if task_ids else ()
             report = counts = query.change(action, **options, dry_run=True)
             if to and not any(worker.alive and worker.consumes(to) for worker in outbox.workers()):
                 say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
-            if action is TaskAction.ERASE and filters.search:
-                say("warning: --search does not find hidden or large arguments, results, or the rest of a workflow")
-            if not task_ids:
+            if not task_ids and not is_erasure:
                 _report_unselected(outbox, action, filters, counts)
             if not counts.seen:
                 filters.report_unknown(outbox)
-            if counts.settled and not dry_run:
-                if not yes and (action is TaskAction.ERASE or not task_ids):
+            # A task that was erased before may still have a result in another backend.
+            if (counts.settled or (is_erasure and named)) and not dry_run:
+                if counts.settled and not yes and (is_erasure or not task_ids):
+                    say_remains(counts.remains)
                     _confirm(action, counts.settled, accept_changes=accept_changes)
                 total = counts.seen if action is TaskAction.AGAIN else counts.settled
                 with progress_bar(action, lambda: total, hidden=as_json) as progress, ctrl_c() as stopping:
                     report = query.change(action, **options, as_of=counts.until, progress=progress, stopping=stopping)
         if action is TaskAction.AGAIN and report.taken:
             say(f"{counted(report.taken, 'task')} already had a new call for this reason; another --why makes another")
-        if task_ids:
+        if task_ids and not with_calls:
             report = replace(report, taken=len(named) - report.settled - report.failed)
             _explain_unchanged(states, named if report.taken else ())
         _print_report(action, report, dry_run=dry_run, as_json=as_json)
@@ -203,10 +226,9 @@ def _explain_unchanged(states: Sequence[TaskState], tasks: Sequence[StoredTask])
 
 
 def _print_report(action: TaskAction, report: SettleReport, *, dry_run: bool, as_json: bool) -> None:
-    if action is TaskAction.ERASE and report.settled:
-        say(OTHER_BACKEND_WARNING)
     if as_json:
-        print_json(report_document(action.value, report, dry_run=dry_run))
+        remains = remains_document(report) if action is TaskAction.ERASE else {}
+        print_json({**report_document(action.value, report, dry_run=dry_run), **remains})
         return
     line = f"{counted(report.settled, 'task')} {'would be ' if dry_run else ''}{_DONE[action]}"
     echo(f"{line}; {report.taken} unchanged" if report.taken else line)
@@ -215,3 +237,6 @@ def _print_report(action: TaskAction, report: SettleReport, *, dry_run: bool, as
     if report.taken and action is TaskAction.CANCEL and not dry_run:
         say("a task that a worker has reserved or started is not cancelled; `outbox tasks terminate` stops it")
     say_what_remains(report, effect_label)
+    say_remains(report.remains)
+    if report.remains.tasks or report.remains.unsearchable:
+        say("to erase a listed task and its calls, run `outbox tasks erase --with-calls TASK_ID`")

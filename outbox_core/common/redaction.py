@@ -31,6 +31,9 @@ _SENSITIVE = "|".join((*_SENSITIVE_WORDS, "(?<![a-z])pwd", "(?:api|access|privat
 _MARKERS = (*_SENSITIVE_WORDS, "pwd", "key", "bearer ", "://", "whsec_")
 """Every pattern needs one of these, in any case."""
 
+MAY_HAVE_SECRET = rf"{_SENSITIVE}|://|whsec_|bearer "
+"""Matches, ignoring case, the JSON in which `redact_value` may hide more than a registered secret."""
+
 _SENSITIVE_KEY = re.compile(_SENSITIVE, re.IGNORECASE)
 _COUNT_KEY = re.compile(r"tokens|token.?(?:count|limit)", re.IGNORECASE)
 _HEADER_NAME = re.compile(r"[\w-]{0,40}(?:authorization|cookie|api.?key|-token)", re.IGNORECASE)

@@ -2,19 +2,25 @@
 
 The cause is part of the trace context. So it passes through transactions and relays, including those of release 0.4.0,
 and costs no command.
+
+The calls of a batch would each have to list all of its events. They name the batch instead, and one write adds the
+batch to its events, before its first call or event is stored.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextvars import ContextVar
+from functools import cache, partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import is_event_id, is_id, join_key, split_key
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.effects.job import Stores
     from outbox_core.effects.model import Effect
 
 CAUSE = "outbox_cause"
@@ -22,6 +28,9 @@ CAUSE = "outbox_cause"
 
 SOURCE = "outbox_source"
 """The entry by which erasure finds a call. It is the key of the event, or of the batch, whose data the caller had."""
+
+PUBLISHER = "outbox_publisher"
+"""The entry of an event's trace context with the key of the task or batch that has published it."""
 
 MAX_DEPTH = 100
 """A longer chain of events raises an alarm."""
@@ -31,6 +40,48 @@ _MAX_DEPTH_DIGITS = 18
 
 current_cause: ContextVar[Mapping[str, str]] = ContextVar("outbox_cause", default=MappingProxyType({}))
 """What the current run adds to the trace context of its calls."""
+
+
+class Caller(NamedTuple):
+    """The running task or batch. `record` is called before it makes a call or publishes an event."""
+
+    key: str
+    record: Callable[[], None] | None = None
+
+
+current_caller: ContextVar[Caller | None] = ContextVar("outbox_caller", default=None)
+
+
+def trace_of_call() -> Mapping[str, str]:
+    """Return what the current run adds to a new call's trace context. In a batch, it may raise TransientError."""
+    caller = current_caller.get()
+    if caller and caller.record:
+        caller.record()
+    return current_cause.get()
+
+
+def trace_of_event() -> dict[str, str]:
+    """Like `trace_of_call`, for a new event."""
+    cause = only_cause(trace_of_call())
+    caller = current_caller.get()
+    return {**cause, PUBLISHER: caller.key} if caller else cause
+
+
+def batch_caller(stores: Stores, effects: Sequence[Effect], claim_id: str) -> Caller:
+    """Return `current_caller` for a batch."""
+    if len(effects) == 1:
+        return Caller(effects[0].effect_id)
+    batch = batch_source(effects[0].tenant_id, claim_id)
+    return Caller(batch, cache(partial(_record_batch, stores, effects, batch)))
+
+
+def _record_batch(stores: Stores, effects: Sequence[Effect], batch: str) -> None:
+    sources_by_tenant = defaultdict(set)
+    for effect in effects:
+        if source := caused_by(effect).get(SOURCE):
+            sources_by_tenant[split_key(source)[0]].add(source)
+    for tenant_id, sources in sources_by_tenant.items():
+        stores(tenant_id).event_data.add_batch(sources, batch)
 
 
 class Cause(NamedTuple):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import is_text, join_key, require_id, split_key
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.order import EPOCH, in_ms
+from outbox_core.effects.remains import Remains
 from outbox_core.effects.states import REPLAY
 from outbox_core.errors import InvalidInputError
 
@@ -262,8 +263,8 @@ class SettleReport:
     `settled` counts the items that were changed, `taken` those that another operation changed first, and
     `failed` those that remain. `failures` gives the first 1,000 reasons by id. `rows` counts the calls that were stored
     for retried events. Failures from `until` onwards were skipped. `ended` is False if the process was interrupted;
-    repeat the call to continue. `warnings` describes what else needs attention, such as tasks that still have the data
-    of erased events.
+    repeat the call to continue. `warnings` describes what else needs attention, and `remains` lists what an erasure
+    has left.
     """
 
     settled: int = 0
@@ -274,6 +275,7 @@ class SettleReport:
     until: datetime | None = None
     ended: bool = True
     warnings: tuple[str, ...] = ()
+    remains: Remains = field(default_factory=Remains)
 
     @property
     def seen(self) -> int:
@@ -291,6 +293,7 @@ class SettleReport:
             until=self.until or other.until,
             ended=self.ended and other.ended,
             warnings=self.warnings + other.warnings,
+            remains=other.remains or self.remains,
         )
 
 

@@ -28,6 +28,7 @@ END_REPLACED = "outbox.end_replaced"
 CLOSE_REPLACED = "outbox.close_replaced"
 STORE_RESULT = "outbox.store_result"
 WRITE_RESULT = "outbox.write_result"
+FORGET_RESULTS = "outbox.forget_results"
 
 REFUSED_OUTCOME = "the outcome cannot be stored"
 """Begins the error of a task whose outcome MongoDB can never accept."""

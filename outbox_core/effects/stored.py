@@ -533,6 +533,11 @@ class StoredEffect:
         return stored_ids(self.document.get("replaced_by"))
 
     @property
+    def first_replaced_by(self) -> list[str]:
+        """The ids in the first canvas that has replaced it, once the last task of that has taken over its id."""
+        return stored_ids(self.document.get("first_replaced_by"))
+
+    @property
     def continues(self) -> list[str]:
         """The ids of the replaced tasks that wait for the rest of its chain."""
         return stored_ids(self.document.get("continues"))

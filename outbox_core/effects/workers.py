@@ -90,6 +90,10 @@ class WorkerReport:
     """The ids of its bots."""
     url_database: str = ""
     """The database in its MongoDB URL, or else the one in use. It is "" if OUTBOX_MONGO_DB is set."""
+    backends: Sequence[str] | None = ()
+    """The digests of its result backends other than "outbox", or None in release 0.5.0."""
+    postgres: str | None = ""
+    """Its `Settings.postgres_location`, or None in release 0.5.0."""
 
     @property
     def service(self) -> Service:

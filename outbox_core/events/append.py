@@ -13,7 +13,7 @@ from outbox_core.common.ids import Id, as_id
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES, MAX_COMMAND_ROWS
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.causes import current_cause, only_cause
+from outbox_core.effects.causes import trace_of_event
 from outbox_core.effects.hints import hint_when
 from outbox_core.effects.model import APP, Attributes, Snapshot
 from outbox_core.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
@@ -248,7 +248,7 @@ def check_event(event: NewEvent, limits: Limits) -> None:
 def traced(events: Sequence[NewEvent], carrier: Mapping[str, str]) -> Sequence[NewEvent]:
     """Add the trace context `carrier` to events that have none, and the current run's cause to all."""
     schema = schema_headers()
-    cause = only_cause(current_cause.get())
+    cause = trace_of_event()
     if not (carrier or schema or cause):
         return events
     return [replace(event, trace={**schema, **(event.trace or carrier), **cause}) for event in events]

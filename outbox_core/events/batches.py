@@ -10,7 +10,7 @@ from outbox_core.common.payload import result_as_json
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
 from outbox_core.effects.batches import BatchCall, Fails, Retries, Succeeds, mark_rest, size_after_error
-from outbox_core.effects.causes import caused_by_batch, current_cause
+from outbox_core.effects.causes import batch_caller, caused_by_batch, current_caller, current_cause
 from outbox_core.effects.coroutines import run_coroutine
 from outbox_core.effects.flow import DEFAULT_RETRIES, Placement
 from outbox_core.effects.outcomes import Crashed, Delivered, Rerouted
@@ -61,7 +61,9 @@ def run_launches(stores: Stores, runtime: Runtime, jobs: Sequence[EventJob]) -> 
         else:
             outcomes[job] = Rerouted(Placement(launch.bot.flow.stored_queue(launch.bot.flow.queue, launch.bot.bot_id)))
     for launches in by_bot.values():
-        outcomes |= _BotBatch(runtime, launches).run(stores(jobs[0].effect.tenant_id))
+        caller = batch_caller(stores, [job.effect for job in launches], next(iter(launches)).claim.claim_id)
+        with assigned(current_caller, caller):
+            outcomes |= _BotBatch(runtime, launches).run(stores(jobs[0].effect.tenant_id))
     return [outcomes[job] for job in jobs]
 
 

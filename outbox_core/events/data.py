@@ -18,6 +18,9 @@ class EventData(Protocol):
     def require_privilege(self) -> None:
         """Raise AccessDeniedError unless the user may erase events. Changes nothing."""
 
+    def add_batch(self, sources: Collection[str], batch: str) -> None:
+        """Record that a batch has had the data of these events, and of the events of these earlier batches."""
+
     def erase_outcomes(self, event_ids: Collection[str], transaction: Transaction) -> None:
         """Discard the failed effects of these events, and remove the errors and results of all that have ended."""
 

@@ -140,5 +140,17 @@ class EventSearch(Protocol):
     def called_tasks(self, sources: Collection[str]) -> Sequence[StoredEffect]:
         """Return the tasks of any tenant with one of these values as their SOURCE; see `effects/causes.py`."""
 
+    def batches(self, event_keys: Collection[str]) -> set[str]:
+        """Return the SOURCE of each batch that has made a call, or published an event, with these events' data."""
+
+    def published_by(self, keys: Collection[str]) -> set[str]:
+        """Return the keys of the events, unless erased, that these tasks, batches or events' work have published."""
+
+    def with_data(self, sources: Collection[str]) -> set[str]:
+        """Return the keys of these events, and of these batches' events, unless they are erased or deleted."""
+
+    def members(self, tenant_id: str, chord_ids: Sequence[str]) -> Sequence[str]:
+        """Return the task ids of these chords' members."""
+
     def descendants(self, tenant_id: str, root_ids: Collection[str]) -> Sequence[StoredEffect]:
         """Return the tasks of the workflows that begin with these tasks or chords."""

@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import require_id
+from outbox_core.effects.remains import Remains
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.operations.erasing.postgres import reach_postgres
+from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
 from outbox_core.stores.mongo.tenant_data import naming
 
 if TYPE_CHECKING:
@@ -14,8 +17,8 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.operations.api import OperatorMethods
     from outbox_core.store import TenantData
-    from outbox_core.wiring import Wiring
 
 _AUDIT_CODE = "tenant:erased"
 
@@ -23,14 +26,18 @@ _AUDIT_CODE = "tenant:erased"
 class TenantErasure:
     """Its methods raise InvalidInputError if the tenant has unfinished work, and can be repeated after any error."""
 
-    def __init__(self, outbox: Wiring, tenant_id: str, *, abandon_chords: bool = False) -> None:
+    def __init__(
+        self, outbox: OperatorMethods, tenant_id: str, *, abandon_chords: bool = False, without_postgres: bool = False
+    ) -> None:
         self._abandon_chords = abandon_chords
         self._outbox = outbox
         self._tenant = require_id(tenant_id, "tenant")
-        self._mongo = self._postgres = None
+        self._mongo = self._postgres = self._results = None
+        self._access = reach_postgres(outbox, optional=without_postgres)
         if outbox.settings.uses_mongo:
             self._mongo = outbox.tenant(tenant_id).tenant_data
-        if outbox.settings.postgres_url:
+            self._results = ResultEraser(outbox.store, outbox.runtime)
+        if outbox.settings.postgres_url and not self._access.is_skipped:
             from outbox_core.stores.postgres.tenant_data import PostgresTenantData  # noqa: PLC0415 - an extra
 
             self._postgres = PostgresTenantData(
@@ -42,6 +49,11 @@ class TenantErasure:
         self._require_finished()
         stores = [one for one in (self._mongo, self._postgres) if one is not None]
         return {name: count for store in stores for name, count in store.counts().items() if count}
+
+    def remains(self) -> Remains:
+        """Return what is left outside the records, such as results that workers have yet to forget."""
+        results = self._results.remaining(self._tenant) if self._results else {}
+        return Remains(results=results, notes=self._access.notes)
 
     def _require_finished(self) -> None:
         cancel = f"`outbox tasks terminate --tenant {self._tenant}`"
@@ -56,6 +68,8 @@ class TenantErasure:
                 f"and cancel its tasks with {cancel} "
                 "and its other work with `outbox effects cancel`"
             )
+        if self._results and self._results.has_unwritten(self._tenant):
+            raise InvalidInputError(f"tenant {self._tenant} cannot be erased yet: {UNWRITTEN}")
         if self._mongo and not self._abandon_chords and self._mongo.has_open_chord():
             raise InvalidInputError(
                 f"tenant {self._tenant} has a chord whose members have not all ended; "
@@ -69,14 +83,19 @@ class TenantErasure:
             self._mongo.require_privilege()
         if self._postgres:
             yield from self._postgres.delete()
-        if self._mongo:
-            yield from self._erase_mongo(self._mongo, request)
+        if self._mongo and self._results:
+            yield from self._erase_mongo(self._mongo, self._results, request)
+            if self._results.has_asked_workers:  # A pause of the tenant would have held their calls until now.
+                self._results.await_workers(self._tenant)
+                yield from self._erase_mongo(self._mongo, self._results, request)
         elif self._postgres:
             self._postgres.note(_AUDIT_CODE, request)
 
-    def _erase_mongo(self, data: TenantData, request: OperatorRequest) -> Iterator[int]:
+    def _erase_mongo(self, data: TenantData, results: ResultEraser, request: OperatorRequest) -> Iterator[int]:
         yield from data.delete_sources()
         self._require_finished()  # A schedule or an application may have made a call meanwhile.
+        for tasks in data.tasks():
+            results.forget(self._tenant, tasks, with_ordinary=True)
         yield from data.delete_records()
         self._require_finished()
         data.delete_mentions()

@@ -12,6 +12,7 @@ Operators see them in listings under these names:
 - `outbox.store_result`, `outbox.store_revoked` and `outbox.copy_result` store the results of a task that will not run,
   of cancelled tasks, and of relayed calls that were merged.
 - `outbox.write_result` writes a result that a Redis result backend did not take in time.
+- `outbox.forget_results` removes the results of erased tasks from a backend such as Redis.
 - `outbox.relay` holds a row of a SQL transaction that the relay could not store, or that was too large for a row.
 - `outbox.store_calls` stores further members of a very wide group.
 - `outbox.store_chunk` stores a part of a large call that a worker of an earlier release has relayed.
@@ -50,6 +51,7 @@ from outbox_core.effects.chunks import Chunk, is_large, unpacked
 from outbox_core.effects.ending import (
     CLOSE_REPLACED,
     END_REPLACED,
+    FORGET_RESULTS,
     REFUSED_OUTCOME,
     REVOKE_CHILDREN,
     STORE_RESULT,
@@ -147,6 +149,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=COPY_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_copy_result)
     slow = {**plain, "retry_backoff": FIRST_RETRY_S, "retry_backoff_max": 30}
     app.task(name=WRITE_RESULT, autoretry_for=(Exception,), **slow, **brief)(_write_result)
+    app.task(name=FORGET_RESULTS, autoretry_for=(Exception,), **slow)(_forget_results)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)
@@ -396,6 +399,11 @@ def _write_result(self: _OwnTask, *fields: Any) -> None:
     if not isinstance(self.app.backend, RedisResults):
         raise Reject("the result backend is no longer Redis", requeue=False)
     self.app.backend.write_late(*fields)
+
+
+def _forget_results(self: _OwnTask, backend: str, *task_ids: str) -> None:
+    """Remove the results of erased tasks from the backend with this digest."""
+    self.app.outbox.tasks.forget_results(backend, task_ids)
 
 
 def _deliver(self: _OwnTask, task_id: str, *fields: str) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.places import Place
     from outbox_core.effects.states import State
     from outbox_core.effects.stored import StoredEffect
 
@@ -33,6 +34,9 @@ class TaskData(Protocol):
 
     def erase(self, rows: Sequence[StoredEffect], transaction: Transaction) -> Sequence[StoredEffect]:
         """Erase those that have ended, with the copies of their data. Returns them as they were."""
+
+    def give_places(self, places: Mapping[str, Place]) -> None:
+        """Store the place of each of these effects that has none, so that its workflow leads to it."""
 
     def erase_own_tasks(self) -> None:
         """Erase the copies of signals, errors and calls in the outbox's own finished tasks. No result changes."""

@@ -31,7 +31,7 @@ from outbox_core.tasks.sending.calls import RANK, build_call
 from outbox_core.tasks.sending.postponed import may_postpone, own_queue, store_postponed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from celery.backends.base import Backend
 else:
@@ -173,6 +173,17 @@ class RedisResults(Backend):
         """Write a deferred result, unless a later state is stored. Raises if Redis does not take it."""
         is_superseded = partial(_is_later, _Write(state, datetime.fromisoformat(at)))
         self._write(base64.b64decode(key), base64.b64decode(value), expires, is_superseded)
+
+    def forget_with_deadline(self, task_ids: Sequence[str]) -> None:
+        """Delete results. Raises if Redis does not answer in time."""
+        server = self._outbox_server()
+        if has_own_redis_commands(self):
+            self.call_with_deadline(lambda: list(map(self.forget, task_ids)))
+            return
+        pipe = server.client.pipeline(transaction=False)
+        for task_id in task_ids:
+            pipe.delete(self.get_key_for_task(task_id))
+        server.deadline.call(lambda _require_caller: pipe.execute())
 
     def _write(self, key: Any, value: Any, expires: int | None, must_stay: Callable[[Any], bool]) -> None:
         """WATCH makes Redis refuse a write that has timed out, if it arrives after a later one."""

@@ -32,10 +32,11 @@ def service_of(app: Any) -> Service:
 @lru_cache(maxsize=16)
 def _broker_digest(urls: str, namespace: str) -> str:
     """Credentials, options and the order of failover URLs do not count, because a deploy may change them."""
-    return digest(*sorted(set(map(_address, urls.split(";")))), namespace)
+    return digest(*sorted(set(map(address_of, urls.split(";")))), namespace)
 
 
-def _address(url: str) -> str:
+def address_of(url: str) -> str:
+    """Return a server's address and database, without credentials, options or defaults."""
     scheme, _, rest = url.partition("://")
     location = urlsplit("//" + rest.rpartition("@")[2])
     host = location.netloc.lower().removesuffix(f":{_DEFAULT_PORTS.get(scheme)}")

@@ -1,7 +1,6 @@
 """A marker passes through every feature, and is then erased."""
 
 import json
-import zlib
 from types import SimpleNamespace
 
 import pytest
@@ -16,6 +15,7 @@ from outbox_core.lifecycle.consumers import Start
 from outbox_core.operations.erasure import TenantErasure
 from outbox_core.tasks.periodic.firing import Entries, Firing
 from outbox_core.telemetry.meters import Alarm
+from tests.sql.personal_data import holding
 
 pytestmark = pytest.mark.promise("T25")
 
@@ -95,14 +95,7 @@ class Site:
 
     def holding(self, text):
         """Return the records that contain a text, by collection or table."""
-        database = self.outbox.store.database
-        records = {
-            name: [repr((one, name == "chunks" and zlib.decompress(one["data"]))) for one in database[name].find()]
-            for name in database.list_collection_names()
-        }
-        for (table,) in self.admin.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'outbox'").fetchall():
-            records[f"outbox.{table}"] = list(map(repr, self.admin.execute(f"TABLE outbox.{table}")))
-        return {name: found for name, some in records.items() if (found := [one for one in some if text in one])}
+        return holding(text, self.outbox.store.database, self.admin)
 
     def cli(self, *words, code=0):
         result = CliRunner().invoke(commands, words, obj=SimpleNamespace(app=self.app), catch_exceptions=False)

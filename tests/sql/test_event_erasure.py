@@ -11,6 +11,7 @@ from outbox_core.effects.flow import Flow
 from outbox_core.effects.model import LAUNCH, NewEffect
 from outbox_core.events.bots import Bot
 from outbox_core.handlers import Registry
+from outbox_core.operations.erasing import postgres
 from outbox_core.operations.events import erasing
 from outbox_core.tasks.sql.relay import Relay
 from tests.sql.test_erasure import WHO, YES, Site
@@ -123,8 +124,7 @@ def test_no_copy_remains_and_other_events_are_unchanged(site, kind):
     before, kept = site.holding(ERASED), site.kept()
     assert len(before["trigger_effects"]) + len(before.get("runs", ())) > ("key" not in kind)
     said = site.cli("events", "erase", "--subject", ERASED, "--dry-run", "--json")
-    _backend_warning, _reason_warning, document = said.split("\n", 2)  # This helper includes stderr.
-    assert json.loads(document)["changed"]
+    assert json.loads(said)["changed"]
     assert site.holding(ERASED) == before
     site.erase()
     assert (site.holding(ERASED), site.kept()) == ({}, kept)
@@ -215,7 +215,7 @@ def test_an_event_with_unfinished_work_is_kept_while_the_others_are_erased(site)
 
 
 def test_events_from_transactions_are_not_overlooked(site, connection, monkeypatch):
-    monkeypatch.setattr(erasing, "_RELAY_WAIT_S", 0.2)
+    monkeypatch.setattr(postgres, "_RELAY_WAIT_S", 0.2)
     site.publish(ERASED, session=connection)
     connection.commit()
     assert "1 call waits in PostgreSQL" in site.erase(code=3)

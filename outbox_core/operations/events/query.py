@@ -12,7 +12,9 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.search import EventFilter, LogPosition
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import dead_filter, require_limit
-from outbox_core.operations.events.erasing import EventEraser, remaining_task_warnings
+from outbox_core.operations.erasing.leftovers import CountingSearch
+from outbox_core.operations.erasing.postgres import reach_postgres
+from outbox_core.operations.events.erasing import EventEraser, note_searched_tasks
 from outbox_core.operations.events.lookup import find_event
 from outbox_core.operations.events.model import EventPage
 from outbox_core.operations.events.reading import cursor_of, parse_cursor
@@ -84,6 +86,7 @@ class EventQuery:
         *,
         by: str,
         why: str,
+        without_postgres: bool = False,
         dry_run: bool = False,
         as_of: datetime | None = None,
         progress: Callable[[SettleReport], object] | None = None,
@@ -94,8 +97,8 @@ class EventQuery:
         The report counts the erased events in `settled`, and those that were erased before in `taken`. An event with
         unfinished work is kept, and explained in `failures`. Failed work is cancelled.
 
-        With a `search`, the report's `warnings` say if any task still has the data, or if that could not be checked.
-        A dry run checks this only if it finds no event to erase.
+        The report's `remains` lists what is left. With a `search`, that includes other tasks with the data, which a dry
+        run checks only if it finds no event to erase. Unless `without_postgres`, it needs the workers' PostgreSQL.
 
         `dry_run` only counts. Pass its report's `until` as `as_of` to leave later events alone. Raises
         InvalidInputError without ids or a filter, and EventNotFoundError for an unknown id.
@@ -107,12 +110,15 @@ class EventQuery:
         request = operator_request(by, why, outbox.runtime.entropy.token())
         require_callbacks(progress=progress, stopping=stopping)
         forbid_in_observer("erase events")
-        eraser = EventEraser(outbox, request, dry_run=dry_run, receipts=outbox._receipts)  # noqa: SLF001 - not for users
-        eraser.await_relay()
+        postgres = reach_postgres(outbox, optional=without_postgres)
+        postgres.require_relayed("events")
+        eraser = EventEraser(outbox, request, postgres, dry_run=dry_run)
         for event_id in terms.event_ids:
             find_event(outbox.store, event_id, terms.tenant_id)
         until = dead_filter(until=as_of).until or outbox.store.maintenance.now()
         reader = self._reader._replace(terms=replace(terms, until=min(terms.until or until, until)))
+        if reader.search:
+            reader = reader._replace(search=CountingSearch(reader.search.text, eraser.leftovers))
         reads = reader.read(None, _BATCH)
         report = SettleReport(until=until)
         while batch := list(islice(reads, _BATCH)):
@@ -123,6 +129,6 @@ class EventQuery:
             if progress:
                 progress(report)
         # After a dry run, the search would also find the tasks that the erasure is going to erase.
-        if reader.search is None or (dry_run and report.settled):
-            return report
-        return replace(report, warnings=remaining_task_warnings(outbox, reader.search.text, terms.tenant_id))
+        if reader.search and not (dry_run and report.settled):
+            note_searched_tasks(outbox, eraser.leftovers, reader.search.text, terms.tenant_id)
+        return eraser.finish(report)

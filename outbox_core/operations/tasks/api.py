@@ -106,7 +106,7 @@ class TaskOperatorMethods(OperatorMethods):
             words,
             list(dict.fromkeys(ids)),
             retention=self.settings.task_retention,
-            receipts=self._receipts,
+            outbox=self,
         )
 
     def _stored_queues(self, queue: str | None) -> tuple[str, ...]:

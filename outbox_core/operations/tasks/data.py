@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
 from outbox_core.effects.dead_letters import SettleReport, operator_request
-from outbox_core.effects.ending import WRITE_RESULT, ending_relatives
+from outbox_core.effects.ending import ending_relatives
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored_queues import is_queue_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.operations.tasks.changes import UNFINISHED_STATES, TaskAction, TaskChanger
+from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.tasks.scan import TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState
@@ -34,7 +35,6 @@ _REVIEWED_ROWS = 1_000
 _DISCARDED_ROWS = 100
 _IDLE_S = 60.0
 _NEEDED = "an unfinished or failed workflow needs it; find that with `outbox tasks show`, and retry or cancel it"
-_UNWRITTEN = f"results still wait for Redis; try again when the calls of {WRITE_RESULT} have succeeded, or cancel those"
 
 
 def require_queue(name: object) -> str:
@@ -64,6 +64,7 @@ class DataChanger:
         self._request = request
         self._to = to
         self._begun: set[str] = set()
+        self.results = ResultEraser(store, runtime)
 
     def change(self, rows: Sequence[StoredEffect]) -> SettleReport:
         """Change a page of tasks."""
@@ -86,15 +87,14 @@ class DataChanger:
 
     def _erase(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> SettleReport:
         """Copies go first, because a repeated command finds only the tasks that have not been erased."""
-        if self._has_unwritten_results(tenant.tenant_id):
-            return SettleReport(failed=len(rows), failures={row.effect_id: _UNWRITTEN for row in rows})
+        if self.results.has_unwritten(tenant.tenant_id):
+            return SettleReport(failed=len(rows), failures={row.effect_id: UNWRITTEN for row in rows})
         needed = tenant.task_data.not_erasable(rows)
         report = SettleReport(failed=len(needed), failures=dict.fromkeys(needed, _NEEDED))
         rows = [row for row in rows if row.effect_id not in needed]
         if not rows:
             return report
-        if self._receipts is not None:
-            self._receipts.erase([row.effect_id for row in rows if not row.is_unfinished])
+        self.erase_copies([row for row in rows if not row.is_unfinished])
         self.erase_own_tasks(tenant)
         if with_errors := [row.effect_id for row in rows if row.last_error]:
             tenant.task_data.forget_failures(with_errors)
@@ -112,11 +112,12 @@ class DataChanger:
         count = retry_transaction(tenant, self._runtime, write)
         return replace(report, settled=count, taken=len(rows) - count)
 
-    def _has_unwritten_results(self, tenant_id: str) -> bool:
-        """Such a result would reach Redis after the erasure."""
-        now = self._store.maintenance.estimated_now()
-        scan = TaskScan(now=now, states=(*UNFINISHED_STATES, TaskState.FAILED), tenant_id=tenant_id, name=WRITE_RESULT)
-        return bool(self._store.search.tasks(scan, 1))
+    def erase_copies(self, work: Sequence[StoredEffect]) -> None:
+        """Remove what ended work has outside MongoDB: its receipts, and its results in another backend."""
+        if self._receipts is not None:
+            self._receipts.erase([effect.effect_id for effect in work])
+        for tenant_id, tasks in by_tenant(effect for effect in work if effect.is_task).items():
+            self.results.forget(tenant_id, tasks)
 
 
 class Retention:

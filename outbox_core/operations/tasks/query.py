@@ -6,9 +6,10 @@ import re
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.common.ids import is_text, require_event_id
+from outbox_core.common.ids import is_text, require_event_id, split_key
 from outbox_core.common.limits import DEFAULT_RATE, DONE_TTL
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
@@ -20,6 +21,9 @@ from outbox_core.effects.workers import only_default_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
+from outbox_core.operations.erasing.leftovers import CountingSearch
+from outbox_core.operations.erasing.postgres import PostgresAccess, reach_postgres
+from outbox_core.operations.erasing.tasks import TaskEraser
 from outbox_core.operations.replay import RateLimiter, with_retries
 from outbox_core.operations.tasks.accepting import Accepter
 from outbox_core.operations.tasks.again import Repeater, retention_warnings
@@ -47,6 +51,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.ids import Id
     from outbox_core.effects.stored import StoredEffect
+    from outbox_core.operations.api import OperatorMethods
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.searching import ArgumentSearch
     from outbox_core.runtime import Runtime
@@ -84,7 +89,7 @@ class TaskQuery:
     Any call may raise TransientError and is safe to retry.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - `receipts` is for a query without an outbox
         self,
         store: Store,
         runtime: Runtime,
@@ -93,6 +98,7 @@ class TaskQuery:
         ids: Sequence[str],
         *,
         receipts: Receipts | None = None,
+        outbox: OperatorMethods | None = None,
         retention: timedelta = DONE_TTL,
     ) -> None:
         """`ids` are effect ids. If there are any, the scan's other terms are not used."""
@@ -103,6 +109,7 @@ class TaskQuery:
         self._search = search
         self._ids = ids
         self._receipts = receipts
+        self._outbox = outbox
 
     def __iter__(self) -> Iterator[StoredTask]:
         """Yield all matches. A task that changes meanwhile may be left out."""
@@ -168,7 +175,7 @@ class TaskQuery:
             return ()
         return self._store.search.tasks_with_id(replace(scan, patterns=()), self._search.task_id)
 
-    def change(  # noqa: PLR0913 - as DeadLetters.replay
+    def change(  # noqa: PLR0911, PLR0913 - one return for each kind of action; as DeadLetters.replay
         self,
         action: str,
         *,
@@ -180,6 +187,8 @@ class TaskQuery:
         to: str | None = None,
         new_id: str | None = None,
         accept_changes: bool = False,
+        with_calls: bool = False,
+        without_postgres: bool = False,
         dry_run: bool = False,
         as_of: datetime | None = None,
         progress: Callable[[SettleReport], object] | None = None,
@@ -190,6 +199,9 @@ class TaskQuery:
         "retry" retries failed tasks, and "run" makes scheduled and retrying ones due. "cancel" ends tasks that are not
         running, including failed ones if they were selected by id or state. "terminate" also stops running tasks.
         "move" moves them `to` another queue. "erase" removes the data of ended tasks, and refuses unfinished ones.
+
+        "erase" lists what it leaves in the report's `remains`. `with_calls` also erases the tasks that these have
+        called, or were followed or replaced by. Unless `without_postgres`, it needs the workers' PostgreSQL.
 
         "run" also replays suspended tasks, if they were selected by id, state or step. Their waits do not end.
         With `accept_changes`, it drops the open wait of every unfinished task, which may then take another path.
@@ -209,6 +221,8 @@ class TaskQuery:
         self._check_new_id(wanted, new_id)
         if accept_changes and wanted is not TaskAction.RUN:
             raise InvalidInputError('accept_changes: applies only to the action "run"')
+        if (with_calls or without_postgres) and wanted is not TaskAction.ERASE:
+            raise InvalidInputError('with_calls and without_postgres apply only to the action "erase"')
         require_callbacks(progress=progress)
         runtime = stopped_by(stopping, self._runtime)
         limiter = RateLimiter(runtime, require_rate(rate))
@@ -217,6 +231,10 @@ class TaskQuery:
         report = SettleReport(until=until)
         if not dry_run:
             forbid_in_observer(f"{wanted} tasks")
+        if wanted is TaskAction.ERASE:
+            postgres = self._postgres(optional=without_postgres)
+            eraser = TaskEraser(self._store, runtime, request, postgres, with_calls=with_calls, dry_run=dry_run)
+            return self._erase(eraser, scan, until, limiter, progress)
         if accept_changes:
             size = min(_CHANGED_ROWS, rate)
             selected = self._unfinished_pages(replace(scan, delayed=True, or_open_waits=True), until, size)
@@ -240,10 +258,42 @@ class TaskQuery:
         changer = self._changer(wanted, runtime, request, to)
         if dry_run:
             return report + self._count_changes(scan, from_step)
-        # Failed tasks are erased first, because their chords need the other members until then.
-        scans = [replace(scan, states=(state,)) for state in scan.states] if wanted is TaskAction.ERASE else [scan]
-        pages = (page for one in scans for page in self._pages(one, min(_CHANGED_ROWS, rate)))
-        return _apply(changer, pages, limiter, report, progress)
+        return _apply(changer, self._pages(scan, min(_CHANGED_ROWS, rate)), limiter, report, progress)
+
+    def _postgres(self, *, optional: bool) -> PostgresAccess:
+        if self._outbox is None:
+            return PostgresAccess(self._runtime.clock, self._receipts)
+        return reach_postgres(self._outbox, optional=optional)
+
+    def _erase(
+        self,
+        eraser: TaskEraser,
+        scan: TaskScan,
+        until: datetime,
+        limiter: RateLimiter,
+        progress: Callable[[SettleReport], object] | None,
+    ) -> SettleReport:
+        search = self._search and CountingSearch(self._search.text, eraser.leftovers)
+        query = TaskQuery(self._store, self._runtime, scan, search, self._ids)
+        scan = query._scan_for(TaskAction.ERASE, replace(scan, patterns=search.patterns if search else ()), until)
+        # A task that was erased before still leads to its calls.
+        scan = replace(scan, with_erased=bool(self._ids) or eraser.with_calls)
+        report = SettleReport(until=until)
+        if eraser.dry_run:
+            report = sum(map(eraser.change, query._pages(scan, _SEARCHED_ROWS)), report)
+        else:
+            # Failed tasks are erased first, because their chords need the other members until then.
+            scans = [replace(scan, states=(state,)) for state in scan.states]
+            pages = (page for one in scans for page in query._pages(one, min(_CHANGED_ROWS, limiter.rate)))
+            report = _apply(eraser, pages, limiter, report, progress)
+        return eraser.finish(report, partial(self._selected_among, scan))
+
+    def _selected_among(self, scan: TaskScan, effect_ids: Sequence[str]) -> set[str]:
+        if self._ids:
+            return set(effect_ids).intersection(self._ids)
+        of_tenant = [one for one in effect_ids if scan.tenant_id in {None, split_key(one)[0]}]
+        among = tuple(one for one in of_tenant if scan.among is None or one in scan.among)
+        return {row.effect_id for rows in self._pages(replace(scan, among=among), _SEARCHED_ROWS) for row in rows}
 
     def _count_changes(self, scan: TaskScan, from_step: str | None) -> SettleReport:
         if from_step is None:
@@ -343,8 +393,6 @@ class TaskQuery:
     ) -> TaskChanger | DataChanger:
         if action is TaskAction.MOVE:
             return DataChanger(self._store, runtime, request, require_queue(to))
-        if action is TaskAction.ERASE:
-            return DataChanger(self._store, runtime, request, None, receipts=self._receipts)
         return TaskChanger(self._store, runtime, action, request, by_filter=not self._ids)
 
     def _has_selection(self, scan: TaskScan) -> bool:
@@ -454,7 +502,7 @@ def _with_restart(
 
 
 def _apply(
-    changer: TaskChanger | DataChanger | Repeater | Accepter | Signaller,
+    changer: TaskChanger | DataChanger | Repeater | Accepter | Signaller | TaskEraser,
     pages: Iterator[Sequence[StoredEffect]],
     limiter: RateLimiter,
     report: SettleReport,

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.model import NewTask, Origin
 from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.places import stored_place
 from outbox_core.effects.staged import EVENTS_KEY, RELAY, RELAYED, RELAYED_KEPT, StagedKey, unmerged
 from outbox_core.effects.states import RELAY_STAGED, UNSTAGE, State
 from outbox_core.effects.unique import read_unique
@@ -67,6 +68,7 @@ def decode_staged_call(document: Mapping[str, Any]) -> NewTask:
         rank=document.get("rank", 0),
         due=document["merge"]["due"],
         trace=document.get("trace") or {},
+        place=stored_place(document.get("place")),
         unique=read_unique(document["merge"]),
         origin=Origin(**document["origin"]) if document.get("origin") else None,
     )

@@ -127,6 +127,8 @@ def delivery_update(
 def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[Signal]]:
     """Return the fields that a replaced task passes on with its id, and the signals that it has taken."""
     fields: dict[str, Any] = {"replacement": stored_text(replaced, "claim_id")}
+    if first_ids := replaced.get("first_replaced_by") or replaced.get("replaced_by"):
+        fields["first_replaced_by"] = first_ids
     if unique_key := stored_text(replaced, "unique_key"):
         fields["unique_key"] = unique_key
     try:

@@ -103,6 +103,8 @@ def _fields_of_arguments(waiting: Mapping[str, Any], call: NewTask, *, is_shared
     # The trace names the event from which these arguments come.
     if call.origin or SOURCE in call.trace or _is_backfilled(waiting):
         fields["trace"] = dict(call.trace)
+    if call.place:  # An erasure of the caller finds its arguments by this.
+        fields |= call.place.fields()
     if is_large(call.message):
         fields["chunks"] = chunk_ids(call.message)
         fields["queue"] = large_queue(waiting.get("queue") or "")

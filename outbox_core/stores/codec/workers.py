@@ -67,6 +67,8 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         parameters=_parameters(document.get("parameters")),
         bots=_names(document.get("bots")),
         url_database=stored_text(document, "url_database"),
+        backends=None if document.get("backends") is None else _names(document["backends"]),
+        postgres=None if document.get("postgres") is None else stored_text(document, "postgres"),
         started_at=document["started_at"],
         seen_at=document["seen_at"],
         alive=not stopped and now - document["seen_at"] < SILENT_AFTER,

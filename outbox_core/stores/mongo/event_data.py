@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import re
 import zlib
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import SHORTEST_RETENTION
+from outbox_core.effects.causes import is_batch_source
 from outbox_core.effects.chunks import CHUNK_CHECK
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.outcomes import DISCARDED, TransitionValues
 from outbox_core.effects.states import DISCARD, State
+from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.chords import CHORDS
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
@@ -22,6 +25,7 @@ from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import called_task_id, of_events
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.task_data import SENDING
 from outbox_core.telemetry.meters import Alarm
@@ -56,6 +60,19 @@ class MongoEventData:
         with translated():
             self._database["board_events"].update_many(self._with_ids([]), {"$set": {"erased": True}})
             self._database["ordering_keys"].delete_many(self._with_ids([]))
+
+    def add_batch(self, sources: Collection[str], batch: str) -> None:
+        """Without the privilege or the index, the batch is found only while its own calls are stored."""
+        log = self._database["board_events"]
+        earlier = sorted(filter(is_batch_source, sources))
+        event_keys = set(sources).difference(earlier)
+        update = [{"$set": {"batches": {"$setUnion": [{"$ifNull": ["$batches", []]}, {"$literal": [batch]}]}}}]
+        with suppress(AccessDeniedError), UnlessIndexIsPending(), translated():
+            if event_keys:
+                log.update_many(self._with_ids(event_keys), update, hint=BY_ID)
+            if earlier:
+                of_batches = {"tenant_id": self._tenant, "batches": {"$in": earlier, "$exists": True}}
+                log.update_many(of_batches, update, hint="by_batch")
 
     def erase_outcomes(self, event_ids: Collection[str], transaction: Transaction) -> None:
         session = transaction.session

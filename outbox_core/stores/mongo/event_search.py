@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import ALL_TENANTS, dead_event_key, is_id, join_key, split_key, task_key
 from outbox_core.common.limits import MAX_EVENT_BATCH
 from outbox_core.common.payload import stored_ids, stored_text
-from outbox_core.effects.causes import SOURCE
+from outbox_core.effects.causes import CAUSE, PUBLISHER, SOURCE, is_batch_source
 from outbox_core.effects.model import Attributes
 from outbox_core.effects.places import root_key
 from outbox_core.effects.staged import EVENTS_KEY
@@ -24,6 +24,7 @@ from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import decode_leniently, raw, whole_number
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.events import decode_entry
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.staged_events import staged_event
 
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 
 _EVENTS = "board_events"
 _SOURCE = f"trace.{SOURCE}"
+_CAUSE = f"trace.{CAUSE}"
 _ORIGIN = "origin.event_id"
 _NEWEST_FIRST = dict.fromkeys(LogPosition._fields, -1)
 _INDEXES = {"subject": "by_subject", "tenant_id": "by_tenant", "type": "by_type"}
@@ -214,11 +216,33 @@ class MongoEventSearch:
         chord_ids = [chord["chord_id"] for chord in self._find(CHORDS, related, ["chord_id"], hint="related")]
         if not chord_ids:
             return tasks
-        parts = self._find(
-            CHORDS, {"tenant_id": tenant_id, "chord_id": {"$in": chord_ids}}, ["task_id"], hint="by_chord"
-        )
-        member_ids = stored_ids([part.get("task_id") for part in parts])
+        member_ids = self.members(tenant_id, chord_ids)
         return [*tasks, *self.tasks([task_key(tenant_id, task_id) for task_id in member_ids])]
+
+    def members(self, tenant_id: str, chord_ids: Sequence[str]) -> Sequence[str]:
+        query = {"tenant_id": tenant_id, "chord_id": {"$in": list(chord_ids)}}
+        return stored_ids([part.get("task_id") for part in self._find(CHORDS, query, ["task_id"], hint="by_chord")])
+
+    def batches(self, event_keys: Collection[str]) -> set[str]:
+        events = self._by_ids(_EVENTS, event_keys, ["batches"])
+        return {batch for event in events for batch in stored_ids(event.get("batches"))}
+
+    def published_by(self, keys: Collection[str]) -> set[str]:
+        found = self._unerased({f"trace.{PUBLISHER}": {"$in": list(keys), "$exists": True}}, "by_publisher")
+        # A cause begins with the key of its event. Unlike the publisher's row, it lasts as long as the event.
+        causes = [{_CAUSE: prefix_range(join_key(key, ""))["_id"]} for key in keys if key.count("|") == 1]
+        return found | self._unerased({"$or": causes}, "by_cause") if causes else found
+
+    def with_data(self, sources: Collection[str]) -> set[str]:
+        found = self._unerased({"_id": {"$in": list(sources)}}, BY_ID) if sources else set()
+        if batches := list(filter(is_batch_source, sources)):
+            with UnlessIndexIsPending():
+                found |= self._unerased({"batches": {"$in": batches, "$exists": True}}, "by_batch")
+        return found
+
+    def _unerased(self, query: Mapping[str, Any], index: object) -> set[str]:
+        events = self._find(_EVENTS, query, ["erased"], hint=index)
+        return {event["_id"] for event in events if not event.get("erased")}
 
     def _effects(self, query: Mapping[str, Any], index: object) -> list[StoredEffect]:
         return list(map(StoredEffect, self._find(EFFECTS, query, _WITHOUT_CONTENT, hint=index)))

@@ -18,7 +18,7 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.common.system import SystemClock
-from outbox_core.effects.causes import SOURCE
+from outbox_core.effects.causes import CAUSE, PUBLISHER, SOURCE
 from outbox_core.effects.limits import LIMITER_TTL
 from outbox_core.effects.model import BOARD, LAUNCH, PROJECTION, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
@@ -635,7 +635,15 @@ _NAMED = (
     ),
 )
 
+_OF_WORK = {"by_batch": "batches", "by_cause": f"trace.{CAUSE}", "by_publisher": f"trace.{PUBLISHER}"}
 _HISTORY = (
+    Collection(
+        name="board_events",
+        # Erasure: the events that a batch has had, and those that work has published. Other events are not in them.
+        indexes=tuple(
+            _index(name, field, partialFilterExpression={field: {"$exists": True}}) for name, field in _OF_WORK.items()
+        ),
+    ),
     Collection(
         name="trigger_effects",
         indexes=(

@@ -340,6 +340,15 @@ class MongoTenantTasks:
             query = {"_id": {"$in": list(ids)}, "check_at": {"$lte": written_by + CHUNK_CHECK}}
             self._database[CHUNKS].delete_many(query, session=session)
 
+    def give_places(self, places: Mapping[str, Place]) -> None:
+        ids_by_place = defaultdict(list)
+        for effect_id, place in places.items():
+            ids_by_place[place].append(effect_id)
+        for place, effect_ids in ids_by_place.items():
+            query = {"_id": {"$in": effect_ids}, "tenant_id": self._tenant, "place": None}
+            with translated():
+                self._effects.update_many(query, {"$set": place.fields()}, hint=BY_ID)
+
     def erase_own_tasks(self) -> None:
         with UnlessIndexIsPending():
             for with_message in WITH_MESSAGE:

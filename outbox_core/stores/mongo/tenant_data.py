@@ -11,8 +11,10 @@ import pymongo
 
 from outbox_core.common.ids import ALL_TENANTS, OWN_TASKS, TASKS, task_key
 from outbox_core.common.payload import stored_ids
+from outbox_core.effects.ending import FORGET_RESULTS
 from outbox_core.effects.model import TASK
-from outbox_core.effects.states import UNFINISHED
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.stored import StoredEffect
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.chords import CHORDS
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS
@@ -21,7 +23,7 @@ from outbox_core.stores.codec.results import RESULTS, result_key
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.indexes import STATE_INDEX
+from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.stores.mongo.schema import STEPS
 from outbox_core.stores.mongo.task_data import SCAN_S, MongoTaskData, of_tenant
 
@@ -38,6 +40,8 @@ _SOURCES = ("schedules", "trigger_subscriptions", "lifecycle_consumer_cursors", 
 _COUNTERS = ("event_sequences", "trigger_cursors", "lifecycle_sequences")
 _OWN = sorted({one.name for step in STEPS for one in step.collections if one.of_tenant})
 _PAGE = 1_000
+_STILL_FORGETTING = {"bot_id": FORGET_RESULTS, "state": {"$ne": State.DONE.value}}
+_OF_RESULTS = ("event_id", "bot_id", "state", "outcome", "queue", "default_queue", "members", "place", "related")
 
 
 def naming(tenant_id: str) -> str:
@@ -67,7 +71,7 @@ class MongoTenantData:
             **dict.fromkeys([*_SOURCES, *_OWN, "pauses"], own),
             **dict.fromkeys((RUNS, REVOCATIONS), keys),
             "limiters": {"$or": [keys, prefix_range(f"{OPERATED}{tenant_id}|")]},
-            EFFECTS: {**keys, "$or": has_ended},
+            EFFECTS: {**keys, "$or": has_ended, "$nor": [_STILL_FORGETTING]},
             "schedules": {"$or": [own, {"tenant_id": TASKS, "tenant": tenant_id}]},
             RESULTS: {"$or": [own, {"run": {"$regex": of_tenant(tenant_id)}}]},
             "alarms": {"$or": [{field: {"$regex": naming(tenant_id)}} for field in ("subject", "text")]},
@@ -92,6 +96,17 @@ class MongoTenantData:
         with translated():
             for name in self._filters:
                 self._database[name].delete_many({"_id": {"$in": []}})
+
+    def tasks(self) -> Iterator[Sequence[StoredEffect]]:
+        keys = prefix_range(task_key(self._tenant, ""))["_id"]
+        while True:
+            query = {"_id": keys, "tenant_id": self._tenant}
+            with translated():
+                page = list(self._database[EFFECTS].find(query, _OF_RESULTS, hint=BY_ID, sort=BY_ID, limit=_PAGE))
+            if not page:
+                return
+            yield list(map(StoredEffect, page))
+            keys = {"$gt": page[-1]["_id"], "$lt": keys["$lt"]}
 
     def delete_sources(self) -> Iterator[int]:
         for name in _SOURCES:

@@ -12,6 +12,8 @@ from outbox_core.tasks.sending.selection import can_run_stored, patterns_of, sto
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.effects.workers import Service
     from outbox_core.tasks.periodic.stored import Definition
 
@@ -56,6 +58,19 @@ class AppTasks(WorkerState):
     def ordinary(self) -> set[str]:
         """The bot ids that the app's other tasks would have."""
         return {task_bot_id(name) for name, task in self.app.tasks.items() if not is_durable(task)}
+
+    @property
+    def backends(self) -> tuple[str, ...]:
+        """The digests of the app's result backends other than "outbox"."""
+        from outbox_core.tasks.forgetting import other_backends  # noqa: PLC0415 - a sender does not need it
+
+        return tuple(sorted(other_backends(self.app)))
+
+    def forget_results(self, backend: str, task_ids: Sequence[str]) -> None:
+        """Forget results in one of `backends` or, for "", in all."""
+        from outbox_core.tasks.forgetting import forget_results  # noqa: PLC0415 - a sender does not need it
+
+        forget_results(self.app, backend, task_ids)
 
     def define_schedule(self, name: str, signature: Any, **options: Any) -> Definition:
         """Return what `Outbox.schedule_task` stores. `Outbox` itself cannot import Celery."""

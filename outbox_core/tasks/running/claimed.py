@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
-from outbox_core.effects.causes import caused_by, caused_by_batch, current_cause
+from outbox_core.effects.causes import Caller, batch_caller, caused_by, caused_by_batch, current_caller, current_cause
 from outbox_core.effects.flow import Placement
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
@@ -104,7 +104,11 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
     handler = handler_of(runtime, job)
     if handler is None:
         return _unknown(job.effect.name)
-    with acting_for(job.effect.tenant_id), assigned(current_cause, caused_by(job.effect)):
+    with (
+        acting_for(job.effect.tenant_id),
+        assigned(current_cause, caused_by(job.effect)),
+        assigned(current_caller, Caller(job.effect.effect_id)),
+    ):
         run = ClaimedTask(stores, runtime, job)
         return handler.give_keys(run) if job.gives_keys else handler.run(run)
 
@@ -117,7 +121,12 @@ def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence
     handler = cast("TaskHandler", runtime.tasks.get(effect.name))
     effects = [job.effect for job in jobs]
     cause = caused_by_batch(effects, jobs[0].claim.claim_id)
-    with acting_for(effect.tenant_id), assigned(current_cause, cause), assigned(current_batch_effects, effects):
+    with (
+        acting_for(effect.tenant_id),
+        assigned(current_cause, cause),
+        assigned(current_caller, batch_caller(stores, effects, jobs[0].claim.claim_id)),
+        assigned(current_batch_effects, effects),
+    ):
         return handler.run_batch([ClaimedTask(stores, runtime, job) for job in jobs])
 
 

@@ -10,7 +10,7 @@ from celery.utils.functional import maybe_list
 
 from outbox_core.common.django_schemas import SCHEMA_HEADER
 from outbox_core.common.ids import TASKS, as_id, is_built_in, require_event_id, require_id, task_bot_id
-from outbox_core.effects.causes import current_cause
+from outbox_core.effects.causes import trace_of_call
 from outbox_core.effects.chunks import MOVED_BYTES
 from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.effects.model import NewTask
@@ -167,7 +167,7 @@ def _build(
             replaces=bool(options.get("replaced_task_nesting")),
             members=members,
             place=place_of_call(task.app, task.name, options),
-            trace={**trace, **current_cause.get()},
+            trace={**trace, **trace_of_call()},
             chunks=chunks,
         )
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from outbox_core.common.ids import TASKS, join_key, split_key
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask
+from outbox_core.effects.places import Place, root_key
 from outbox_core.effects.steps import plain_message
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.unique import receipt_key
@@ -51,6 +52,11 @@ def followed(results: ResultStore, task_id: str, tenant_id: str | None) -> Merge
     return merged_into(results, [task_id], tenant_id).get(task_id)
 
 
+def copies_key(task_id: str) -> str:
+    """Return the entry of `related` by which an erasure finds the calls that have copied a task's result."""
+    return root_key(f"result:{task_id}")
+
+
 def copying_results(calls: Sequence[NewTask], merged: Mapping[str, str]) -> list[NewTask]:
     """Return a call of `COPY_RESULT` for each task whose result the senders of merged calls may wait for.
 
@@ -69,6 +75,7 @@ def copying_results(calls: Sequence[NewTask], merged: Mapping[str, str]) -> list
             message=plain_message(task_id, first.bot_id, first.task_id, *(call.task_id for call in others)),
             queue=broker_queue(first.queue),
             key=OrderingKey(join_key(TASKS, f"result:{task_id}"), blocks=False),
+            place=Place(ordinary=[call.task_id for call in (first, *others)], later=[copies_key(task_id)]),
         )
         for task_id, (first, *others) in by_task.items()
     ]

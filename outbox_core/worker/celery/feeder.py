@@ -68,6 +68,7 @@ class PoolFeeder:
         self.closing = False
         self._installation = installation
         self._lacks_default_queue = installation.lacks_default_queue
+        self._backends = installation.tasks.backends
         self._receiver = Receiver(self, installation.outbox, installation.tasks)
         self._queued: deque[Job | PoolCall] = deque()
         self._terminated: deque[EffectRequest] = deque()
@@ -179,6 +180,8 @@ class PoolFeeder:
             app=entries.app,
             periodic=entries.is_periodic,
             schedules=entries.tokens,
+            backends=self._backends,
+            postgres=self._installation.outbox.settings.postgres_location,
         )
 
     def is_stopping(self) -> bool:

@@ -1,12 +1,19 @@
 """Crash scenarios for moving tasks, erasing tasks and tenants, and retention."""
 
+import json
 from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import patch
 
+from outbox_core.effects.ending import FORGET_RESULTS
+from outbox_core.effects.outcomes import Delivered
+from outbox_core.effects.places import Place
 from outbox_core.effects.retention import Pass, prune_events
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.events.drain import drain_tenant
+from outbox_core.operations.erasing.postgres import reach_postgres
+from outbox_core.operations.erasing.tasks import TaskEraser
 from outbox_core.operations.erasure import TenantErasure
 from outbox_core.operations.tasks.again import Repeater
 from outbox_core.operations.tasks.data import DataChanger, Retention
@@ -81,6 +88,19 @@ def _each_has_one_copy(scene):
 # Erasing
 
 
+def outbox_of(actor):
+    """Return what an erasure uses of an outbox without PostgreSQL."""
+    return SimpleNamespace(
+        settings=SimpleNamespace(uses_mongo=True, postgres_url="", postgres_location=""),
+        store=actor.faulty,
+        tenant=actor.faulty.tenant,
+        runtime=actor.runtime,
+        relay_backlog=lambda: None,
+        flush_meters=lambda: None,
+        _receipts=None,
+    )
+
+
 def _ended_tasks(scene):
     """Run a chord and a failing task that have the marker, and a task that does not."""
     enqueue = scene.store.effects.enqueue
@@ -98,6 +118,25 @@ def _erase_tasks(scene, actor):
         changer.change([StoredEffect(row) for row in rows if not row.get("erased")])
 
 
+def _results_are_forgotten(scene):
+    forgotten = {task_id for task_id, what in scene.task_runs if what == FORGET_RESULTS}
+    if missing := {"failed", "member-0", "member-1"} - forgotten:
+        yield f"no worker has forgotten the results of {sorted(missing)}"
+
+
+def tasks_that_forget(actor):
+    """The erasing process has no app, so a worker gets the ids."""
+
+    def run(claimed):
+        _backend, *task_ids = json.loads(claimed.call.message)["args"]
+        actor.scene.task_runs.extend((task_id, FORGET_RESULTS) for task_id in task_ids)
+        return Delivered()
+
+    handlers = _tasks(actor)
+    handlers[FORGET_RESULTS] = SimpleNamespace(**{**vars(handlers["step"]), "run": run})
+    return handlers
+
+
 def _only_the_marker_is_gone(scene):
     if MARKER in repr(scene.raw(EFFECTS)) or scene.raw("chords"):
         yield "erased data remains"
@@ -105,7 +144,23 @@ def _only_the_marker_is_gone(scene):
         yield "another task was erased"
     if _task(scene, "failed").get("outcome") != "discarded":
         yield "an erased task can be retried"
+    yield from _results_are_forgotten(scene)
     yield from _audited_once(scene, "tasks:erased")
+
+
+def _caller_of_a_chord(scene):
+    """`failed` has called the chord, and only the chord leads to its members."""
+    _ended_tasks(scene)
+    (head,) = [chord for chord in scene.raw("chords") if "shape" in chord]
+    scene.harness.change("chords", head["_id"], **Place("failed", "failed", later=head["related"]).fields())
+
+
+def _erase_with_calls(scene, actor):
+    """Like a search, select the task only until it is erased."""
+    postgres = reach_postgres(outbox_of(actor))
+    eraser = TaskEraser(actor.faulty, actor.runtime, REQUEST, postgres, with_calls=True, dry_run=False)
+    with patch("outbox_core.operations.erasing.tasks.TASKS_PER_WRITE", 1):
+        eraser.change([StoredEffect(row) for row in [_task(scene, "failed")] if not row.get("erased")])
 
 
 def _tasks_and_events(scene):
@@ -114,9 +169,7 @@ def _tasks_and_events(scene):
 
 
 def _erase_tenant(scene, actor):
-    settings = SimpleNamespace(uses_mongo=True, postgres_url="")
-    outbox = SimpleNamespace(settings=settings, tenant=actor.faulty.tenant, runtime=actor.runtime)
-    erasure = TenantErasure(outbox, scene.tenant)
+    erasure = TenantErasure(outbox_of(actor), scene.tenant)
     erasure.counts()
     report_progress = actor.faulty.foreign("erasure.page", lambda: None)  # Adds a crash point after each page.
     for _ in erasure.erase(REQUEST):
@@ -125,10 +178,11 @@ def _erase_tenant(scene, actor):
 
 def _only_the_audit_record_remains(scene):
     for name in (EFFECTS, "chords", "board_events", "event_sequences", "drain_journal"):
-        if scene.raw(name):
+        if any(document.get("bot_id") != FORGET_RESULTS for document in scene.raw(name)):
             yield f"documents remain in {name}"
     if any(cursor["seq"] for cursor in scene.raw("trigger_cursors")):
         yield "the cursor would skip new events"
+    yield from _results_are_forgotten(scene)
     yield from _audited_once(scene, "tenant:erased")
 
 
@@ -190,7 +244,7 @@ def _only_the_young_event_remains(scene):
 
 
 def _play(name, promise, prepare, act, check, *, repeated=True, **more):
-    fixed = {"rules": rules(), "tasks": _tasks, "sent_again": repeated, "must_be_sent": repeated}
+    fixed = {"rules": rules(), "tasks": tasks_that_forget, "sent_again": repeated, "must_be_sent": repeated}
     return Play(name=name, promises=(promise,), prepare=prepare, act=act, check=check, **fixed, **more)
 
 
@@ -198,6 +252,7 @@ OF_DATA = (
     _play("move tasks", "T26", _stored(), _move, _ran_in_the_new_queue, recover=_run_moved),
     _play("move tasks beside a worker", "T26", _stored(), _move, _ran_once, repeated=False, recover=_run_moved),
     _play("run tasks again", "E65", _succeeded_tasks, _run_again, _each_has_one_copy),
+    _play("erase a task with its calls", "T25", _caller_of_a_chord, _erase_with_calls, _only_the_marker_is_gone),
     _play("erase tasks", "T25", _ended_tasks, _erase_tasks, _only_the_marker_is_gone),
     _play(
         "erase a tenant", "T25", _tasks_and_events, _erase_tenant, _only_the_audit_record_remains, deletes_events=True

@@ -3,13 +3,15 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from outbox_core.effects.causes import SOURCE
+from outbox_core.effects.causes import SOURCE, batch_caller, caused_by_batch, current_caller, current_cause
+from outbox_core.effects.running import assigned
 from outbox_core.events.search import EventFilter
+from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.events.erasing import EventEraser
 from outbox_core.operations.events.reading import EventReader
-from tests.simulation.crash.data_plays import EFFECTS, MARKER, REQUEST, _audited_once
+from tests.simulation.crash.data_plays import EFFECTS, MARKER, REQUEST, _audited_once, outbox_of, tasks_that_forget
 from tests.simulation.crash.plays import THING, Play, appended, nothing, rules, says, subscribe
-from tests.simulation.crash.task_plays import _call, _tasks, step
+from tests.simulation.crash.task_plays import _call, step
 
 
 def _two_events(scene):
@@ -25,15 +27,29 @@ def _run_work(scene):
     scene.actor("earlier").to_rest()
 
 
+def _run_batch(scene, actor):
+    """Make a call as a batch of both events does, although their launches do not name that batch."""
+    effects = [
+        SimpleNamespace(tenant_id=scene.tenant, event_id=one, sub_id="s", call=None, trace={}) for one in ("e1", "e2")
+    ]
+    caller = batch_caller(actor.faulty.tenant, effects, "claim")
+    with assigned(current_cause, caused_by_batch(effects, "claim")), assigned(current_caller, caller):
+        actor.store.effects.enqueue(_call(scene))
+
+
+def _the_events_lead_to_the_call(scene):
+    sources = [row["trace"][SOURCE] for row in scene.raw(EFFECTS) if row["kind"] == "task"]
+    if any(event.get("batches") != sources for event in scene.raw("board_events")):
+        yield "an event does not name its batch once"
+
+
 def _erase(scene, actor):
     """Like the command, find the event by the subject that is being erased."""
     if not scene.executions:  # A scene does not inherit the executions of its preparation.
         _run_work(scene)
-    outbox = SimpleNamespace(
-        store=actor.faulty, runtime=actor.runtime, relay_backlog=lambda: None, flush_meters=lambda: None
-    )
+    outbox = outbox_of(actor)
     events = [found.event for found in EventReader(actor.faulty.events, EventFilter(subject=MARKER)).matches()]
-    EventEraser(outbox, REQUEST, dry_run=False).erase(events)
+    EventEraser(outbox, REQUEST, reach_postgres(outbox), dry_run=False).erase(events)
 
 
 def _only_the_marker_is_gone(scene):
@@ -47,6 +63,18 @@ def _only_the_marker_is_gone(scene):
 
 OF_EVENT_ERASURE = (
     Play(
+        name="a batch of events makes a call",
+        promises=("E63",),
+        prepare=_two_events,
+        act=_run_batch,
+        check=_the_events_lead_to_the_call,
+        rules=rules(THING),
+        bots=says(nothing),
+        tasks=tasks_that_forget,
+        sent_again=True,
+        must_be_sent=True,
+    ),
+    Play(
         name="erase an event",
         promises=("E63",),
         prepare=_two_events,
@@ -54,7 +82,7 @@ OF_EVENT_ERASURE = (
         check=_only_the_marker_is_gone,
         rules=rules(THING),
         bots=says(nothing),
-        tasks=_tasks,
+        tasks=tasks_that_forget,
         sent_again=True,
         must_be_sent=True,
     ),

@@ -19,6 +19,7 @@ from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.named import Named
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.effects.places import Place
 from outbox_core.effects.staged import EVENTS_KEY, StagedKey
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import Signal, StepKind, StoredStep
@@ -613,6 +614,15 @@ ATTACKS: dict[str, Attack] = {
         ),
         None,
     ),
+    "event_data.add_batch": (
+        lambda acme, v: acme.event_data.add_batch([f"{v.harness.other.tenant_id}|e1"], "acme|#batch|claim"),
+        None,
+    ),
+    "task_data.give_places": (
+        lambda acme, v: acme.task_data.give_places({one.effect_id: Place("root") for one in v.effects()}),
+        None,
+    ),
+    "tenant_data.tasks": (lambda acme, _: list(acme.tenant_data.tasks()), []),
     "event_data.erase_keys": (lambda acme, v: acme.event_data.erase_keys([one.effect_id for one in v.effects()]), True),
     "event_data.erase_chunks": (lambda acme, v: acme.event_data.erase_chunks(["e1"], v.effects()), True),
     "event_data.erase": (

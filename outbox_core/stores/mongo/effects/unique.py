@@ -25,6 +25,7 @@ from outbox_core.common.system import retry_transient
 from outbox_core.effects.matches import launch_id_of
 from outbox_core.effects.model import Enqueued, Origin
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
+from outbox_core.effects.places import stored_place
 from outbox_core.effects.staged import StagedKey, key_of_calls
 from outbox_core.effects.unique import receipt_key, unique_of
 from outbox_core.errors import InvariantError, TransientError
@@ -340,6 +341,7 @@ def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
         due=document["not_before"],
         origin=origin,
         trace=document["trace"],
+        place=stored_place(document.get("place")),
         rank=document["rank"],
         merged_calls=document.get("merged_calls", 0),
     )

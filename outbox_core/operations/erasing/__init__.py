@@ -1,0 +1,1 @@
+"""What the erasures of tasks, events and tenants share."""
