@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.django_schemas import schema_headers
 from outbox_core.common.ids import Id, as_id
-from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES, MAX_COMMAND_ROWS
-from outbox_core.common.payload import require_json, to_json
+from outbox_core.common.limits import DEFAULT_EVENT_BYTES, MAX_ATTRIBUTES_BYTES, MAX_COMMAND_ROWS
+from outbox_core.common.payload import json_bytes, require_json, to_json
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.causes import trace_of_event
 from outbox_core.effects.hints import hint_when
@@ -135,10 +135,10 @@ def _append(
     appended: dict[str, Appended] = {}
     needs_hint = False
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    is_quick = _is_one_small_command(events)
     while missing := [event for event_id, event in by_id.items() if event_id not in appended]:
-        # Of several commands, only the earlier ones could lose their numbers, which would change the events' order.
-        is_one_command = len(missing) <= MAX_COMMAND_ROWS
-        allocation = retry_transient(runtime.clock, deadline, partial(allocate, len(missing), direct=is_one_command))
+        allocation = retry_transient(runtime.clock, deadline, partial(allocate, len(missing), direct=is_quick))
+        is_quick = False  # If the insert loses its numbers, the next one gets the whole grace period.
         needs_hint = needs_hint or not allocation.was_undrained
         appended |= _insert(store, runtime, number_events(store.tenant_id, missing, allocation), deadline)
     if needs_hint:
@@ -146,6 +146,15 @@ def _append(
         runtime.hints.turn(store.tenant_id)
     check_reused(store, runtime.checks, events, duplicate_ids(appended))
     return [appended[event.event_id] for event in events]
+
+
+def _is_one_small_command(events: Sequence[NewEvent]) -> bool:
+    """Of several commands, only the earlier ones could lose their numbers, which would change the events' order."""
+    if len(events) == 1:
+        return True
+    if len(events) > MAX_COMMAND_ROWS:
+        return False
+    return sum(json_bytes(dict(event.data), "data") for event in events) <= DEFAULT_EVENT_BYTES
 
 
 def _insert(store: TenantStore, runtime: Runtime, events: list[Event], deadline: float) -> dict[str, Appended]:
