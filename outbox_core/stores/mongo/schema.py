@@ -637,6 +637,8 @@ _NAMED = (
 
 _OF_WORK = {"by_batch": "batches", "by_cause": f"trace.{CAUSE}", "by_publisher": f"trace.{PUBLISHER}"}
 _HISTORY = (
+    # The run records of tasks and webhooks whose retention may have ended. Without it, they are kept for RUN_TTL.
+    Collection(name="runs", indexes=(_index("review", "review_at", "bot_id", "finished_at"),)),
     Collection(
         name="board_events",
         # Erasure: the events that a batch has had, and those that work has published. Other events are not in them.

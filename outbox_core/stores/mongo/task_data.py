@@ -67,6 +67,16 @@ _ERASE = {
     "ordering_key": {"$cond": ["$key_changed", "$ordering_key", "$$REMOVE"]},
     "erased": True,
 }
+_RUN_DETAILS = ("not_before", "due_at", "matched_at", "claimed_at", "claimed_by", "ran", "runs_alone")
+_OMITTED_IF_UNSET = ("attempts", "retries", "origin.dependent", "origin.shared", "origin.provisional")
+_KEEP_IDS = {
+    **_ERASE,
+    **dict.fromkeys((*_RUN_DETAILS, "attributes", "default_queue", "rank"), "$$REMOVE"),
+    **{name: {"$cond": [f"${name}", f"${name}", "$$REMOVE"]} for name in _OMITTED_IF_UNSET},
+    "claim_id": {"$cond": ["$batch_size", "$claim_id", "$$REMOVE"]},  # An erasure follows it to the batch's calls.
+}
+"""Leaves a subscribed task with its outcome, and the ids that lead to it and from it."""
+
 _RELATIONS = [
     "tenant_id",
     "event_id",
@@ -240,8 +250,10 @@ class MongoTenantTasks:
         self._update_reviewed(rows, {"review_at": at})
 
     def expire(self, rows: Sequence[StoredEffect]) -> None:
-        keeping = [row for row in rows if row.keeps_id]
+        subscribed = [row for row in rows if row.has_origin]
+        keeping = [row for row in rows if row.keeps_id and not row.has_origin]
         others = [row for row in rows if not row.keeps_id]
+        self._update_reviewed(subscribed, _KEEP_IDS)
         self._update_reviewed(keeping, _ERASE)
         self._update_reviewed(others, {"expires_at": "$review_at", "review_at": "$$REMOVE"})
 
