@@ -43,7 +43,7 @@ class Remains:
             f"tasks or events that could not be searched in full: {self.unsearchable:,}": self.unsearchable_ids,
         }
         sections = {heading: _lines(reasons, limit) for heading, reasons in kinds.items() if reasons}
-        return sections | {note: [] for note in self.notes}
+        return {note: [] for note in self.notes} | sections
 
 
 def _lines(reasons: Mapping[str, str], limit: int) -> list[str]:

@@ -134,6 +134,11 @@ class FaultyStore:
         return self._store.events
 
     @property
+    def workflows(self):
+        """Not struck: it only reads."""
+        return self._store.workflows
+
+    @property
     def results(self):
         """Not struck: a revocation only reads the receipts of merged calls here."""
         return self._store.results

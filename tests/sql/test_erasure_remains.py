@@ -129,6 +129,12 @@ def test_what_a_search_cannot_read_is_counted(site):
     assert ids_in(site.outbox.find_events(search=ERASED).erase(**WHO).remains.unsearchable_ids) == {"hidden"}
 
 
+def test_a_reason_is_reported_because_it_stays(site):
+    site.publish(ERASED, reason="asked by Ada")
+    site.work()
+    assert "`reason`, which is not erased" in site.erase()
+
+
 def test_the_event_of_an_erased_subscriber_is_listed(site):
     site.subscriber(lambda _, event: event)
     site.publish(ERASED, event_id="ada")

@@ -136,8 +136,7 @@ def test_erasing_an_event_erases_the_copies_of_its_tasks(app, kit, echo, cli):
     kit.run_to_the_end()
     effects = kit.outbox.store.database["trigger_effects"]
     assert sum("li@x.io" in repr(effect) for effect in effects.find({})) == 5
-    assert "such as Redis" in cli("tasks", "erase", "--name=bill", "--dry-run")
+    assert "related events that are not erased: 1" in cli("tasks", "erase", "--name=bill", "--dry-run")
     said = cli("events", "erase", "--search=to=li@x.io", "--why=asked", "--yes")
-    assert "such as Redis" in said
-    assert "`reason`" in said
+    assert said == "1 event erased\n"
     assert "li@x.io" not in repr(list(effects.find({})))

@@ -83,7 +83,7 @@ class ResultEraser:
         for task in tasks:
             if not is_built_in(task.name) or task.name in {ACCUMULATE, PUBLISH}:
                 by_route[task.name, broker_queue(task.queue) or task.default_queue].append(task)
-        by_target = defaultdict(list)
+        by_target: dict[_Target, list[StoredEffect]] = defaultdict(list)
         for (name, queue), routed in by_route.items():
             for target in self._targets(name, queue):
                 by_target[target] += routed

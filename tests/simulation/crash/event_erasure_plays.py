@@ -28,18 +28,19 @@ def _run_work(scene):
 
 
 def _run_batch(scene, actor):
-    """Make a call as a batch of both events does, although their launches do not name that batch."""
+    """Make calls as a batch of both events does, although their launches do not name that batch."""
     effects = [
         SimpleNamespace(tenant_id=scene.tenant, event_id=one, sub_id="s", call=None, trace={}) for one in ("e1", "e2")
     ]
     caller = batch_caller(actor.faulty.tenant, effects, "claim")
     with assigned(current_cause, caused_by_batch(effects, "claim")), assigned(current_caller, caller):
-        actor.store.effects.enqueue(_call(scene))
+        for task_id in ("first", "second", "third"):
+            actor.store.effects.enqueue(_call(scene, task_id=task_id))
 
 
 def _the_events_lead_to_the_call(scene):
     sources = [row["trace"][SOURCE] for row in scene.raw(EFFECTS) if row["kind"] == "task"]
-    if any(event.get("batches") != sources for event in scene.raw("board_events")):
+    if any(event.get("batches") != list(set(sources)) for event in scene.raw("board_events")):
         yield "an event does not name its batch once"
 
 
