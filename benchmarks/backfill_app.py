@@ -17,7 +17,7 @@ SUBSCRIBERS: dict[str, dict[str, Any]] = {
     "limited": {"concurrency": 8},
     "rate": {"rate_limit": "10/s"},
     "slow": {"ordering_key": lambda event: event["subject"]},
-    "again": {"ordering_key": lambda event: event["subject"]},
+    "again": {},
 }
 SLOW_S = 0.4
 _KIND = os.environ.get("BENCH_SUBSCRIBER", "")

@@ -37,7 +37,7 @@ _SUBSCRIBERS = {
     "bot": "a bot with an ordering key",
     "rate": "a task with a rate of 10/s",
     "slow": "an ordered task of 0.4 s",
-    "again": "an ordered task that has had them, with --again",
+    "again": "a task that has had them, with --again",
 }
 _WATCHED_STARTS = {"rate": 400, "slow": 400}
 """These backfills would take over half an hour, so only their first runs are measured."""
@@ -155,7 +155,7 @@ def run_beside_live_events(kind: str, bench: Bench) -> Outcome:
     if len(started_at) != len(starts):
         raise RuntimeError(f"{len(starts) - len(started_at)} runs were repeats")
     past = [event_number for event_number in started_at if event_number < count]
-    if kind in {"ordered", "bot", "slow", "again"}:
+    if kind in {"ordered", "bot", "slow"}:
         _require_order(past)
     waits = [started_at[event_number] - at for event_number, at in published.items()]
     seconds = max(started_at.values()) - min(published.values())
