@@ -9,9 +9,7 @@ batch to its events, before its first call or event is stored.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from contextvars import ContextVar
-from functools import cache, partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -20,7 +18,6 @@ from outbox_core.common.ids import is_event_id, is_id, join_key, split_key
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from outbox_core.effects.job import Stores
     from outbox_core.effects.model import Effect
 
 CAUSE = "outbox_cause"
@@ -65,23 +62,6 @@ def trace_of_event() -> dict[str, str]:
     cause = only_cause(trace_of_call())
     caller = current_caller.get()
     return {**cause, PUBLISHER: caller.key} if caller else cause
-
-
-def batch_caller(stores: Stores, effects: Sequence[Effect], claim_id: str) -> Caller:
-    """Return `current_caller` for a batch."""
-    if len(effects) == 1:
-        return Caller(effects[0].effect_id)
-    batch = batch_source(effects[0].tenant_id, claim_id)
-    return Caller(batch, cache(partial(_record_batch, stores, effects, batch)))
-
-
-def _record_batch(stores: Stores, effects: Sequence[Effect], batch: str) -> None:
-    sources_by_tenant = defaultdict(set)
-    for effect in effects:
-        if source := caused_by(effect).get(SOURCE):
-            sources_by_tenant[split_key(source)[0]].add(source)
-    for tenant_id, sources in sources_by_tenant.items():
-        stores(tenant_id).event_data.add_batch(sources, batch)
 
 
 class Cause(NamedTuple):

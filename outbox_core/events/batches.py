@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import as_duration
 from outbox_core.common.payload import result_as_json
 from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.effects.batch_caller import batch_caller
 from outbox_core.effects.batch_writes import BatchWrites, TransactionalCall, current_batch_writes
 from outbox_core.effects.batches import BatchCall, Fails, Retries, Succeeds, mark_rest, size_after_error
-from outbox_core.effects.causes import batch_caller, caused_by_batch, current_caller, current_cause
+from outbox_core.effects.causes import caused_by_batch, current_caller, current_cause
 from outbox_core.effects.coroutines import run_coroutine
 from outbox_core.effects.flow import DEFAULT_RETRIES, Placement
 from outbox_core.effects.outcomes import Crashed, Delivered, Rerouted

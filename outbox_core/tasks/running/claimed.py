@@ -9,7 +9,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
-from outbox_core.effects.causes import Caller, batch_caller, caused_by, caused_by_batch, current_caller, current_cause
+from outbox_core.effects.batch_caller import batch_caller
+from outbox_core.effects.causes import Caller, caused_by, caused_by_batch, current_caller, current_cause
 from outbox_core.effects.flow import Placement
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted

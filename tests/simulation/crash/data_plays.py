@@ -151,6 +151,8 @@ def _only_the_marker_is_gone(scene):
 def _caller_of_a_chord(scene):
     """`failed` has called the chord, and only the chord leads to its members."""
     _ended_tasks(scene)
+    for task_id in ("member-0", "member-1"):
+        scene.harness.change(EFFECTS, _task(scene, task_id)["_id"], place=None)
     (head,) = [chord for chord in scene.raw("chords") if "shape" in chord]
     scene.harness.change("chords", head["_id"], **Place("failed", "failed", later=head["related"]).fields())
 

@@ -3,7 +3,8 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from outbox_core.effects.causes import SOURCE, batch_caller, caused_by_batch, current_caller, current_cause
+from outbox_core.effects.batch_caller import batch_caller
+from outbox_core.effects.causes import SOURCE, caused_by_batch, current_caller, current_cause
 from outbox_core.effects.running import assigned
 from outbox_core.events.search import EventFilter
 from outbox_core.operations.erasing.postgres import reach_postgres

@@ -145,6 +145,7 @@ READS = frozenset(
         "maintenance.audit_tenants",
         "maintenance.lifecycle_tenants",
         "maintenance.now",
+        "maintenance.cache_bytes",
         "maintenance.undrained_tenants",
         "maintenance.due_tenants",
         "maintenance.lagging_tenants",
