@@ -120,11 +120,12 @@ def _measure(stage: OutboxStage, kind: str, keep_hours: int, count: int) -> dict
 def run(bench: Bench) -> Outcome:
     """Measure tasks, and events with one subscriber, under the default retention and under one of an hour."""
     figures = {}
-    for kind in ("tasks", "events"):
+    for kind in ("events", "tasks"):
         for hours in (_WEEK_HOURS, 1):
             with bench.folder("sizing") as folder, outbox_stage(folder, task_retention=f"{hours}h") as stage:
                 stage.database.client.admin.command("setParameter", 1, ttlMonitorSleepSecs=1)
-                figures[f"{kind}, {hours} h"] = _measure(stage, kind, hours, bench.size(6_000, 300))
+                figures[f"{kind}, {hours} h"] = _measure(stage, kind, hours, bench.size(5_000, 300))
+            bench.tell(f"  {kind}, {hours} h: {figures[f'{kind}, {hours} h']}")
     columns = next(iter(figures.values()))
     rows = [[name, *map(number, measured.values())] for name, measured in figures.items()]
     return Outcome(figures, [Table("GB for a million a day", ("load, retention", *columns), rows)])
