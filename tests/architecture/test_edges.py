@@ -46,6 +46,7 @@ NAMED_EDGES = {
     "outbox_core/lifecycle/leases.py",
     "outbox_core/lifecycle/listeners.py",
     "outbox_core/lifecycle/poll.py",
+    "outbox_core/operations/erasing/results.py",  # Each result backend has its own errors.
     "outbox_core/operations/metrics.py",
     "outbox_core/operations/schedules/reading.py",
     "outbox_core/stores/listening.py",
