@@ -50,7 +50,8 @@ class CombinedCommit:
     def __init__(self, effects: EffectWriter, finished: Sequence[Finished]) -> None:
         self._effects = effects
         self._finished = finished
-        self._resuming = {call.task_id: call for call in map(resuming_call, finished) if call}
+        resuming = [resuming_call(one.job.effect, one.follow_ons) for one in finished]
+        self._resuming = {call.task_id: call for call in resuming if call}
         others = [call for one in finished for call in one.follow_ons if call.task_id not in self._resuming]
         self._calls, self._checks = with_deferred_checks(others)
         self._inserted = without_needless_checks(self._calls)

@@ -11,10 +11,9 @@ from outbox_core.effects.steps import MAX_STEP_BYTES, wait_target
 from outbox_core.effects.work_kind import WorkKind
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.job import Finished
     from outbox_core.effects.model import Effect, NewTask, StoredCall
     from outbox_core.effects.steps import StoredStep, Workflow
 
@@ -59,15 +58,14 @@ class Resumption:
         return replace(effect, claims=claims, due_at=now, call=replace(call, workflow=workflow))
 
 
-def resuming_call(finished: Finished) -> NewTask | None:
+def resuming_call(effect: Effect, follow_ons: Sequence[NewTask]) -> NewTask | None:
     """Return the follow-on call whose part can resume a caller, if there is one.
 
     Only a task's first run knows that its chord has no other member, and has not been reopened.
     """
-    effect = finished.job.effect
     if effect.call is None or effect.claims > 1 or effect.call.workflow or effect.first_created_at:
         return None
-    match [call for call in finished.follow_ons if call.chord_write]:
+    match [call for call in follow_ons if call.chord_write]:
         case [call] if isinstance(call.chord_write, Part) and call.chord_write.caller_id:
             return call
         case _:

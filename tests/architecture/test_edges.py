@@ -234,6 +234,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     assert set(port_methods(Maintenance)) == {
         "now",  # The server's clock belongs to no tenant.
         "estimated_now",  # As above.
+        "cache_bytes",  # A setting of the server.
         "tick_due",  # The ticks belong to no tenant.
         "undrained_tenants",  # Tenants' names alone.
         "due_tenants",  # As above.
