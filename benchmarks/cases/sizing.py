@@ -124,6 +124,8 @@ def run(bench: Bench) -> Outcome:
         for hours in (_WEEK_HOURS, 1):
             with bench.folder("sizing") as folder, outbox_stage(folder, task_retention=f"{hours}h") as stage:
                 stage.database.client.admin.command("setParameter", 1, ttlMonitorSleepSecs=1)
+                # Otherwise the versions of the last five minutes would count as stored data.
+                stage.database.client.admin.command("setParameter", 1, minSnapshotHistoryWindowInSeconds=0)
                 figures[f"{kind}, {hours} h"] = _measure(stage, kind, hours, bench.size(5_000, 300))
             bench.tell(f"  {kind}, {hours} h: {figures[f'{kind}, {hours} h']}")
     columns = next(iter(figures.values()))

@@ -269,6 +269,7 @@ class HeldJobs:
             settled,
             failed_steps=result.failed_steps,
             path=result.path,
+            calls_ordinary=result.calls_ordinary,
             batch_limit=result.batch_limit,
             keep=job.keep,
             ran=job.run_period(result),

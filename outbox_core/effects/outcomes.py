@@ -231,6 +231,7 @@ class TransitionValues:
     wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
+    calls_ordinary: bool = False
     batch_limit: int = 0
     keep: timedelta | None = None
 
@@ -265,6 +266,7 @@ class Settlement:
     wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
+    calls_ordinary: bool = False
     batch_limit: int = 0
     keep: timedelta | None = None
 
@@ -287,6 +289,7 @@ class Settlement:
             wait=self.wait,
             retry=self.retry,
             placement=self.placement,
+            calls_ordinary=self.calls_ordinary,
             batch_limit=self.batch_limit,
             keep=self.keep,
         )

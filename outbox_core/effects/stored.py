@@ -199,6 +199,11 @@ class StoredEffect:
         return bool(self.document.get("erased"))
 
     @property
+    def calls_ordinary(self) -> bool:
+        """Whether it has called an ordinary task that stores a result."""
+        return bool(self.document.get("calls_ordinary"))
+
+    @property
     def keeps_id(self) -> bool:
         """Whether its document must outlast a short retention, because its call could otherwise be stored again."""
         return bool(self.document.get("keeps_id")) or self.has_origin

@@ -363,6 +363,7 @@ def commit_outcomes(
         for job, outcome in outcomes.items():
             settled = settlement(job.effect, outcome, job.now(), runtime.limits, 1.0, job.retries or DEFAULT_RETRIES)
             settled = replace(settled, ran=job.run_period(job.result), keep=job.keep)
+            settled = replace(settled, calls_ordinary=job.result.calls_ordinary)
             follow_ons = job.result.follow_ons
             if job.effect.batch_size:  # Its outcome need not be a success.
                 follow_ons = [*follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, follow_ons)]

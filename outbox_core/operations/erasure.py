@@ -8,6 +8,7 @@ from outbox_core.common.ids import require_id
 from outbox_core.effects.remains import Remains
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.operations.erasing.leftovers import notes_on_expired_calls, notes_on_ordinary_calls
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
 from outbox_core.stores.mongo.tenant_data import naming
@@ -34,7 +35,9 @@ class TenantErasure:
         self._tenant = require_id(tenant_id, "tenant")
         self._mongo = self._postgres = self._results = None
         self._access = reach_postgres(outbox, optional=without_postgres)
+        self._notes = list(self._access.notes)
         if outbox.settings.uses_mongo:
+            self._notes += notes_on_expired_calls(outbox.store)
             self._mongo = outbox.tenant(tenant_id).tenant_data
             self._results = ResultEraser(outbox.store, outbox.runtime)
         if outbox.settings.postgres_url and not self._access.is_skipped:
@@ -53,7 +56,7 @@ class TenantErasure:
     def remains(self) -> Remains:
         """Return what is left outside the records, such as results that workers have yet to forget."""
         results = self._results.remaining(self._tenant) if self._results else {}
-        return Remains(results=results, notes=self._access.notes)
+        return Remains(results=results, notes=tuple(dict.fromkeys(self._notes)))
 
     def _require_finished(self) -> None:
         cancel = f"`outbox tasks terminate --tenant {self._tenant}`"
@@ -96,6 +99,7 @@ class TenantErasure:
         self._require_finished()  # A schedule or an application may have made a call meanwhile.
         for tasks in data.tasks():
             results.forget(self._tenant, tasks, with_ordinary=True)
+            self._notes += notes_on_ordinary_calls(tasks)
         yield from data.delete_records()
         self._require_finished()
         data.delete_mentions()

@@ -15,6 +15,7 @@ from outbox_core.tasks.service import address_of, app_id
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from datetime import timedelta
 
 
 def other_backends(app: Any) -> dict[str, Any]:
@@ -34,6 +35,14 @@ def forget_results(app: Any, wanted: str, task_ids: Sequence[str]) -> None:
         else:
             for task_id in task_ids:
                 backend.forget(task_id)
+
+
+def result_outlasts(task: Any, keep: timedelta) -> bool:
+    """Return whether a task's result stays in another backend after its call has been kept for `keep`."""
+    if task.ignore_result or not _keeps_results(task.backend):
+        return False
+    expires_s = task.backend.prepare_expires(None)
+    return not expires_s or expires_s > keep.total_seconds()
 
 
 def _keeps_results(backend: Any) -> bool:

@@ -4,10 +4,10 @@ import json
 from contextlib import closing
 
 import pytest
-from celery import chord
+from celery import Celery, Task, chord
 from pydantic import SecretStr
 
-from outbox_core import Batch, InvalidInputError, Outbox, TransientError
+from outbox_core import Batch, InvalidInputError, Outbox, TransientError, install
 from outbox_core.operations.erasure import TenantErasure
 from tests.harness.examples import said
 from tests.harness.workers import report as worker_report
@@ -64,6 +64,29 @@ def test_a_dry_run_counts_each_task_once_and_lists_no_selected_one(site, with_ca
             "erase", **WHO, with_calls=with_calls, dry_run=dry_run
         )
         assert (report.settled, report.warnings) == (5, ())
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": Batch(size=1)}])
+@pytest.mark.parametrize("is_ignored", [False, True])
+def test_the_results_of_ordinary_tasks_are_said_to_remain(site, app, options, is_ignored):
+    plain = app.task(name="plain", base=Task, shared=False, ignore_result=is_ignored)(returns)
+    caller = site.task("caller", lambda _argument: plain.delay(ERASED) and None, **options)
+    caller.apply_async([ERASED], task_id="caller")
+    site.work()
+    expected = ("caller has called ordinary tasks, whose results stay until result_expires has passed",)
+    assert erase(site, "caller").remains.notes == (() if is_ignored else expected)
+
+
+@pytest.mark.parametrize(("expires", "expected"), [(3_600, ()), (86_400, ("brief",)), (None, ("brief", "usual"))])
+def test_results_that_outlast_their_calls_are_said_to_remain(site, expires, expected):
+    other = Celery("other", backend="cache+memory://", set_as_current=False)
+    other.conf.result_expires = expires
+    with closing(install(other, site.outbox.settings, durable=["brief", "usual"])) as outbox:
+        other.task(name="brief", keep_for="1h", shared=False)(returns)
+        other.task(name="usual", shared=False)(returns)
+        assert outbox.tasks.outlasted == expected
+    site.outbox.store.workers.report(worker_report("worker", outlasted=expected))
+    assert bool(TenantErasure(site.outbox, "default").remains()) == bool(expected)
 
 
 def test_a_task_whose_caller_has_expired_is_listed(site):

@@ -20,7 +20,7 @@ from outbox_core.tasks.display import EMBEDDED, ENCODED, hides_arguments, json_t
 from outbox_core.tasks.headers import RESULTS_OF
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
     from outbox_core.effects.dead_letters import SettleReport
     from outbox_core.effects.stored import StoredEffect
@@ -33,6 +33,25 @@ _ORDINARY = "it is an ordinary task of the same workflow; AsyncResult(id).forget
 _NO_INDEX = "the events that these tasks have published cannot be listed until `outbox schema` has built an index"
 
 
+def notes_on_ordinary_calls(work: Iterable[StoredEffect]) -> list[str]:
+    """Name the tasks that have sent calls to the broker. Their ids are not stored."""
+    names = sorted({effect.name for effect in work if effect.calls_ordinary})
+    return [f"{name} has called ordinary tasks, whose results stay until result_expires has passed" for name in names]
+
+
+def notes_on_expired_calls(store: Store) -> list[str]:
+    """Say so if a result backend may have the results of calls that are no longer stored."""
+    workers = store.workers.all()
+    live = [worker for worker in workers if worker.alive]
+    names = sorted({name for worker in live or workers for name in worker.outlasted})
+    if not names:
+        return []
+    return [
+        f"the results of expired calls cannot be found, and those of tasks such as {', '.join(names)} are kept for "
+        "longer than their calls; set result_expires no longer than the retention"
+    ]
+
+
 class Leftovers:
     """The fields are those of `Remains`. An item is removed again if the same command erases it."""
 
@@ -40,7 +59,7 @@ class Leftovers:
         self._store = store
         self.tasks: dict[str, str] = {}
         self.events: dict[str, str] = {}
-        self.notes = list(notes)
+        self.notes = [*notes, *notes_on_expired_calls(store)]
         self._unsearchable = 0
         self._unsearchable_ids: dict[str, str] = {}
 
@@ -54,6 +73,7 @@ class Leftovers:
         """Note the ordinary tasks and the events that come from this work, or from these events and batches."""
         for effect in work:
             self.tasks |= {task_key(effect.tenant_id, task_id): _ORDINARY for task_id in ordinary_ids(effect)}
+        self.notes += notes_on_ordinary_calls(work)
         publishers = {*sources, *(key for effect in work for key in (effect.effect_id, *batch_sources(effect)))}
         with UnlessIndexIsPending():
             for page in pages_of(sorted(publishers), TASKS_PER_WRITE):

@@ -239,6 +239,8 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         details = {"traceback": values.traceback, "error_at": values.error_at, "log": values.log}
         details["error_step"] = values.error_step
         fields |= {name: {"$literal": text} if text else "$$REMOVE" for name, text in details.items()}
+    if values.calls_ordinary:
+        fields["calls_ordinary"] = True
     if values.from_start:
         fields |= dict.fromkeys(("steps", "waits_for", "set_aside", *PATH_FIELDS), "$$REMOVE")
     if values.path is not None:

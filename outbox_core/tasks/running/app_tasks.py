@@ -66,6 +66,14 @@ class AppTasks(WorkerState):
 
         return tuple(sorted(other_backends(self.app)))
 
+    @property
+    def outlasted(self) -> tuple[str, ...]:
+        """The bot ids of the tasks whose results expire later than their calls."""
+        from outbox_core.tasks.forgetting import result_outlasts  # noqa: PLC0415 - a sender does not need it
+
+        handlers = {bot_id: self.get(bot_id) for bot_id in self.keys()}
+        return tuple(bot_id for bot_id, one in handlers.items() if one and result_outlasts(one.task, one.keep))
+
     def forget_results(self, backend: str, task_ids: Sequence[str]) -> None:
         """Forget results in one of `backends` or, for "", in all."""
         from outbox_core.tasks.forgetting import forget_results  # noqa: PLC0415 - a sender does not need it

@@ -6,6 +6,7 @@ A task has no run record, so one write settles it and its id has one deduplicati
 from __future__ import annotations
 
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
@@ -47,6 +48,9 @@ if TYPE_CHECKING:
 
 UNKNOWN = "outbox.unknown"
 """The built-in task that drops a revoked or expired call whose own task this process lacks."""
+
+current_jobs: ContextVar[Sequence[Job]] = ContextVar("outbox_current_jobs", default=())
+"""The job of the running task, or those of its batch."""
 
 
 def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
@@ -109,6 +113,7 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
         acting_for(job.effect.tenant_id),
         assigned(current_cause, caused_by(job.effect)),
         assigned(current_caller, Caller(job.effect.effect_id)),
+        assigned(current_jobs, [job]),
     ):
         run = ClaimedTask(stores, runtime, job)
         return handler.give_keys(run) if job.gives_keys else handler.run(run)
@@ -127,6 +132,7 @@ def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence
         assigned(current_cause, cause),
         assigned(current_caller, batch_caller(stores, effects, jobs[0].claim.claim_id)),
         assigned(current_batch_effects, effects),
+        assigned(current_jobs, jobs),
     ):
         return handler.run_batch([ClaimedTask(stores, runtime, job) for job in jobs])
 

@@ -39,6 +39,7 @@ from outbox_core.tasks.internals import (
     wrap_backends,
 )
 from outbox_core.tasks.results import OutboxBackend
+from outbox_core.tasks.running.claimed import current_jobs
 from outbox_core.tasks.sending.broker import BoundedProducer, Broker, bounded_producer
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
@@ -122,6 +123,7 @@ def send_task(
         if options.get("ordering_key") is not None:
             raise InvalidInputError(f"task {name} cannot have an ordering key, because it is not durable")
         refuse_unique(name, options)
+        _note_ordinary_call(app, options)
         if canvas is None:
             _check_ordinary_call(app, name, options)
             return _publish(app, Message(name, args, kwargs, options, publish), rest)
@@ -168,6 +170,17 @@ def _should_send(name: str, task: DurableTask | None, options: dict[str, Any]) -
     if attempt is None or options.get("task_id") == attempt.run.effect.task_id:
         return not is_replaying()
     return should_send(f"a call of {name}", has_id=task is not None and bool(options.get("task_id")))
+
+
+def _note_ordinary_call(app: Any, options: dict[str, Any]) -> None:
+    """Mark the running task, for an erasure. The calls that follow its outcome are stored, so they need no mark."""
+    jobs = current_jobs.get()
+    attempt = current_attempt.get()
+    is_follow_on = attempt is not None and attempt.is_ending and canvas_of(app) is not None
+    if not jobs or is_follow_on or options.get("ignore_result") or isinstance(app.backend, DisabledBackend):
+        return
+    for job in jobs:
+        job.result.calls_ordinary = True
 
 
 def _check_ordinary_call(app: Any, name: str, options: dict[str, Any]) -> None:

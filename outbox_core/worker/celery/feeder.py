@@ -53,6 +53,9 @@ def can_end_runs(pool_class: Any) -> bool:
     return issubclass(pool_class, prefork.TaskPool) or bool(pool_class.is_green)
 
 
+_MAX_OUTLASTED = 3
+
+
 class PoolFeeder:
     """The `Pool` of a Celery worker.
 
@@ -69,6 +72,7 @@ class PoolFeeder:
         self._installation = installation
         self._lacks_default_queue = installation.lacks_default_queue
         self._backends = installation.tasks.backends
+        self._outlasted = installation.tasks.outlasted[:_MAX_OUTLASTED]
         self._receiver = Receiver(self, installation.outbox, installation.tasks)
         self._queued: deque[Job | PoolCall] = deque()
         self._terminated: deque[EffectRequest] = deque()
@@ -181,6 +185,7 @@ class PoolFeeder:
             periodic=entries.is_periodic,
             schedules=entries.tokens,
             backends=self._backends,
+            outlasted=self._outlasted,
             postgres=self._installation.outbox.settings.postgres_location,
         )
 
