@@ -192,10 +192,10 @@ class LocalOutbox(Outbox):
         )
         return ProcessResources(store, runtime, meters, lambda: None)
 
-    def overview(self, top: int = 20) -> Overview:
+    def overview(self, top: int = 20, *, backlog: bool = True) -> Overview:
         """Flush the metrics, then return `Outbox.overview`."""
         self.flush_meters()
-        return super().overview(top)
+        return super().overview(top, backlog=backlog)
 
     def task_summary(self, minutes: int = 60, tenant: Id | None = None, *, all_work: bool = False) -> TaskSummary:
         """Flush the metrics, then return `Outbox.task_summary`."""

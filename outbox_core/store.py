@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.data import TaskData
     from outbox_core.tasks.parameters import KnownParameters
     from outbox_core.tasks.periodic.stored import TaskScheduleStore
-    from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, Stretch, TaskScan
+    from outbox_core.tasks.scan import CountsBySubscription, ErrorCount, Stretch, TaskPosition, TaskScan
 
     IdsByTenant = Mapping[str, Collection[str]]
 
@@ -380,6 +380,12 @@ class Search(Protocol):
 
     def stretch(self, scan: TaskScan, size: int) -> Stretch:
         """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""
+
+    def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
+        """Return the positions of the matches of a scan that has a tenant or `is_by_name`, in its order.
+
+        Reads only the work of that name or tenant, and returns None if there are `limit` or more effects of it.
+        """
 
     def tasks(self, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
         """Return the first tasks that match."""

@@ -11,7 +11,8 @@ from typing import Any
 import click
 
 from outbox_core.common.ids import is_text
-from outbox_core.common.terminal import report_error
+from outbox_core.common.scanning import showing_scans
+from outbox_core.common.terminal import report_error, say
 from outbox_core.errors import OutboxError
 
 _TASK_COMMANDS = {
@@ -57,7 +58,7 @@ Exit codes:
   0  success
   1  rejected, not found, or part of the work failed
   2  invalid usage, settings or input; nothing was written
-  3  the database or broker is unavailable; try again"""
+  3  the database or broker is unavailable, or a query timed out; try again"""
 
 
 class LazyGroup(click.Group):
@@ -95,7 +96,8 @@ class LazyGroup(click.Group):
     def invoke(self, ctx: click.Context) -> Any:  # noqa: ANN401 - click's own signature
         """Run a command; an OutboxError becomes one line on stderr and its exit code."""
         try:
-            return super().invoke(ctx)
+            with showing_scans(say):
+                return super().invoke(ctx)
         except OutboxError as error:
             ctx.exit(report_error(error))
 

@@ -11,6 +11,7 @@ from outbox_core.cli.options import parse_time, stacked
 from outbox_core.common.terminal import say
 from outbox_core.errors import InvalidInputError
 from outbox_core.operations.relay import backlog_text
+from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.names import unknown_terms
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.tasks.scan import KINDS
@@ -84,12 +85,17 @@ class TaskFilter:
         since = parse_time("--since", self.since, outbox.store.maintenance.now())
         return outbox.find_tasks(*task_ids, **{**asdict(self), "since": since})
 
-    def report_left_out(self, outbox: Outbox) -> bool:
-        """Say so if other kinds of work would match too, and return whether they would."""
+    def report_left_out(self, outbox: Outbox, *, with_ended: bool = False) -> bool:
+        """Say so if other kinds of work would match too, and return whether they would.
+
+        Ended work counts only `with_ended` or by its state, because finding it means reading the history.
+        """
         if self.kind or self.subscription or self.event or self.step:
             return False
+        selects_states = (self.state, self.error, self.error_at) != (None, None, None)
+        state = self.state if selects_states or with_ended else ",".join((*UNFINISHED_STATES, TaskState.FAILED))
         with UnlessIndexIsPending():
-            others = replace(self, kind="bot-only,projection").query(outbox).page(limit=1).tasks
+            others = replace(self, state=state, kind="bot-only,projection").query(outbox).page(limit=1).tasks
             if others:
                 example = f"{others[0].name} ({others[0].state})"
                 say(f"work other than tasks is left out, such as {example}; add --kind all to include it")

@@ -121,7 +121,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
         if not page.tasks:
             filters.report_unknown(outbox)
             report_unrelayed(outbox)
-        filters.report_left_out(outbox)
+        filters.report_left_out(outbox, with_ended=not page.tasks)
         workers = outbox.store.workers.all()
     if as_json:
         document = {"tasks": [dataclasses.asdict(task) for task in page.tasks], "next_after": page.next_after or None}

@@ -317,7 +317,10 @@ class ProgressPage(Page):
 
     def _variables(self) -> dict[str, Any]:
         job = self.background.jobs.get(self.given("job"))
-        return {"job": job, "refresh": int(job is not None and not job.result.done())}
+        if job is None or job.result.done():
+            return {"job": job}
+        self.scanned = job.scanned
+        return {"job": job, "refresh": 1}
 
     def post(self) -> None:
         """Stop after the current batch."""

@@ -23,13 +23,15 @@ from flower.views import BaseHandler
 from tornado.web import HTTPError, RequestHandler, authenticated
 
 from outbox_core.common.limits import parse_duration
+from outbox_core.common.scanning import showing_scans
 from outbox_core.common.terminal import login
 from outbox_core.effects.dead_letters import SettleReport
 from outbox_core.effects.model import DEFAULT_TENANT, TASK
 from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError
+from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError, UnreachableError
 from outbox_core.flower import display
 from outbox_core.operations.doctor import uses_events
+from outbox_core.stores.mongo.errors import has_timed_out
 from outbox_core.stores.mongo.features import INDEX_PENDING, lacks_index
 
 if TYPE_CHECKING:
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.outbox import Outbox
+    from outbox_core.telemetry.metrics import Overview
 
 
 ROWS = 50
@@ -65,6 +68,8 @@ _MAX_JOBS = 8
 _LOOPBACK = frozenset({"127.0.0.1", "::1", "[::1]", "localhost"})
 
 _TIMEOUT_S = 5
+_PROBE_S = 1
+"""After a page has failed, a database that answers a simple command within this time is available."""
 
 
 @dataclass(slots=True)
@@ -72,6 +77,7 @@ class _Count:
     latest: Future[Any]
     previous: Future[Any] | None
     fresh_until: float = float("inf")
+    scanned: str = ""
 
 
 @dataclass(slots=True)
@@ -83,6 +89,7 @@ class ActionRun:
     total: int
     report: SettleReport = field(default_factory=SettleReport)
     stopped: bool = False
+    scanned: str = ""
     result: Future[str] = field(default_factory=Future)
 
     def stopping(self) -> bool:
@@ -98,6 +105,7 @@ class Background:
 
     def __init__(self) -> None:
         self.pages = ThreadPoolExecutor(8, "outbox-pages")
+        self.probes = ThreadPoolExecutor(1, "outbox-probes")
         self.jobs: dict[str, ActionRun] = {}
         self._counting = ThreadPoolExecutor(8, "outbox-counts")
         self._counts: dict[Hashable, _Count] = {}
@@ -118,6 +126,12 @@ class Background:
         usable = count.latest if wait([count.latest], wait_s).done else count.previous
         return None if usable is None else usable.result()
 
+    def scanned(self, key: Hashable) -> str:
+        """Return how far a long count has read, or ""."""
+        with self._lock:
+            count = self._counts.get(key)
+        return count.scanned if count else ""
+
     def start(self, job_id: str, job: ActionRun, work: Callable[[], str]) -> None:
         """Run a job in its own thread, and wait briefly for it. Raises InvalidInputError if too many are running."""
         with self._lock:
@@ -132,7 +146,8 @@ class Background:
 
     def _run(self, job: ActionRun, work: Callable[[], str]) -> None:
         try:
-            job.result.set_result(work())
+            with showing_scans(partial(setattr, job, "scanned")):
+                job.result.set_result(work())
         except Exception as error:  # noqa: BLE001 - shown on the job's page
             job.result.set_exception(error)
         with self._lock:
@@ -143,7 +158,8 @@ def _timed(count: _Count, read: Callable[[], object]) -> object:
     started = time.monotonic()
     keep_s = _FRESH_S
     try:
-        result = read()
+        with showing_scans(partial(setattr, count, "scanned")):
+            result = read()
         keep_s = max(_FRESH_S, _COST_FACTOR * (time.monotonic() - started))
         return result
     finally:
@@ -156,6 +172,8 @@ class Page(BaseHandler):
     template = section = ""
     has_events = has_tenants = False
     """Whether the deployment has subscriptions or consumers, and any tenant but the default one."""
+    scanned = ""
+    """How far a count that the page waits for has read."""
 
     @property
     def outbox(self) -> Outbox:
@@ -176,7 +194,15 @@ class Page(BaseHandler):
 
     def count(self, key: Hashable, read: Callable[[], object]) -> Any:
         """Return a recent result of a slow read, or None if there is none yet and the request cannot wait."""
-        return self.background.count(key, read, max(0, _WAIT_S - self.request.request_time()))
+        result = self.background.count(key, read, max(0, _WAIT_S - self.request.request_time()))
+        if result is None:
+            self.scanned = self.background.scanned(key) or self.scanned
+        return result
+
+    def overview(self) -> Overview | None:
+        """Return the deployment's alarms and the figures of its events, or None while they are read."""
+        overview: Overview | None = self.count("overview", partial(self.outbox.overview, backlog=False))
+        return overview
 
     def set_default_headers(self) -> None:
         """Replace Flower's headers, which can allow any origin to read a response."""
@@ -251,10 +277,33 @@ class Page(BaseHandler):
                 self._render_error(
                     HTTPStatus.SERVICE_UNAVAILABLE, "The schema is out of date", INDEX_PENDING, refresh=5
                 )
+            elif not isinstance(error, UnreachableError) and await self._database_answers():
+                self._render_failed_query(error)
             else:
                 database = "The database" if self.outbox.settings.postgres_url else "MongoDB"
                 self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, f"{database} is unavailable", text, refresh=5)
         return None
+
+    async def _database_answers(self) -> bool:
+        """This has its own thread, because slow queries may occupy all the others."""
+
+        def ask() -> None:
+            for database in self.outbox.databases:
+                database.maintenance.now()
+
+        try:
+            await asyncio.wait_for(asyncio.wrap_future(self.background.probes.submit(ask)), _PROBE_S)
+        except (OutboxError, TimeoutError):
+            return False
+        return True
+
+    def _render_failed_query(self, error: OutboxError | TimeoutError) -> None:
+        """A slow query is not repeated automatically, because that would add to the load."""
+        if isinstance(error, TimeoutError) or has_timed_out(error):
+            text = "The database is responding. Narrow the filter, reload the page, or use the outbox command."
+            self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, "The query took too long", text)
+        else:
+            self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, "The query failed", str(error), refresh=5)
 
     def _render_error(self, status: HTTPStatus, title: str, text: str, refresh: int = 0) -> None:
         self.set_status(status)

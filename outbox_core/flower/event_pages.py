@@ -48,7 +48,7 @@ class EventsPage(Page):
             "linked_tenants": tenants[:ROWS],
             "has_more_tenants": len(tenants) > ROWS,
             "page": page,
-            "overview": self.count("overview", self.outbox.overview),
+            "overview": self.overview(),
             "refresh": 0 if is_costly else self.auto_refresh,
         }
 

@@ -106,7 +106,7 @@ class SummaryPage(_TaskViewPage):
             return {"summary": None, "refresh": 1}
         waiting = [queue for queue in summary.by_queue if queue.waiting and queue.key != REST]
         unserved = [queue for queue in waiting if not any(worker.consumes(queue.key) for worker in workers)]
-        overview = self.count("overview", self.outbox.overview)
+        overview = self.overview()
         warned = {(Alarm.UNCONSUMED_QUEUE, self.queue_name(queue.key)) for queue in unserved}
         conditions = overview.conditions if overview else ()
         backlog = self.count("relay", self.outbox.relay_backlog)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, task_key
 from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.scanning import note_scanned
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
 
 
 _TENANT_PAGE = 1_000
+_FIRST_TENANT_PAGES = (2, 50)
+"""Many callers only ask whether there are tenants, or show a page of them."""
+
 _MAX_PAGE = 1_000
 _MAX_FOUND = 100
 
@@ -41,18 +45,21 @@ _MAX_FOUND = 100
 class OperatorMethods(Wiring):
     """Effects are returned as their stored documents; see stores/README.md."""
 
-    def overview(self, top: int = 20) -> Overview:
+    def overview(self, top: int = 20, *, backlog: bool = True) -> Overview:
         """Return the deployment's metrics, with each per-tenant list limited to `top` entries.
 
         `unknown` names the fields that could not be read in full. Raises InvalidInputError if `top` is below 1.
+        With `backlog=False`, the unfinished calls are not counted, which is quicker if there are many.
         """
         from outbox_core.operations.overview import with_postgres_consumers, with_tasks_demand, with_upkeep_demand
-        from outbox_core.telemetry.metrics import CONSUMER_FIGURES
+        from outbox_core.telemetry.metrics import BACKLOG_FIGURES, CONSUMER_FIGURES
 
         if top < 1:
             raise InvalidInputError(f"top must be at least 1, not {top}")
         main, *others = self.databases
-        overview = replace(main.metrics.read(top), relay=self.relay_backlog())
+        overview = replace(main.metrics.read(top, backlog=backlog), relay=self.relay_backlog())
+        if not backlog:
+            overview = overview.without(*BACKLOG_FIGURES)
         if others:
             overview = with_postgres_consumers(overview, others[0].metrics, top)
         elif not self.is_lifecycle_known:
@@ -82,8 +89,11 @@ class OperatorMethods(Wiring):
             read = self.postgres.maintenance.consumer_tenants
         else:
             read = partial(self.store.search.owners, having) if having else self.store.maintenance.tenants
-        while page := read(after, _TENANT_PAGE):
-            yield from page
+        sizes = iter(_FIRST_TENANT_PAGES)
+        while page := read(after, next(sizes, _TENANT_PAGE)):
+            for tenant_id in page:
+                yield tenant_id
+                note_scanned(1, "tenants")
             after = page[-1]
 
     def subscriptions(self, tenant: Id) -> Sequence[Subscription]:

@@ -13,7 +13,7 @@ from outbox_core.common.checks import Finding
 from outbox_core.common.ids import TASKS
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.workers import Service
-from outbox_core.errors import AccessDeniedError, OutboxError
+from outbox_core.errors import AccessDeniedError, OutboxError, UnreachableError
 from outbox_core.events.declaring import IN_USE, earlier_workers, hindrance
 from outbox_core.events.shared import shared_subscriptions
 from outbox_core.events.versions import declared_by
@@ -31,6 +31,7 @@ from outbox_core.stores.mongo.admin import (
     missing_privileges,
     unfinished_chords,
 )
+from outbox_core.stores.mongo.errors import has_timed_out
 from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.schema import background_steps
 from outbox_core.stores.mongo.storage import read_storage
@@ -163,10 +164,10 @@ class Doctor:
             try:
                 result = check()
             except OutboxError as error:
-                yield (
-                    name,
-                    CheckResult("error", str(error), f"check the server, and the address and user in {self._urls}"),
-                )
+                fix = f"check the server, and the address and user in {self._urls}"
+                if name not in basics and has_timed_out(error) and not isinstance(error, UnreachableError):
+                    fix = "run this again with a longer OUTBOX_OP_TIMEOUT"
+                yield name, CheckResult("error", str(error), fix)
                 checks_relay = checks_relay and mongo  # Otherwise it would report the same error again.
                 break
             yield name, result
@@ -258,7 +259,7 @@ class Doctor:
 
     @cached_property
     def _overview(self) -> Overview:
-        return self._outbox.overview()
+        return self._outbox.overview(backlog=False)
 
     def _replica_set(self) -> CheckResult:
         members = data_members(driver_database(self._outbox.store))
@@ -389,7 +390,7 @@ class Doctor:
         if code.durable:
             return CheckResult("ok", f"these tasks need the outbox: {own}" if own else "`durable=` can be reverted")
         counts = {
-            "unfinished or failed calls": sum(self._overview.rows.values()),
+            "unfinished or failed calls": sum(self._outbox.overview().rows.values()),
             "members of chords": unfinished_chords(driver_database(self._outbox.store)),
             "calls in PostgreSQL": self._overview.relay.rows if self._overview.relay else 0,
             "schedules": len(self._outbox.store.task_schedules.page(f"{TASKS}|", "", _MAX_COUNTED)),

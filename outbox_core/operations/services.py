@@ -13,6 +13,7 @@ from outbox_core.errors import DefinitiveError
 from outbox_core.events.declaring import IN_USE
 from outbox_core.events.retiring import service_of_declaration
 from outbox_core.events.versions import reporting, versions_of
+from outbox_core.operations.tasks.narrowing import first_tasks
 from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.saving import readable
 from outbox_core.tasks.periodic.stored import ENTRIES
@@ -125,7 +126,7 @@ class Services:
 
     def _waits_for_any_service(self, name: str) -> bool:
         scan = TaskScan(now=self._store.maintenance.now(), states=_UNFINISHED, name=name, queues=("",))
-        senders = {call.default_queue for call in self._store.search.tasks(scan, _SAMPLE)}
+        senders = {call.default_queue for call in first_tasks(self._store.search, scan, _SAMPLE)}
         return not all(service_has_task(self._workers, queue, name) for queue in senders)
 
     def _subscribed(self) -> set[str]:

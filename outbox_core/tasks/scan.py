@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
 from outbox_core.effects.order import EPOCH
-from outbox_core.tasks.states import TaskState
+from outbox_core.effects.states import State
+from outbox_core.tasks.states import STORED_STATES, TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -94,6 +95,8 @@ class TaskScan:
     kinds: tuple[str, ...] = (TASK,)
     subscription: str | None = None
     among: tuple[str, ...] | None = None
+    candidates: tuple[str, ...] | None = None
+    """Effect ids from `Search.candidates`. Only these are read."""
     subscribed: frozenset[str] = frozenset()
     """The names whose launches are matches."""
 
@@ -112,6 +115,16 @@ class TaskScan:
     def has_kind_of(self, effect: StoredEffect) -> bool:
         """Return whether an effect is of one of its kinds."""
         return (MATCH if effect.is_match else effect.kind) in self.kinds
+
+    @property
+    def effect_ids(self) -> tuple[str, ...] | None:
+        """The only effects to read, or None to read a range of times."""
+        return self.among if self.candidates is None else self.candidates
+
+    @property
+    def is_by_name(self) -> bool:
+        """Whether it selects by name and leaves out done tasks, which are not indexed by name."""
+        return self.name is not None and not any(State.DONE in STORED_STATES[state] for state in self.states)
 
     @property
     def is_by_error(self) -> bool:

@@ -99,6 +99,9 @@ class Overview:
 FIGURES = frozenset(one.name for one in fields(Overview)) - {"now", "schema_steps_pending", "relay", "unknown"}
 """The fields of an overview that need the schema."""
 
+BACKLOG_FIGURES = frozenset({"rows", "due", "oldest_due", "due_tenants", "wanted"})
+"""The fields that take longer to read as more calls wait."""
+
 CONSUMER_FIGURES = frozenset(
     {"dead", "dead_by_class", "paused", "oldest_pause", "lags", "waiting", "consumers_stopped", "alarms", "conditions"}
 )
@@ -211,8 +214,9 @@ class MetricsStore(Protocol):
     def raised(self, conditions: Iterable[Raised]) -> None:
         """Record that these conditions are active now. Repeating the call only refreshes their time."""
 
-    def read(self, top: int) -> Overview:
+    def read(self, top: int, *, backlog: bool = True) -> Overview:
         """Return deployment-wide metrics, with the `top` tenants of each per-tenant metric.
 
         Effects are counted using only indexes. Reads that grow with the number of tenants are bounded.
+        Without `backlog`, the `BACKLOG_FIGURES` need not be read.
         """

@@ -70,6 +70,7 @@ def serving(app, **options):
         await server.close_all_connections()
         if tab := getattr(flower, "outbox_tab", None):
             tab.pages.shutdown()
+            tab.probes.shutdown()
             tab._counting.shutdown()
 
     thread = threading.Thread(target=lambda: asyncio.run(serve()))

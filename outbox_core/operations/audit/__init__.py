@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import DEAD_EVENT as DEAD_EVENT_PART
 from outbox_core.common.ids import TASKS, join_key, split_key
+from outbox_core.common.scanning import note_scanned
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, NewEffect
 from outbox_core.effects.states import State
@@ -159,6 +160,7 @@ class _Audit:
                 break
             last = after + (last - after) // 2
         within = [entry for entry in entries if entry.seq <= last]
+        note_scanned(len(within), "events")
         return LogRange(first_seq=after + 1, last_seq=last, entries=within, journal=journal)
 
     def _scan_effects(self) -> None:
@@ -172,6 +174,7 @@ class _Audit:
             self._record(list(self._without_event(within)))
             after = effects[-1].effect_id
             seen += len(effects)
+            note_scanned(len(effects), "tasks")
             self._progress(ROWS, seen, 0)
 
     def _covers(self, seq: int | None) -> bool:

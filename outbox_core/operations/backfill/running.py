@@ -8,15 +8,18 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
+from outbox_core.common.scanning import note_scanned
 from outbox_core.effects.dead_letters import MAX_REPORTED_FAILURES
 from outbox_core.effects.repeats import LaunchName
 from outbox_core.errors import AccessDeniedError, InvalidInputError, OutboxError, TransientError
 from outbox_core.events.backfill import EventGiver
 from outbox_core.events.model import Event, Undecodable
+from outbox_core.events.search import EventFilter
 from outbox_core.operations.backfill.former import count_by_former_subscriber
 from outbox_core.operations.backfill.report import BackfillReport
 from outbox_core.operations.backfill.selecting import earlier_worker, subscription_in
 from outbox_core.operations.replay import with_retries
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -94,11 +97,33 @@ class Backfill:
     def _pages(self, store: TenantStore) -> Iterator[Sequence[LogEntry]]:
         after = self._retried(_floor, store)
         last_seq = self._retried(store.log.head).last_seq
+        if last_seq - after > _PAGE:
+            after, last_seq = self._retried(self._narrowed, store.tenant_id, after, last_seq)
         while after < last_seq:
             upto = min(after + _SCANNED, last_seq)
             entries = self._retried(store.log.read_range, self._wanted, after, upto, _PAGE)
             yield entries
-            after = entries[-1].seq if len(entries) == _PAGE else upto
+            reached = entries[-1].seq if len(entries) == _PAGE else upto
+            note_scanned(reached - after, "events")
+            after = reached
+
+    def _narrowed(self, tenant_id: str, after: int, last_seq: int) -> tuple[int, int]:
+        """Return the part of (after, last_seq] that has the wanted times. Numbers need not be in the order of times."""
+        terms = EventFilter(tenant_id=tenant_id, since=self._wanted.since, until=self._wanted.until)
+        lowest = last_seq + 1
+        highest = after
+        position = None
+        with UnlessIndexIsPending():
+            while True:
+                scanned = self._store.events.scan(terms, position, _SCANNED, _SCANNED)
+                seqs = [one.seq for one in scanned.matches]
+                lowest = min([lowest, *seqs])
+                highest = max([highest, *seqs])
+                note_scanned(len(seqs), "events")
+                position = scanned.last
+                if position is None:
+                    return max(after, lowest - 1), min(last_seq, highest)
+        return after, last_seq
 
     def _give(
         self,

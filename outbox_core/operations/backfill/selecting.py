@@ -60,6 +60,8 @@ def require_subscription(store: Store, sub_id: str, tenant_ids: Iterable[str], p
     exists = sub_id in of_all
     is_enabled = exists and of_all[sub_id].enabled
     for tenant_id in tenant_ids:
+        if is_enabled:
+            return
         if subscription := subscription_in(store, tenant_id, sub_id):
             exists = True
             is_enabled |= subscription.enabled

@@ -23,6 +23,7 @@ from outbox_core.effects.remains import MAX_LISTED
 from outbox_core.effects.steps import plain_message
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
+from outbox_core.operations.tasks.narrowing import first_tasks
 from outbox_core.tasks.display import one_line, read_message
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.sql.merged import copies_key
@@ -208,7 +209,7 @@ class ResultEraser:
         now = self._store.maintenance.estimated_now()
         states = (*UNFINISHED_STATES, TaskState.FAILED)
         scan = TaskScan(now=now, states=states, tenant_id=tenant_id, name=name, oldest_first=True)
-        return self._store.search.tasks(scan, limit)
+        return first_tasks(self._store.search, scan, limit)
 
 
 def ordinary_ids(task: StoredEffect) -> list[str]:

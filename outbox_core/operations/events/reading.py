@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.common.scanning import note_scanned
 from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.numbering import number_events
@@ -98,6 +99,7 @@ class EventReader(NamedTuple):
                     yield Progress(position, self._if_found(events.get(position)))
             if scanned.last is None:
                 return
+            note_scanned(scanned.looked, "events", scanned.last.recorded_at)
             yield Progress(scanned.last, None, scanned.looked - len(scanned.matches))
             after = scanned.last
             if after not in scanned.matches:

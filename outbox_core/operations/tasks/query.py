@@ -7,10 +7,11 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from outbox_core.common.ids import is_text, require_event_id, split_key
 from outbox_core.common.limits import DEFAULT_RATE, DONE_TTL
+from outbox_core.common.scanning import note_scanned
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
 from outbox_core.effects.model import TASK
@@ -40,6 +41,7 @@ from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments, with_calls
 from outbox_core.operations.tasks.model import TaskPage, stored_task
+from outbox_core.operations.tasks.narrowing import narrow
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.operations.tasks.signals import Signaller, operator_signal
 from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskPosition, TaskScan
@@ -66,6 +68,7 @@ FIRST_STRETCH = 1_000
 MAX_STRETCH = 10_000
 """Tasks that one command examines."""
 
+_T = TypeVar("_T")
 _SEARCHED_ROWS = 500
 _CHANGED_ROWS = 100
 _REPLAYED_ROWS = 50
@@ -436,9 +439,15 @@ class TaskQuery:
         if scan.is_by_error and scan.error:
             return self._store.search.count_tasks(scan)
         count = 0
+        if narrowed := narrow(self._store.search, scan, MAX_STRETCH):
+            count = len(narrowed.candidates)
+            if narrowed.after is None:
+                return count
+            scan = replace(scan, after=narrowed.after)
         while scan.states:
-            last = self._store.search.stretch(scan, MAX_STRETCH).last
+            size, last = self._store.search.stretch(scan, MAX_STRETCH)
             count += self._store.search.count_tasks(_ending_at(scan, last))
+            note_scanned(size, "tasks", last)
             if last is None:
                 break
             scan = replace(scan, after=TaskPosition(last))
@@ -448,18 +457,29 @@ class TaskQuery:
         """Yield the matches, and an empty page after each command that found none."""
         if with_id := self._with_searched_id(scan):
             yield with_id
-        for read in self._reads(scan, size, retry=True):
+        for read in self._reads(scan, size, to_end=True):
+            note_scanned(read.looked, "tasks", read.after.at if read.after else None)
             for start in range(0, max(len(read.rows), 1), size):
                 yield read.rows[start : start + size]
 
-    def _reads(self, scan: TaskScan, limit: int, *, retry: bool = False) -> Iterator[_Read]:
+    def _reads(self, scan: TaskScan, limit: int, *, to_end: bool = False) -> Iterator[_Read]:
+        """With `to_end`, the caller takes every match, so reads are retried and more candidates are worth reading."""
+
+        def call(read: Callable[..., _T], *args: object) -> _T:
+            return with_retries(self._runtime, partial(read, *args)) if to_end else read(*args)
+
+        search = self._store.search
+        most = MAX_STRETCH if to_end else FIRST_STRETCH
+        if not self._ids and (narrowed := call(narrow, search, scan, most)):
+            for batch, after in narrowed.batches(limit):
+                rows = call(search.tasks, batch, limit)
+                yield _Read(call(self._matching, rows), len(rows), after)
+            if narrowed.after is None:
+                return
+            scan = replace(scan, after=narrowed.after)
         size = FIRST_STRETCH
         while scan.states:
-
-            def read_next(scan: TaskScan = scan, size: int = size) -> _Read:
-                return self._by_id(scan) if self._ids else self._read(scan, size, limit)
-
-            read = with_retries(self._runtime, read_next) if retry else read_next()
+            read = call(self._by_id, scan) if self._ids else call(self._read, scan, size, limit)
             yield read
             if read.after is None:
                 return
@@ -472,14 +492,19 @@ class TaskQuery:
         most = max(limit, _SEARCHED_ROWS) if self._search else limit
         stretch = search.stretch(scan, size)
         rows = search.tasks(_ending_at(scan, stretch.last), most)
+        found = self._matching(rows)
+        if len(rows) == most:
+            return _Read(found, len(rows), TaskPosition.of(rows[-1]))
+        return _Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
+
+    def _matching(self, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
+        """Apply the search, and leave out each match whose call is among the rows."""
         call_keys = {row.effect_id for row in rows if row.is_task}
         found = [row for row in rows if not (row.is_match and row.call_key in call_keys)]
         if words := self._search:
             found = with_arguments(self._store, found)
             found = [row for row in found if words.matches(row) and (row.kind, row.task_id) != (TASK, words.task_id)]
-        if len(rows) == most:
-            return _Read(found, len(rows), TaskPosition.of(rows[-1]))
-        return _Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
+        return found
 
     def _by_id(self, scan: TaskScan) -> _Read:
         stored = [row.with_subscribed(scan.subscribed) for row in rows_by_id(self._store, self._ids)]

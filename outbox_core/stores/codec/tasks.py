@@ -68,19 +68,33 @@ def _range(scan: TaskScan) -> dict[str, Any]:
     stored_kinds = {LAUNCH if kind == MATCH else kind for kind in scan.kinds}
     kind = TASK if TASK in scan.kinds else {"$in": sorted(stored_kinds)}
     query: dict[str, Any] = {"kind": kind, "state": {"$in": stored}, "updated_at": times}
-    if scan.among is not None:
-        query["_id"] = {"$in": list(scan.among)}
+    if scan.effect_ids is not None:
+        query["_id"] = {"$in": list(scan.effect_ids)}
     return {**query, "error_class": scan.error} if scan.is_by_error and scan.error else query
 
 
 def scan_index(scan: TaskScan, *, by_error: bool = False) -> str:
     """Return the index of one of a scan's `parts`."""
     name = "tasks" if TASK in scan.kinds else "bots"
-    if scan.among is not None:
+    if scan.effect_ids is not None:
         return "_id_"
     if by_error or (scan.is_by_error and scan.error):
         return f"{name}_by_error"
     return "tasks_in_workflows" if scan.workflows else name
+
+
+def candidate_ranges(scan: TaskScan) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield indexes with filters on their keys. Together they contain all work of a scan's name, or else its tenant."""
+    if not scan.is_by_name:
+        yield "_id_", prefix_range(join_key(scan.tenant_id or "", ""))
+        return
+    for part in scan.parts():
+        index, kind = ("tasks", TASK) if TASK in part.kinds else ("bots", {"$in": [LAUNCH, PROJECTION]})
+        query = {"kind": kind, "bot_id": _terms(part)["bot_id"]}
+        if scan.tenant_id:
+            query["tenant_id"] = scan.tenant_id
+        for state in _range(part)["state"]["$in"]:
+            yield index if state == State.CLAIMED else f"{index}_by_name", {**query, "state": state}
 
 
 def error_filter(scan: TaskScan) -> dict[str, Any]:
@@ -125,7 +139,7 @@ def error_stages(scan: TaskScan) -> list[dict[str, Any]]:
 
 
 def _terms(scan: TaskScan) -> dict[str, Any]:
-    terms = prefix_range(join_key(scan.tenant_id, "")) if scan.tenant_id and scan.among is None else {}
+    terms = prefix_range(join_key(scan.tenant_id, "")) if scan.tenant_id and scan.effect_ids is None else {}
     name = {"$in": ["", PROJECTION]} if scan.name == PROJECTION else scan.name
     place = {"$not": {"$gt": ""}} if scan.error_at == UNKNOWN_PLACE else scan.error_at
     given = {"bot_id": name, "error_class": scan.error, "error_at": place}

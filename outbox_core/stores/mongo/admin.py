@@ -215,7 +215,9 @@ def bots_in_use(database: Database[dict[str, Any]]) -> list[str]:
     database = database.with_options(codec_options=TOLERANT)
     launching = {"enabled": {"$ne": False}, "mode": {"$ne": BOARD_MODE}}
     with translated():
-        names = database["trigger_subscriptions"].distinct("bot_id", launching)
+        subscriptions = database["trigger_subscriptions"]
+        targets = filter(is_id, subscriptions.distinct("bot_id", {"bot_id": {"$gt": ""}}))
+        names: list[Any] = [name for name in targets if subscriptions.find_one({"bot_id": name, **launching}, ["_id"])]
         live = database["trigger_effects"].find({"state": {"$in": LIVE_STATES}}, ["kind", "bot_id"], hint="live")
         names += [effect.get("bot_id") for effect in live.limit(_SAMPLE) if effect.get("kind") == TASK]
     return sorted(set(filter(is_id, names)))

@@ -13,7 +13,9 @@ from bson.errors import BSONError
 from pymongo.errors import (
     BulkWriteError,
     DocumentTooLarge,
+    ExecutionTimeout,
     InvalidURI,
+    NetworkTimeout,
     OperationFailure,
     PyMongoError,
     ServerSelectionTimeoutError,
@@ -95,7 +97,7 @@ def is_permanent_rejection(code: int | None) -> bool:
     return code in _PERMANENT_REJECTIONS
 
 
-def as_outbox_error(error: BaseException) -> OutboxError:
+def as_outbox_error(error: BaseException) -> OutboxError:  # noqa: PLR0911 - one return per kind of error
     """Convert a driver exception to an outbox error."""
     text = f"{type(error).__name__}: {_brief(error)}"
     if is_contention(error):
@@ -108,6 +110,8 @@ def as_outbox_error(error: BaseException) -> OutboxError:
         return ConfigurationError(f"MongoDB: {_brief(error)}")
     if isinstance(error, ServerSelectionTimeoutError):
         return _unreachable(error)
+    if isinstance(error, ExecutionTimeout | NetworkTimeout):
+        return _timed_out(error)
     if isinstance(error, OperationFailure):
         return server_error(*_code_and_message(error), type(error).__name__)
     return TransientError(text)
@@ -121,6 +125,15 @@ def _code_and_message(error: OperationFailure) -> tuple[int | None, str]:
         if codes and codes <= {*_PERMANENT_REJECTIONS, _TOO_LARGE_FOR_CACHE}:
             return refusals[0]["code"], f"{refusals[0].get('errmsg', ''):.300}"
     return error.code, _brief(error)
+
+
+def _timed_out(error: PyMongoError) -> TransientError:
+    """A slow query causes either error, depending on whether the server or the driver notices the deadline first."""
+    reason = re.split(r", full error| \(configured timeouts", _brief(error))[0]
+    return TransientError(
+        f"a MongoDB operation did not finish in time ({type(error).__name__}: {reason}); "
+        "if the server is up, select less data or raise OUTBOX_OP_TIMEOUT"
+    )
 
 
 def _unreachable(error: ServerSelectionTimeoutError) -> UnreachableError:

@@ -45,6 +45,9 @@ _NEWEST_FIRST = dict.fromkeys(LogPosition._fields, -1)
 _INDEXES = {"subject": "by_subject", "tenant_id": "by_tenant", "type": "by_type"}
 """The index that begins with each term. The most selective term usually comes first."""
 
+_MAX_SUBSCRIPTIONS = 20_000
+"""The most subscriptions whose types are read. Those for all tenants come first."""
+
 _WITHOUT_CONTENT = dict.fromkeys(("message", "result", "steps", "signals", "set_aside", "traceback", "log"), 0)
 
 
@@ -153,7 +156,9 @@ class MongoEventSearch:
         subscriptions = self._database["trigger_subscriptions"]
         enabled = {"enabled": {"$ne": False}}
         with translated():
-            names = subscriptions.distinct("match.types", enabled)
+            first = list(subscriptions.find({}, ["_id"], sort=BY_ID, limit=_MAX_SUBSCRIPTIONS))
+            sampled = {"_id": {"$lte": first[-1]["_id"]}} if len(first) == _MAX_SUBSCRIPTIONS else {}
+            names = subscriptions.distinct("match.types", {**sampled, **enabled})
             names += subscriptions.distinct("other_matches.types", {"tenant_id": ALL_TENANTS, **enabled})
         return {name for name in names if isinstance(name, str)}
 

@@ -135,14 +135,14 @@ class MongoMaintenance:
         return {queue: tenants for queue, tenants in queues.items() if tenants}
 
     def unfinished_tenants(self) -> Sequence[str]:
-        return sorted(filter(is_id, self._with_effects(UNFINISHED, "")))
+        return sorted(filter(is_id, self._with_effects(UNFINISHED, {"$gt": ""})))
 
-    def _with_effects(self, states: Iterable[State], after: str) -> set[str]:
+    def _with_effects(self, states: Iterable[State], tenant_ids: Mapping[str, str]) -> set[str]:
         return {
             tenant
             for state in states
             for tenant in distinct_values(
-                self._database, "tenant_id", {"tenant_id": {"$gt": after}, "state": state.value}, STATE_INDEX[state]
+                self._database, "tenant_id", {"tenant_id": tenant_ids, "state": state.value}, STATE_INDEX[state]
             )
         }
 
@@ -207,11 +207,16 @@ class MongoMaintenance:
         return due_consumers(self._database, self._limits, consumer_ids, hold, limit)
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
-        tenants = self._with_effects(State, after)
+        tenants: set[str] = set()
         with translated():
             for collection in ("event_sequences", "trigger_cursors"):
                 found = self._tolerant(collection).find({"_id": {"$gt": after}}, {"_id": 1}).sort("_id", 1).limit(limit)
                 tenants |= {document["_id"] for document in found.batch_size(limit + 1)}
+        with_events = sorted(filter(is_id, tenants))
+        in_page = {"$gt": after}
+        if len(with_events) >= limit:
+            in_page["$lte"] = with_events[limit - 1]
+        tenants |= self._with_effects(State, in_page)
         return sorted(filter(is_id, tenants))[:limit]
 
     def dead_tenants(self, after: str, limit: int) -> Sequence[str]:

@@ -55,10 +55,11 @@ class MongoMatches:
 
     def task_names(self) -> frozenset[str]:
         """Return the names whose launches are matches. There are none until the indexes of launches are built."""
-        declared = {"tenant_id": ALL_TENANTS, "origin": TASK_ORIGIN}
-        of_tasks = {"mode": DIRECT, "$or": [declared, {"route": {"$ne": None}}]}
+        declared = {"tenant_id": ALL_TENANTS, "origin": TASK_ORIGIN, "mode": DIRECT}
+        routed = {"bot_id": {"$gt": ""}, "route": {"$gte": {}}, "mode": DIRECT}  # This reads one key for each name.
+        subscriptions = self._database["trigger_subscriptions"]
         with translated():
-            targets = self._database["trigger_subscriptions"].distinct("bot_id", {"bot_id": {"$gt": ""}, **of_tasks})
+            targets = subscriptions.distinct("bot_id", declared) + subscriptions.distinct("bot_id", routed)
         subscribed = frozenset(filter(is_id, targets))
         # The subscription of another task may have been removed, or have no route yet.
         others = sorted(self._reported_tasks() - subscribed)
@@ -120,20 +121,28 @@ class MongoMatches:
         self, name: str, tenant_ids: Sequence[str] | None, *, failed: bool
     ) -> CountsBySubscription | None:
         """See `Search.count_by_subscription`."""
-        query: dict[str, Any] = {"state": {"$in": [State.FAILED.value] if failed else _WAITING}, "bot_id": name}
+        states = [State.FAILED.value] if failed else _WAITING
+        query: dict[str, Any] = {"bot_id": name}
         if tenant_ids is not None:
             query["tenant_id"] = {"$in": list(tenant_ids)}
         with UnlessIndexIsPending(), translated():
-            calls = self._count({**query, "kind": TASK}, "tasks_by_name", "$origin.sub_id")
-            launches = self._count({**query, "kind": _OF_EVENTS}, "bots_by_name", "$sub_id")
+            calls = self._count({**query, "kind": TASK}, states, "tasks_by_name", "$origin.sub_id")
+            launches = self._count({**query, "kind": _OF_EVENTS}, states, "bots_by_name", "$sub_id")
             return CountsBySubscription(calls + launches, exact=max(calls.total(), launches.total()) < MAX_COUNTED)
         return None
 
-    def _count(self, query: Mapping[str, Any], index: str, sub_id_path: str) -> Counter[tuple[str, str]]:
+    def _count(
+        self, query: Mapping[str, Any], states: Sequence[str], index: str, sub_id_path: str
+    ) -> Counter[tuple[str, str]]:
+        """Count one state at a time. For a list of some of its states, MongoDB reads the whole partial index."""
         group = {"_id": {"tenant_id": "$tenant_id", "sub_id": sub_id_path}, "count": {"$sum": 1}}
-        stages: list[dict[str, Any]] = [{"$match": query}, {"$limit": MAX_COUNTED}, {"$group": group}]
         counts: Counter[tuple[str, str]] = Counter()
-        for found in self._effects.aggregate(stages, hint=index):
-            key = found["_id"]
-            counts[stored_text(key, "tenant_id"), stored_text(key, "sub_id")] += found["count"]
+        for state in states:
+            limit = MAX_COUNTED - counts.total()
+            if not limit:
+                break
+            stages: list[dict[str, Any]] = [{"$match": {**query, "state": state}}, {"$limit": limit}, {"$group": group}]
+            for found in self._effects.aggregate(stages, hint=index):
+                key = found["_id"]
+                counts[stored_text(key, "tenant_id"), stored_text(key, "sub_id")] += found["count"]
         return counts

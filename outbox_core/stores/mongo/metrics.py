@@ -155,16 +155,16 @@ class MongoMetricsStore:
     def raised(self, conditions: Iterable[Raised]) -> None:
         _write(self._of("alarms"), [_alarm_upsert(one) for one in conditions])
 
-    def read(self, top: int) -> Overview:
+    def read(self, top: int, *, backlog: bool = True) -> Overview:
         try:
-            return self._read(top)
+            return self._read(top, backlog=backlog)
         except TransientError as error:
             if not lacks_index(error):
                 raise
         pending = pending_steps(self._database)
         return Overview(now=server_now(self._database), schema_steps_pending=len(pending), unknown=FIGURES)
 
-    def _read(self, top: int) -> Overview:
+    def _read(self, top: int, *, backlog: bool) -> Overview:
         """Malformed documents are skipped so that they cannot break monitoring."""
         with translated():
             # The first read uses the normal timeout, so that an outage is reported quickly.
@@ -172,7 +172,7 @@ class MongoMetricsStore:
             pauses = list(self._of(PAUSES).find({"lifted_at": None}, wanted))
         paused = paused_tenants(pauses)
         with translated(), pymongo.timeout(_READ_S):
-            oldest_due, due_tenants = self._due(top, paused)
+            oldest_due, due_tenants = self._due(top, paused) if backlog else ({}, 0)
             undrained, oldest_undrained = self._undrained(paused)
             consumers = self._consumers()
             dead = list(self._dead())
@@ -180,8 +180,8 @@ class MongoMetricsStore:
             now = server_now(self._database)
             overview = Overview(
                 now=now,
-                due=first_of(self._due_by_queue(now, paused).items(), top, REST),
-                rows=self._effect_counts(top),
+                due=first_of(self._due_by_queue(now, paused).items(), top, REST) if backlog else {},
+                rows=self._effect_counts(top) if backlog else {},
                 oldest_due=oldest_due,
                 due_tenants=due_tenants,
                 undrained=first_of(undrained.items(), top, REST),

@@ -639,6 +639,8 @@ _OF_WORK = {"by_batch": "batches", "by_cause": f"trace.{CAUSE}", "by_publisher":
 _HISTORY = (
     # The run records of tasks and webhooks whose retention may have ended. Without it, they are kept for RUN_TTL.
     Collection(name="runs", indexes=(_index("review", "review_at", "bot_id", "finished_at"),)),
+    # The names of subscribed tasks, and the subscriptions whose routes are out of date.
+    Collection(name="trigger_subscriptions", indexes=(_index("by_route", "bot_id", "route", "mode"),)),
     Collection(
         name="board_events",
         # Erasure: the events that a batch has had, and those that work has published. Other events are not in them.

@@ -14,6 +14,7 @@ from outbox_core.effects.stored import StoredEffect
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.tasks import (
+    candidate_ranges,
     error_filter,
     error_stages,
     scan_filter,
@@ -23,12 +24,12 @@ from outbox_core.stores.codec.tasks import (
 )
 from outbox_core.stores.mongo.claimed import read_claimed
 from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.documents import raw, readable
+from outbox_core.stores.mongo.documents import ids_of, raw, readable
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import STATE_INDEX
 from outbox_core.stores.mongo.launches import read_recent_launches
 from outbox_core.stores.mongo.matches import MongoMatches
-from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, Stretch
+from outbox_core.tasks.scan import MATCH, UNKNOWN_PLACE, CountsBySubscription, ErrorCount, Stretch, TaskPosition
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -80,6 +81,26 @@ class MongoSearch:
             for last in keys.skip(size - 1).limit(1):
                 return Stretch(size, last["updated_at"])
             return Stretch(effects.count_documents(query, hint=scan_index(scan)), None)
+
+    def candidates(self, scan: TaskScan, limit: int) -> Sequence[TaskPosition] | None:
+        effects = self._database[EFFECTS]
+        ranges = []
+        ids: list[str] = []
+        positions: list[TaskPosition] = []
+        with translated():
+            for index, query in candidate_ranges(scan):
+                count = effects.count_documents(query, hint=index, limit=limit)
+                limit -= count
+                if limit <= 0:
+                    return None
+                if count:
+                    ranges.append((index, query))
+            for index, query in ranges:
+                ids += ids_of(effects.find(query, ["_id"], hint=index))
+            for part in replace(scan, candidates=tuple(ids)).parts():
+                found = effects.find(scan_filter(part), ["updated_at"], hint=scan_index(part))
+                positions += (TaskPosition.of(StoredEffect(document)) for document in found)
+        return sorted(positions, reverse=not scan.oldest_first)
 
     def tasks(self, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
         effects = raw(self._database[EFFECTS])
@@ -164,9 +185,18 @@ class MongoSearch:
         return sorted(found)
 
     def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
-        with translated():
-            found = self._database[OWNED[kind]].distinct("tenant_id", {"tenant_id": {"$gt": after}})
-        return sorted(filter(is_id, found))[:limit]
+        """Each read skips the rest of the previous one's last tenant."""
+        collection = self._database[OWNED[kind]]
+        owners: list[str] = []
+        while len(owners) < limit:
+            with translated():
+                keys = collection.find({"tenant_id": {"$gt": after}}, {"_id": 0, "tenant_id": 1})
+                page = [stored_text(key, "tenant_id") for key in keys.sort("tenant_id").limit(limit).batch_size(limit)]
+            owners += sorted(set(filter(is_id, page)))
+            if len(page) < limit or max(page) <= after:
+                break
+            after = max(page)
+        return owners[:limit]
 
 
 def _error_count(group: Mapping[str, Any]) -> ErrorCount:

@@ -69,7 +69,8 @@ class MongoTenantData:
         ]
         return {
             **dict.fromkeys([*_SOURCES, *_OWN, "pauses"], own),
-            **dict.fromkeys((RUNS, REVOCATIONS), keys),
+            **{name: {"_id": tenant_id} for name in (*_COUNTERS, "tenant_slots")},
+            **dict.fromkeys((RUNS, REVOCATIONS, "rule_sets", "ordering_keys"), keys),
             "limiters": {"$or": [keys, prefix_range(f"{OPERATED}{tenant_id}|")]},
             EFFECTS: {**keys, "$or": has_ended, "$nor": [_STILL_FORGETTING]},
             "schedules": {"$or": [own, {"tenant_id": TASKS, "tenant": tenant_id}]},

@@ -280,7 +280,7 @@ class PostgresMetrics:
         for condition in conditions:
             self._query(statement, **asdict(condition))
 
-    def read(self, top: int) -> Overview:
+    def read(self, top: int, *, backlog: bool = True) -> Overview:  # noqa: ARG002 - it has no such figures
         query = self._query
         now = query("SELECT now()")[0]["now"]
         if steps := _consumers_pending(query):

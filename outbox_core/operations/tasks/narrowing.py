@@ -1,0 +1,67 @@
+"""Read the few tasks of one tenant or name by their ids, instead of looking for them among all the others."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from itertools import islice
+from typing import TYPE_CHECKING, NamedTuple
+
+from outbox_core.tasks.scan import TaskPosition
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.store import Search
+    from outbox_core.tasks.scan import TaskScan
+
+_SIZES = (60, 1_000, 10_000)
+"""Both ways to find the tasks are tried with these numbers of index keys, until one reaches its end."""
+
+_RECENT = timedelta(seconds=10)
+"""A task that changes while the candidates are read can be missed, so a change still scans the latest ones."""
+
+
+class Narrowed(NamedTuple):
+    """A part of a scan, and the only tasks in it that can match. The scan continues `after` it, unless that is None."""
+
+    scan: TaskScan
+    candidates: Sequence[TaskPosition]
+    after: TaskPosition | None
+
+    def batches(self, size: int) -> Iterator[tuple[TaskScan, TaskPosition | None]]:
+        """Yield scans of `size` candidates, each with the position after which reading continues."""
+        for start in range(0, len(self.candidates), size):
+            batch = self.candidates[start : start + size]
+            after = batch[-1] if start + size < len(self.candidates) else self.after
+            yield replace(self.scan, candidates=tuple(one.effect_id for one in batch)), after
+
+
+def narrow(search: Search, scan: TaskScan, most: int) -> Narrowed | None:
+    """Return a scan's candidates, or None if they are not fewer than `most` and than the tasks that it would read."""
+    if not scan.states or scan.among is not None or not (scan.tenant_id or scan.is_by_name):
+        return None
+    after = None
+    recent = scan.now - _RECENT
+    if scan.oldest_first and (scan.until is None or scan.until > recent):
+        scan = replace(scan, until=recent)
+        after = TaskPosition(recent)
+    for size in _SIZES:
+        if size > most or search.stretch(scan, size).last is None:
+            break
+        candidates = search.candidates(scan, size)
+        if candidates is not None:
+            return Narrowed(scan, candidates, after)
+    return None
+
+
+def first_tasks(search: Search, scan: TaskScan, limit: int) -> Sequence[StoredEffect]:
+    """Return the first matches of a scan. If they are few, other tasks' backlogs are not read."""
+    narrowed = narrow(search, scan, max(_SIZES))
+    if narrowed is None:
+        return search.tasks(scan, limit)
+    scans = [batch for batch, _ in narrowed.batches(limit)]
+    if narrowed.after is not None:
+        scans.append(replace(scan, after=narrowed.after))
+    return list(islice((task for one in scans for task in search.tasks(one, limit)), limit))

@@ -1,0 +1,98 @@
+"""Why a command may read more of a larger database, and how the check verifies each reason."""
+
+import re
+from dataclasses import dataclass, field
+
+from outbox_core.stores.mongo.matches import _SEARCHED
+
+N = 120
+"""More than any list shows by default."""
+
+
+@dataclass(frozen=True)
+class Reason:
+    text: str
+    constants: dict = field(default_factory=dict)
+    """Bounds of the product, lowered so that the smaller database reaches them."""
+    says: str = ""
+    """A pattern that the output must contain."""
+    counts: str = ""
+    """A pattern for what may grow with the reads: the largest number in its group, or else its number of matches."""
+    per_tenant: int = 0
+    """The keys that may be read for each further tenant."""
+
+    def amount(self, output):
+        pattern = re.compile(self.counts)
+        found = pattern.findall(output)
+        return max((int(one.replace(",", "")) for one in found), default=0) if pattern.groups else len(found)
+
+
+def shows(what, pattern):
+    return Reason(f"shows {what}", counts=pattern)
+
+
+def in_each_tenant(lookups):
+    """An index of event ids alone would slow down every publisher."""
+    return Reason("without --tenant, looks up the id in each tenant", per_tenant=lookups)
+
+
+STRETCH = Reason("first 1,000 keys", {"operations.tasks.query.FIRST_STRETCH": 60})
+PAGE = Reason(
+    "stops after 0.25 s with a cursor",
+    {**STRETCH.constants, "operations.tasks.query.SEARCH_S": 0},
+    says=r'--after|rel="next"|after=',
+)
+COUNTS = Reason(
+    "counts at most 25,000",
+    {
+        "operations.tasks.summary.SUMMARY_BUDGET": 160,
+        "stores.mongo.task_counts.PAGES_PER_BUDGET": 8,
+        "operations.tasks.names._BUDGET": 160,
+    },
+)
+EVENT_PAGE = Reason(
+    "stops after 0.4 s with a cursor",
+    {
+        "operations.events.query.SEARCH_S": 0,
+        "operations.events.reading._SEARCHED_PER_SCAN": 100,
+        "operations.events.reading._FIRST_SCAN": 100,
+    },
+    says=PAGE.says,
+)
+EVENT_KEYS = Reason("first 1,000 keys", {"operations.events.reading._FIRST_SCAN": 100})
+EFFECT_PAGE = Reason(
+    "stops after 10,000 with a cursor",
+    {
+        "operations.listing.MAX_SCANNED_PER_CALL": 100,
+        "operations.listing._EVENT_BATCH": 100,
+        "stores.mongo.effects.listing.MAX_SCANNED": 100,
+    },
+    says=PAGE.says,
+)
+LAUNCHES = Reason(
+    "latest 100,000 launches",
+    {"stores.mongo.matches._SEARCHED": {states: limit and N for states, limit in _SEARCHED.items()}},
+)
+QUICK_LOOK = Reason("looks for bots' work for 0.25 s", PAGE.constants)
+JOURNAL = Reason(
+    "at most 1,000 keys of the journal for each event",
+    {"stores.mongo.events.MAX_EVENT_BATCH": 100, "stores.mongo.event_search.MAX_EVENT_BATCH": 100},
+)
+SAMPLES = Reason(
+    "samples at most 20,000",
+    {
+        "stores.mongo.event_search._MAX_SUBSCRIPTIONS": 100,
+        "stores.mongo.admin._SAMPLE": 100,
+        "stores.mongo.storage._SAMPLED": 20,
+        "stores.mongo.storage._COUNTED": 100,
+    },
+)
+REPAIR = Reason("checks 10,000 tenants in each query, every ten minutes", {"worker.upkeep.ticks._REPAIR_PAGE": 100})
+PROGRESS = Reason(
+    "says how far it has read",
+    {
+        "common.scanning._REPORT_EVERY": dict.fromkeys(("tasks", "events", "tenants"), 10),
+        "operations.events.reading._SEARCHED_PER_SCAN": 100,
+    },
+    counts=r"read ([\d,]+) \w+ so far",
+)
