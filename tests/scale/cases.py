@@ -160,7 +160,7 @@ _PAGES = [
 ]
 
 _CHANGING = [
-    Case(f"tasks erase done-4 --with-calls {YES}"),
+    Case(f"tasks erase failed-4 --with-calls {YES}"),
     Case(f"tasks again done-1 {YES}"),
     Case(f"tasks again --name receipt {YES}", PROGRESS),
     Case(f"tasks retry failed-1 {YES}"),
