@@ -85,7 +85,7 @@ def test_results_that_outlast_their_calls_are_said_to_remain(site, expires, expe
         other.task(name="brief", keep_for="1h", shared=False)(returns)
         other.task(name="usual", shared=False)(returns)
         assert outbox.tasks.outlasted == expected
-    site.outbox.store.workers.report(worker_report("worker", outlasted=expected))
+    site.outbox.store.workers.record(worker_report("worker", outlasted=expected))
     assert bool(TenantErasure(site.outbox, "default").remains()) == bool(expected)
 
 

@@ -46,10 +46,11 @@ def notes_on_expired_calls(store: Store) -> list[str]:
     names = sorted({name for worker in live or workers for name in worker.outlasted})
     if not names:
         return []
-    return [
+    note = (
         f"the results of expired calls cannot be found, and those of tasks such as {', '.join(names)} are kept for "
         "longer than their calls; set result_expires no longer than the retention"
-    ]
+    )
+    return [note]
 
 
 class Leftovers:

@@ -46,14 +46,12 @@ _ASK_S = 5.0
 def is_requested(shutdown: object) -> bool:
     """Read one of Celery's shutdown flags, which holds an exit code, possibly 0, once it is set."""
     return shutdown is not None and shutdown is not False
+_MAX_OUTLASTED = 3
 
 
 def can_end_runs(pool_class: Any) -> bool:
     """Return whether a kind of pool can end a run, as time limits need."""
     return issubclass(pool_class, prefork.TaskPool) or bool(pool_class.is_green)
-
-
-_MAX_OUTLASTED = 3
 
 
 class PoolFeeder:
