@@ -11,8 +11,10 @@ from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.outcomes import CANCELLED, TransitionValues
 from outbox_core.effects.pauses import holds
+from outbox_core.effects.repeats import REPEAT, LaunchName
 from outbox_core.effects.states import State
-from outbox_core.events.backfill import give_events
+from outbox_core.errors import RowsRefusedError
+from outbox_core.events.backfill import EventGiver, give_events
 from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.model import Event
 from outbox_core.events.moving import can_move
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.retiring import Handover
+    from outbox_core.events.subscriptions import Subscription
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
@@ -95,11 +98,27 @@ class Handovers:
             if taken and successor.sub_id in subscriptions:
                 # First, because the events that return are older than those that the successor has never had.
                 self._undo_cancellations(tenant, successor.sub_id, taken)
+                self._give_repeats(tenant, subscriptions[successor.sub_id], taken, movable)
                 give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken, backfilled_ids)
                 taken_ids.update(event.event_id for event in taken)
                 _log.info("task %s takes over %d events of task %s", successor.sub_id, len(taken), handover.sub_id)
         moved = [row for row in movable if row.origin_event_id in taken_ids] if handover.cancels else []
         return self._cancel(tenant, moved) == len(moved) and len(free) == len(events)
+
+    def _give_repeats(
+        self, tenant: TenantStore, successor: Subscription, events: Sequence[Event], rows: Sequence[StoredEffect]
+    ) -> None:
+        """An event that an operator has asked for again reaches the successor even if that has had it."""
+        first = LaunchName(successor.sub_id)
+        giver = EventGiver(tenant, self._runtime, successor)
+        for repeat in sorted({row.trace_entry(REPEAT) for row in rows} - {first.repeat, first.after_drop().repeat}):
+            event_ids = {row.origin_event_id for row in rows if row.trace_entry(REPEAT) == repeat}
+            repeated = [event for event in events if event.event_id in event_ids]
+            selection = giver.select(repeated, LaunchName(successor.sub_id, repeat))
+            launches = giver.build_behind_live_work(selection)
+            giver.write(launches, selection.unrecorded)
+            if launches.failures:
+                raise RowsRefusedError(launches.failures, frozenset())
 
     def _undo_cancellations(self, tenant: TenantStore, sub_id: str, events: Sequence[Event]) -> None:
         """After a rollback, events return to a task whose work for them an earlier handover has cancelled."""

@@ -9,7 +9,9 @@ from outbox_core import InvalidInputError, Match, Outbox
 from outbox_core.cli import outbox as commands
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.workers import WorkerReport
+from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import audit_tenant, repair_tenant
+from outbox_core.operations.handover import Handovers
 from tests.tasks.test_backfill import add_task, by_subject, publish, seen  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - fixtures
@@ -47,6 +49,21 @@ def test_each_reason_repeats_each_event_once(kit, add_task, seen, options):
     kit.backfill("index", again=True, why="another")
     kit.run_to_the_end()
     assert sorted(seen) == [1, 1, 2, 2, 2]
+
+
+def test_a_successor_gets_a_waiting_repetition_of_an_event_that_it_has_had(app, kit, add_task, seen):
+    add_task()
+    app.task(name="former", on=Match(types=["job"]))(by_subject)
+    publish(kit, 1)
+    kit.run_to_the_end()
+    kit.backfill("former", again=True)
+    successors = [one for one in kit.outbox.tenant("test").subscriptions.enabled() if one.sub_id == "index"]
+    for cancels in (False, True):
+        assert Handovers(kit.outbox.store, kit.outbox.runtime).carry_out(
+            Handover("former", "", successors, (), cancels)
+        )
+    kit.run_to_the_end()
+    assert seen == [1, 1]
 
 
 def test_unfinished_calls_are_skipped_until_they_have_ended(kit, add_task, seen):

@@ -40,13 +40,13 @@ _EVENT_DELAY_S = 0.1
 _RECHECK_S = 0.05
 _BROKER_POLL_S = 0.05
 _CHECK_S = 0.25
+_MAX_OUTLASTED = 3
 _ASK_S = 5.0
 
 
 def is_requested(shutdown: object) -> bool:
     """Read one of Celery's shutdown flags, which holds an exit code, possibly 0, once it is set."""
     return shutdown is not None and shutdown is not False
-_MAX_OUTLASTED = 3
 
 
 def can_end_runs(pool_class: Any) -> bool:
