@@ -124,6 +124,8 @@ def _signal_many(filters: TaskFilter, name: str, value: object, options: _Option
     with opened() as outbox:
         send = partial(filters.query(outbox).signal, name, value, signal_id=options.signal_id, **request)
         report = counts = send(dry_run=True)
+        for warning in counts.warnings:
+            say(warning)
         report_unrelayed(outbox)
         if not counts.seen:
             filters.report_unknown(outbox)

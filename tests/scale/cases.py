@@ -14,7 +14,6 @@ from tests.scale.reasons import (
     REPAIR,
     SAMPLES,
     STRETCH,
-    in_each_tenant,
     shows,
 )
 
@@ -87,7 +86,7 @@ _READING = [
     Case("events list --tenant default --type order.placed", JOURNAL, EVENT_KEYS),
     Case("events list --since 5m"),
     Case("events list --search default-1", EVENT_PAGE),
-    Case("events show default-1", in_each_tenant(1), JOURNAL),
+    Case("events show default-1", PROGRESS, JOURNAL),
     Case("events show default-1 --tenant default", JOURNAL),
     Case("subscriptions list"),
     Case("subscriptions list --tenant acme"),
@@ -196,7 +195,7 @@ _CHANGING = [
     Case(f"limits hold mail --for 1h {WHY}"),
     Case(f"limits release mail {WHY}"),
     Case(f"limits reset mail {WHY}"),
-    Case(f"events erase default-2 {YES}", in_each_tenant(4), JOURNAL),
+    Case(f"events erase default-2 {YES}", PROGRESS, JOURNAL),
     Case(f"events erase --subject acme-1 {YES}"),
     Case(f"events erase --search acme-2 {YES}", PROGRESS),
     Case("subscriptions add new --bot notify --type order.placed"),

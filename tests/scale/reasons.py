@@ -18,8 +18,6 @@ class Reason:
     """A pattern that the output must contain."""
     counts: str = ""
     """A pattern for what may grow with the reads: the largest number in its group, or else its number of matches."""
-    per_tenant: int = 0
-    """The keys that may be read for each further tenant."""
 
     def amount(self, output):
         pattern = re.compile(self.counts)
@@ -29,11 +27,6 @@ class Reason:
 
 def shows(what, pattern):
     return Reason(f"shows {what}", counts=pattern)
-
-
-def in_each_tenant(lookups):
-    """An index of event ids alone would slow down every publisher."""
-    return Reason("without --tenant, looks up the id in each tenant", per_tenant=lookups)
 
 
 STRETCH = Reason("first 1,000 keys", {"operations.tasks.query.FIRST_STRETCH": 60})
@@ -92,6 +85,7 @@ PROGRESS = Reason(
     "says how far it has read",
     {
         "common.scanning._REPORT_EVERY": dict.fromkeys(("tasks", "events", "tenants"), 10),
+        "stores.mongo.event_search._TENANTS_PER_READ": 50,
         "operations.events.reading._SEARCHED_PER_SCAN": 100,
     },
     counts=r"read ([\d,]+) \w+ so far",

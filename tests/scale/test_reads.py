@@ -72,8 +72,7 @@ def problem(case, small, large):
             if not 0 < 7 * reason.amount(small.output) <= reason.amount(large.output):
                 return f"does not show ten times as much of {reason.counts!r}"
             allowed_growth = 12
-    for_tenants = 9 * N * sum(reason.per_tenant for reason in case.reasons)
-    if large.examined > allowed_growth * small.examined + for_tenants:
+    if large.examined > allowed_growth * small.examined:
         return f"grows in {(large.by_query - small.by_query).most_common(4)}"
     return ""
 

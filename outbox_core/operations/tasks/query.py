@@ -41,9 +41,10 @@ from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
 from outbox_core.operations.tasks.lookup import rows_by_id
 from outbox_core.operations.tasks.matches import with_arguments, with_calls
 from outbox_core.operations.tasks.model import TaskPage, stored_task
-from outbox_core.operations.tasks.narrowing import narrow
+from outbox_core.operations.tasks.narrowing import first_tasks, narrow
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.operations.tasks.signals import Signaller, operator_signal
+from outbox_core.tasks.canvas.batches import STORE_CALLS
 from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState, task_state
 
@@ -75,6 +76,10 @@ _REPLAYED_ROWS = 50
 _SIGNALLED_ROWS = 25
 _MILLISECOND = timedelta(milliseconds=1)
 _CURSOR = re.compile(r"(-?[0-9]{1,15})@(.*)", re.DOTALL)
+_UNSTORED = (
+    f"filters do not find the members of a wide group that still wait in calls of {STORE_CALLS}; "
+    "repeat this when a worker has run those"
+)
 _SUSPENDED_LEFT_OUT = "suspended tasks were left out; select them with --state suspended, with --step or by id"
 
 
@@ -237,6 +242,7 @@ class TaskQuery:
         if wanted is TaskAction.ERASE:
             postgres = self._postgres(optional=without_postgres)
             eraser = TaskEraser(self._store, runtime, request, postgres, with_calls=with_calls, dry_run=dry_run)
+            eraser.leftovers.notes += report.warnings
             return self._erase(eraser, scan, until, limiter, progress)
         if accept_changes:
             size = min(_CHANGED_ROWS, rate)
@@ -248,7 +254,7 @@ class TaskQuery:
         scan = self._scan_for(wanted, scan, until)
         if wanted is TaskAction.RUN and not self._chooses_states():
             scan, warnings = self._without_suspended(scan)
-            report = replace(report, warnings=warnings)
+            report += SettleReport(warnings=warnings)
         if wanted is TaskAction.AGAIN:
             report = replace(
                 report, warnings=retention_warnings(runtime, replace(scan, until=self._scan.until), self._retention)
@@ -262,6 +268,13 @@ class TaskQuery:
         if dry_run:
             return report + self._count_changes(scan, from_step)
         return _apply(changer, self._pages(scan, min(_CHANGED_ROWS, rate)), limiter, report, progress)
+
+    def _unstored_warnings(self, scan: TaskScan) -> tuple[str, ...]:
+        """Warn if a filter may miss members of a wide group, because they still wait in a batch."""
+        if self._ids or scan.name == STORE_CALLS:
+            return ()
+        batches = TaskScan(now=scan.now, states=UNFINISHED_STATES, tenant_id=scan.tenant_id, name=STORE_CALLS)
+        return (_UNSTORED,) if first_tasks(self._store.search, batches, 1) else ()
 
     def _postgres(self, *, optional: bool) -> PostgresAccess:
         if self._outbox is None:
@@ -357,10 +370,11 @@ class TaskQuery:
         until = as_of or scan.now + _MILLISECOND
         pages = self._unfinished_pages(replace(scan, kinds=(TASK,)), until, min(_SIGNALLED_ROWS, rate))
         signaller = Signaller(self._store, runtime, request, signal)
+        report = SettleReport(until=until, warnings=self._unstored_warnings(scan))
         if dry_run:
-            return sum(map(signaller.count, pages), SettleReport(until=until))
+            return sum(map(signaller.count, pages), report)
         forbid_in_observer("signal tasks")
-        return _apply(signaller, pages, limiter, SettleReport(until=until), progress)
+        return _apply(signaller, pages, limiter, report, progress)
 
     def count_open_waits(self) -> int:
         """Count the matching tasks that have an open wait."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import ALL_TENANTS, dead_event_key, is_id, join_key, split_key, task_key
 from outbox_core.common.limits import MAX_EVENT_BATCH
 from outbox_core.common.payload import stored_ids, stored_text
+from outbox_core.common.scanning import note_scanned
 from outbox_core.effects.causes import CAUSE, PUBLISHER, SOURCE, is_batch_source
 from outbox_core.effects.model import Attributes
 from outbox_core.effects.places import root_key
@@ -45,6 +46,7 @@ _NEWEST_FIRST = dict.fromkeys(LogPosition._fields, -1)
 _INDEXES = {"subject": "by_subject", "tenant_id": "by_tenant", "type": "by_type"}
 """The index that begins with each term. The most selective term usually comes first."""
 
+_TENANTS_PER_READ = 5_000
 _MAX_SUBSCRIPTIONS = 20_000
 """The most subscriptions whose types are read. Those for all tenants come first."""
 
@@ -62,7 +64,7 @@ class MongoEventSearch:
         values = {"subject": terms.subject, "tenant_id": terms.tenant_id, "type": terms.type}
         given = {name: value for name, value in values.items() if value is not None}
         reads = []
-        for index, leading in _ranges(terms, given).items():
+        for index, leading in self._ranges(terms, given).items():
             others = {name: value for name, value in given.items() if name not in leading}
             queries = _after(leading, terms, after)
             read = self._scan_index(index, queries, others, size if others else limit, limit)
@@ -70,6 +72,28 @@ class MongoEventSearch:
                 return read
             reads.append(read)
         return min(reads, key=lambda read: read.last or ())
+
+    def _ranges(self, terms: EventFilter, given: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+        """Return the indexes that contain all matches, each with the filter on its first keys."""
+        if not terms.event_ids:
+            return {_INDEXES[name]: {name: value} for name, value in given.items()} or {"by_time": {}}
+        with_ids = {"event_id": {"$in": list(terms.event_ids)}}
+        return {"by_event_id": {"tenant_id": terms.tenant_id or {"$in": self._tenants_with(with_ids)}, **with_ids}}
+
+    def _tenants_with(self, with_ids: Mapping[str, Any]) -> list[str]:
+        """Look for ids in a page of tenants at a time. An index of the ids alone would slow down every publisher."""
+        tenant_ids: list[str] = []
+        after = ""
+        while True:
+            page = self._find("event_sequences", {"_id": {"$gt": after}}, ["_id"], sort=BY_ID, limit=_TENANTS_PER_READ)
+            is_last = len(page) < _TENANTS_PER_READ
+            tenants = {"$gt": after} if is_last else {"$gt": after, "$lte": page[-1]["_id"]}
+            found = self._find(_EVENTS, {"tenant_id": tenants, **with_ids}, ["tenant_id"], hint="by_event_id")
+            tenant_ids += [event["tenant_id"] for event in found]
+            note_scanned(len(page), "tenants")
+            if is_last:
+                return tenant_ids
+            after = page[-1]["_id"]
 
     def _scan_index(
         self, index: str, queries: Sequence[Mapping[str, Any]], others: Mapping[str, str], size: int, limit: int
@@ -282,15 +306,6 @@ def called_task_id(run: Mapping[str, Any]) -> str:
     """Return the task id in the result of a run record, or ""."""
     result = run.get("result")
     return stored_text(result, "task_id") if isinstance(result, dict) else ""
-
-
-def _ranges(terms: EventFilter, given: Mapping[str, str]) -> dict[str, dict[str, Any]]:
-    """Return the indexes that contain all matches, each with the filter on its first keys."""
-    if terms.event_ids:
-        return {
-            "by_event_id": {"tenant_id": terms.tenant_id or {"$gt": ""}, "event_id": {"$in": list(terms.event_ids)}}
-        }
-    return {_INDEXES[name]: {name: value} for name, value in given.items()} or {"by_time": {}}
 
 
 def _after(leading: Mapping[str, Any], terms: EventFilter, after: LogPosition | None) -> list[dict[str, Any]]:
