@@ -67,6 +67,7 @@ ACCUMULATE = "outbox.accumulate"
 
 MAP = "outbox.map"
 STARMAP = "outbox.starmap"
+STORE_CALLS = "outbox.store_calls"
 PUBLISH = "outbox.publish"
 FAIL_CANVAS = "outbox.fail_canvas"
 """The task that is stored in place of a follow-on call whose id is taken."""

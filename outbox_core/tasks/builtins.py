@@ -59,7 +59,7 @@ from outbox_core.effects.ending import (
     WRITE_RESULT,
     storing_revoked,
 )
-from outbox_core.effects.model import ACCUMULATE, FAIL_CANVAS, MAP, PUBLISH, STARMAP, NewTask, id_taken
+from outbox_core.effects.model import ACCUMULATE, FAIL_CANVAS, MAP, PUBLISH, STARMAP, STORE_CALLS, NewTask, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
 from outbox_core.effects.staged import RELAY
@@ -68,7 +68,7 @@ from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.unread import report_unread_signals
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.canvas.backend import EXACT_ERROR
-from outbox_core.tasks.canvas.batches import STORE_CALLS, held_calls
+from outbox_core.tasks.canvas.batches import held_calls
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, task_of, walk

@@ -15,6 +15,8 @@ from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.orm import Session
 
 from outbox_core import Batch
+from outbox_core.common.ids import task_key
+from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.errors import AccessDeniedError, ConfigurationError, ContentionError, InvalidInputError, RetryLater
 from outbox_core.testing import OutboxTest
 from tests.sql import test_async_sessions as async_sessions
@@ -214,6 +216,17 @@ def test_a_backfill_keeps_a_dropped_calls_receipts_but_not_a_repeated_ones(app, 
             kit.backfill("payments", again=again)
             kit.run_to_the_end()
     assert returned == [1, 1, 2]
+
+
+def test_erasing_a_call_that_replaced_a_dropped_one_removes_its_results(flows, ledger):
+    outbox = flows.app.outbox
+    result = flows._task("pay", lambda _task: ledger.book_once()).delay()
+    trace = {RECEIPTS_OF: task_key("default", "dropped")}
+    outbox.store.database["trigger_effects"].update_one({"event_id": result.id}, {"$set": {"trace": trace}})
+    flows.work()
+    assert any(ledger.results())
+    outbox.find_tasks(result.id).change("erase", by="ada", why="test")
+    assert ledger.results() == [None]
 
 
 def test_eager_and_direct_calls(flows, ledger):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
 from outbox_core.effects.dead_letters import SettleReport, operator_request
 from outbox_core.effects.ending import ending_relatives
+from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored_queues import is_queue_name
 from outbox_core.errors import InvalidInputError
@@ -115,7 +116,8 @@ class DataChanger:
     def erase_copies(self, work: Sequence[StoredEffect]) -> None:
         """Remove what ended work has outside MongoDB: its receipts, and its results in another backend."""
         if self._receipts is not None:
-            self._receipts.erase([effect.effect_id for effect in work])
+            dropped_ids = filter(None, (effect.trace_entry(RECEIPTS_OF) for effect in work))
+            self._receipts.erase([*dropped_ids, *(effect.effect_id for effect in work)])
         for tenant_id, tasks in by_tenant(effect for effect in work if effect.is_task).items():
             self.results.forget(tenant_id, tasks)
 

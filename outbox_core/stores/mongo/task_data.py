@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import defaultdict
 from datetime import timedelta
@@ -12,8 +13,8 @@ import pymongo
 from outbox_core.common.ids import ID_PATTERN, OWN_TASKS, join_key, split_key, task_key
 from outbox_core.common.payload import stored_ids, stored_text
 from outbox_core.effects.causes import SOURCE
-from outbox_core.effects.chunks import CHUNK_CHECK
-from outbox_core.effects.model import ACCUMULATE, TASK
+from outbox_core.effects.chunks import CHUNK_CHECK, is_large, listed_chunks
+from outbox_core.effects.model import ACCUMULATE, STORE_CALLS, TASK
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.outcomes import DELIVERED, DISCARDED, TransitionValues
 from outbox_core.effects.places import Place, root_key
@@ -250,6 +251,9 @@ class MongoTenantTasks:
         self._update_reviewed(rows, {"review_at": at})
 
     def expire(self, rows: Sequence[StoredEffect]) -> None:
+        if batches := [row for row in rows if row.name == STORE_CALLS]:
+            with translated():
+                self._delete_held_calls(self._with_ids(batches), BY_ID)
         subscribed = [row for row in rows if row.has_origin]
         keeping = [row for row in rows if row.keeps_id and not row.has_origin]
         others = [row for row in rows if not row.keeps_id]
@@ -344,13 +348,22 @@ class MongoTenantTasks:
     def _delete_chunks(self, holders: Sequence[Document], ended_at: datetime, transaction: Transaction) -> None:
         session = transaction.session
         ids = {one for holder in holders for one in stored_ids(holder.get(CHUNKS))}
-        for collection in (self._effects, self._chords) if ids else ():
+        if not ids:
+            return
+        chunks = self._database[CHUNKS]
+        sent_by = estimated_now(self._database) - SENDING
+        # A chain's tasks share chunks. The last task to be erased may have ended before these wrote them again.
+        own_writes = {
+            "_id": {"$in": list(ids)},
+            "check_at": {"$gt": sent_by + CHUNK_CHECK, "$lte": ended_at + CHUNK_CHECK},
+        }
+        chunks.update_many(own_writes, {"$set": {"check_at": sent_by - SENDING + CHUNK_CHECK}}, session=session)
+        for collection in (self._effects, self._chords):
             for user in collection.find({CHUNKS: {"$in": list(ids), "$exists": True}}, [CHUNKS], session=session):
                 ids.difference_update(user[CHUNKS])
         if ids:
-            written_by = max(ended_at, estimated_now(self._database) - SENDING)
-            query = {"_id": {"$in": list(ids)}, "check_at": {"$lte": written_by + CHUNK_CHECK}}
-            self._database[CHUNKS].delete_many(query, session=session)
+            query = {"_id": {"$in": list(ids)}, "check_at": {"$lte": sent_by + CHUNK_CHECK}}
+            chunks.delete_many(query, session=session)
 
     def give_places(self, places: Mapping[str, Place]) -> None:
         ids_by_place = defaultdict(list)
@@ -373,8 +386,18 @@ class MongoTenantTasks:
         without_result = {**done, "bot_id": {"$regex": OWN_TASKS.pattern, "$ne": ACCUMULATE}}
         with_result = {**done, "bot_id": ACCUMULATE}
         with translated(), pymongo.timeout(SCAN_S):
+            self._delete_held_calls(done, index)
             self._effects.update_many(without_result, [{"$set": _ERASE}], hint=index)
             self._erase_messages(with_result, index)
+
+    def _delete_held_calls(self, query: Document, index: str | Sequence[tuple[str, int]]) -> None:
+        """Delete the chunks in which done calls of STORE_CALLS have held other calls, while they still list them."""
+        for batch in self._effects.find({**query, "bot_id": STORE_CALLS, "state": _DONE}, ["message"], hint=index):
+            message = stored_text(batch, "message")
+            ids = set(listed_chunks(json.loads(message)) if is_large(message) else ())
+            not_done = {"tenant_id": self._tenant, "state": {"$ne": _DONE}}
+            if unused := ids - self._values(CHUNKS, ids, not_done, **{"$exists": True}):
+                self._database[CHUNKS].delete_many({"_id": {"$in": list(unused)}, "tenant_id": self._tenant})
 
     def _erase_messages(self, query: Document, index: str) -> None:
         """Erase the messages of done tasks, which contain the later calls of their chains. Their results stay."""

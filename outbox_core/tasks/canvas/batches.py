@@ -12,7 +12,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from outbox_core.effects.chunks import KEPT, chunk_ids, distinct, packed, split, unpacked
-from outbox_core.effects.model import NewTask, Origin
+from outbox_core.effects.model import STORE_CALLS, NewTask, Origin
+from outbox_core.effects.places import Place
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.tasks.sql.rows import decode_row, encode_row
 
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import Entropy
 
-STORE_CALLS = "outbox.store_calls"
 BATCH = 2_000
 
 
@@ -55,6 +55,7 @@ def _holding(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> NewTask:
     fields = {"args": [packed(row)], "kwargs": {}, "argsrepr": f"({len(calls):,} calls)"}
     outline, chunks = split(fields, tenant_id, ["args"])
     kept = sorted({chunk_id for call in calls for chunk_id in chunk_ids(call.message)})
+    place = calls[0].place
     return NewTask(
         tenant_id=tenant_id,
         task_id=entropy.token(),
@@ -63,6 +64,8 @@ def _holding(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> NewTask:
         queue=broker_queue(queue),
         members=tuple(member for call in calls for member in call.members),
         default_queue=calls[0].default_queue,
+        # Its workflow leads an erasure to it, and a worker, instead of a TTL index, ends its retention.
+        place=Place(place.root, place.parent, place.after) if place else None,
         trace=calls[0].trace,
         chunks=(*chunks, *distinct(chunk for call in calls for chunk in call.chunks)),
     )
