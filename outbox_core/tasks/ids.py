@@ -19,11 +19,12 @@ def new_task_id(app: Any) -> str:
 def ordered_id(app: Any) -> str | None:
     """Return a UUID of version 7, or None if the app uses Celery's ids.
 
-    It begins with the time in milliseconds, so new ids share the last pages of an index. 74 bits are random.
+    It begins with the time, so new ids share the last pages of an index. 12 bits hold the fraction of the millisecond,
+    which keeps the ids of a loop in order. 62 bits are random.
     """
     installation = getattr(app, "outbox_installation", None)
     if installation is None or not installation.has_ordered_ids:
         return None
-    milliseconds = time.time_ns() // 1_000_000
-    random_bits = secrets.randbits(12) << 64 | secrets.randbits(62)
-    return str(UUID(int=milliseconds << 80 | _VERSION | _VARIANT | random_bits))
+    milliseconds, nanoseconds = divmod(time.time_ns(), 1_000_000)
+    fraction = (nanoseconds << 12) // 1_000_000
+    return str(UUID(int=milliseconds << 80 | _VERSION | fraction << 64 | _VARIANT | secrets.randbits(62)))

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from types import SimpleNamespace
 from uuid import UUID
 
 import pytest
@@ -46,6 +47,15 @@ def test_chosen_ids_merging_and_other_apps_are_unchanged(app, echo):
     assert echo.apply_async(task_id="chosen").id == "chosen"
     assert chord([echo.s()], echo.s(), app=app).apply_async(task_id="body").id == "body"
     assert UUID(Celery(set_as_current=False).signature("other").freeze().id).version == 4
+
+
+def test_the_ids_of_one_millisecond_are_in_order(app, monkeypatch):
+    install(app, ordered_ids=True)
+    nanoseconds = iter(range(950_000, 1_050_000, 1_000))
+    monkeypatch.setattr("outbox_core.tasks.ids.time", SimpleNamespace(time_ns=lambda: next(nanoseconds)))
+    ids = [app.signature("remote").freeze().id for _ in range(100)]
+    assert ids == sorted(ids)
+    assert {UUID(one).version for one in ids} == {7}
 
 
 def test_another_value_is_refused(app):
