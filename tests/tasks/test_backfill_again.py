@@ -80,6 +80,17 @@ def test_unfinished_calls_are_skipped_until_they_have_ended(kit, add_task, seen)
     assert seen == [1, 2, 3, 1, 2, 3]
 
 
+def test_an_event_lists_its_latest_call_last(kit, add_task):
+    add_task()
+    event_id = kit.publish("job", {"n": 1})
+    kit.run_to_the_end()
+    for why in "abcde":
+        earlier = kit.outbox.event(event_id).event.started
+        kit.backfill("index", again=True, why=why)
+        kit.run_to_the_end()
+        assert kit.outbox.event(event_id).event.started[:-1] == earlier
+
+
 def test_repeated_calls_are_shown_audited_and_erased(kit, add_task):
     add_task()
     event_id = kit.publish("job", {"n": "secret"}, subject="secret")

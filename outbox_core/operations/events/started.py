@@ -24,7 +24,7 @@ from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.effects.model import NewEffect
     from outbox_core.effects.stored import StoredEffect
@@ -127,7 +127,7 @@ class _Records:
         for name in event.backfilled_launches:
             work[name.key(event.tenant_id, event.event_id)] = StartedWork(name.sub_id, name.sub_id, _ENDED)
         work |= self._work[found.key]
-        started = tuple(work[effect_id] for effect_id in sorted(work))
+        started = tuple(work[effect_id] for effect_id in _in_order(work, event))
         return StoredEvent(
             type=event.attributes.type,
             subject=event.attributes.subject,
@@ -190,6 +190,17 @@ def _after_failed_drain(dead: StoredEffect | None) -> str:
     if dead.state == State.FAILED:
         return skip_text(POISON)
     return UNMATCHED if dead.outcome == REMATCHED else "no worker could match it, and it was cancelled"
+
+
+def _in_order(effect_ids: Iterable[str], event: Event) -> list[str]:
+    """Sort an event's work by subscription, and each subscription's from the first launch to the latest."""
+    positions = {name: position for position, name in enumerate(event.backfilled_launches, 1) if name.repeat}
+
+    def order(effect_id: str) -> tuple[str, int]:
+        name = LaunchName.parse(effect_id)
+        return name.sub_id, positions.get(name, 0)
+
+    return sorted(effect_ids, key=order)
 
 
 def _summary(started: Sequence[StartedWork]) -> str:
