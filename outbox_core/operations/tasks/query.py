@@ -236,7 +236,8 @@ class TaskQuery:
         limiter = RateLimiter(runtime, require_rate(rate))
         scan = self._scan_now()
         until = as_of or scan.now + _MILLISECOND
-        report = SettleReport(until=until)
+        is_for_ended = wanted in {TaskAction.RETRY, TaskAction.AGAIN}
+        report = SettleReport(until=until, warnings=() if is_for_ended else self._unstored_warnings(scan))
         if not dry_run:
             forbid_in_observer(f"{wanted} tasks")
         if wanted is TaskAction.ERASE:

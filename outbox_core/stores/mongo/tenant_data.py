@@ -41,7 +41,18 @@ _COUNTERS = ("event_sequences", "trigger_cursors", "lifecycle_sequences")
 _OWN = sorted({one.name for step in STEPS for one in step.collections if one.of_tenant})
 _PAGE = 1_000
 _STILL_FORGETTING = {"bot_id": FORGET_RESULTS, "state": {"$ne": State.DONE.value}}
-_OF_RESULTS = ("event_id", "bot_id", "state", "outcome", "queue", "default_queue", "members", "place", "related")
+_OF_RESULTS = (
+    "event_id",
+    "bot_id",
+    "state",
+    "outcome",
+    "queue",
+    "default_queue",
+    "members",
+    "place",
+    "related",
+    "calls_ordinary",
+)
 
 
 def naming(tenant_id: str) -> str:
