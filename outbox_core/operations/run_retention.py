@@ -12,7 +12,9 @@ The record of any other bot holds that bot's result, and is kept for RUN_TTL.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
@@ -21,21 +23,21 @@ from outbox_core.tasks.registry import handlers_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from datetime import datetime, timedelta
+    from datetime import datetime
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.run_records import StoredRun
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
-_IDLE_S = 60.0
+REVIEW_INTERVAL = timedelta(minutes=1)
 _PAGE = 500
 _PAGE_GAP_S = 0.1
 """After an upgrade, months of records are due at once. Other work must not wait for them."""
 
 
 def review_runs(store: Store, runtime: Runtime) -> float:
-    """Review a page of run records, and return the seconds until the next. Raises TransientError."""
+    """Review a page of run records, and return the seconds until the next, if there is one. Raises TransientError."""
     records = store.maintenance.retention.runs
     now = store.maintenance.estimated_now()
     runs = records.to_review(_retentions(runtime), now, _PAGE)
@@ -50,7 +52,7 @@ def review_runs(store: Store, runtime: Runtime) -> float:
     if ended := [run for run in runs if run not in postponed]:
         records.mark_in_events(ended)
         records.expire(ended)
-    return _PAGE_GAP_S if len(runs) == _PAGE else _IDLE_S * runtime.entropy.jitter()
+    return _PAGE_GAP_S if len(runs) == _PAGE else math.inf
 
 
 def _retentions(runtime: Runtime) -> dict[str, timedelta]:

@@ -12,7 +12,7 @@ from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
 from outbox_core.operations.letter_retention import discard_old_letters
 from outbox_core.operations.limits.stale import stale_overrides
-from outbox_core.operations.run_retention import review_runs
+from outbox_core.operations.run_retention import REVIEW_INTERVAL, review_runs
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
@@ -97,7 +97,7 @@ class WorkerService:
             if retention.is_used:
                 review = after_step(outbox.store, "retention", retention.step)
                 self._loops.append(Loop("ending the retention of tasks", review))
-            self._loops.append(Loop("reviewing run records", partial(review_runs, outbox.store, outbox.runtime)))
+            self._add_review_of_runs()
             self._loops.append(schema_completion_loop(outbox.store))
             if settings.postgres_url:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
@@ -112,6 +112,12 @@ class WorkerService:
         if settings.postgres_url:
             self._loops += [self._locator, schema_completion_loop(outbox.postgres)]
         self._starter = Loop("preparing the database", self._start_when_ready)
+
+    def _add_review_of_runs(self) -> None:
+        review = partial(review_runs, self.outbox.store, self.outbox.runtime)
+        loop = Loop("reviewing run records", review, on_demand=True)
+        self._loops.append(loop)
+        self.ticker.add("runs", loop.wake, REVIEW_INTERVAL)
 
     def start(self) -> None:
         """Start in the background, once the database can be reached and has the schema steps that a worker needs."""

@@ -59,9 +59,8 @@ def test_a_successor_gets_a_waiting_repetition_of_an_event_that_it_has_had(app, 
     kit.backfill("former", again=True)
     successors = [one for one in kit.outbox.tenant("test").subscriptions.enabled() if one.sub_id == "index"]
     for cancels in (False, True):
-        assert Handovers(kit.outbox.store, kit.outbox.runtime).carry_out(
-            Handover("former", "", successors, (), cancels)
-        )
+        handover = Handover(sub_id="former", token="", successors=successors, cancels=cancels)
+        assert Handovers(kit.outbox.store, kit.outbox.runtime).carry_out(handover)
     kit.run_to_the_end()
     assert seen == [1, 1]
 
