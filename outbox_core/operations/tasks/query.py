@@ -14,7 +14,7 @@ from outbox_core.common.limits import DEFAULT_RATE, DONE_TTL
 from outbox_core.common.scanning import note_scanned
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
-from outbox_core.effects.model import TASK
+from outbox_core.effects.model import STORE_CALLS, TASK
 from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.steps import require_name
@@ -44,7 +44,6 @@ from outbox_core.operations.tasks.model import TaskPage, stored_task
 from outbox_core.operations.tasks.narrowing import first_tasks, narrow
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.operations.tasks.signals import Signaller, operator_signal
-from outbox_core.tasks.canvas.batches import STORE_CALLS
 from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState, task_state
 
