@@ -81,8 +81,10 @@ def random_calls():
 def beside_backlog(seconds):
     """Return each call's wait, and the times from its sending to the ends of tasks."""
     with running() as workers:
+        for share in (0.25, 0.5, 0.75, 1):  # The tasks then end at even intervals.
+            workers.send(seconds * share, "backlog", then_s=0.002)
         for _ in range(70 if seconds < 1 else 36):
-            workers.send(seconds * workers.simulation.random.uniform(0.8, 1.2), "backlog")
+            workers.send(seconds, "backlog")
         workers.run_for(0.3 + 2 * seconds)
         calls = [workers.send(seconds, then_s=0.13 + 1.3 * seconds) for _ in range(4)]
         waits = workers.waits(calls)
