@@ -112,12 +112,14 @@ def test_a_failed_search_for_tasks_does_not_hide_the_report(cli, monkeypatch, er
     assert "hunter2" not in output
 
 
-def test_a_warning_about_tasks_does_not_change_the_json_report(prune, cli):
+def test_the_json_report_lists_the_tasks_that_still_have_the_data(prune, cli):
     cli("tasks", "cancel", "--name=later", "--why=test", "--yes")
     cli("tasks", "cancel", "--name=fails", "--state=failed", "--why=test", "--yes")
     prune()
     document = cli("events", "erase", "--search=email=ada@example.com", "--why=test", "--yes", "--json")
     counts = {"changed": 0, "unchanged": 0, "failed": 0}
+    assert document.pop("complete") is False
+    assert document.pop("remains")["tasks"]
     assert document == {"action": "erase", "dry_run": False, **counts, "failures": {}, "ended": True}
 
 
