@@ -146,6 +146,9 @@ class EventSearch(Protocol):
     def published_by(self, keys: Collection[str]) -> set[str]:
         """Return the keys of the events, unless erased, that these tasks, batches or events' work have published."""
 
+    def has_unlisted_chunks(self, tenant_id: str | None) -> bool:
+        """Return whether a large value may have outlasted its task. It is true if there are too many to check."""
+
     def with_data(self, sources: Collection[str]) -> set[str]:
         """Return the keys of these events, and of these batches' events, unless they are erased or deleted."""
 

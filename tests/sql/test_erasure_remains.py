@@ -89,6 +89,14 @@ def test_results_that_outlast_their_calls_are_said_to_remain(site, expires, expe
     assert bool(TenantErasure(site.outbox, "default").remains()) == bool(expected)
 
 
+def test_a_search_says_that_an_expired_tasks_large_argument_remains(site):
+    site.echo.apply_async([ERASED + "x" * 300_000], task_id="large")
+    site.work()
+    site.outbox.store.database["trigger_effects"].delete_one({"event_id": "large"})
+    (note,) = site.outbox.find_tasks(search=ERASED).change("erase", **WHO).remains.notes
+    assert "large values of expired or changed calls" in note
+
+
 def test_a_task_whose_caller_has_expired_is_listed(site):
     middle = site.task("middle", lambda: site.echo.apply_async([ERASED], task_id="last").id)
     first = site.task("first", lambda: middle.delay().id)

@@ -4,6 +4,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from contextvars import copy_context
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import psycopg
@@ -216,6 +217,15 @@ def test_a_backfill_keeps_a_dropped_calls_receipts_but_not_a_repeated_ones(app, 
             kit.backfill("payments", again=again)
             kit.run_to_the_end()
     assert returned == [1, 1, 2]
+
+
+def test_a_call_that_replaced_a_dropped_one_long_ago_does_not_write(flows, ledger):
+    result = flows._task("pay", lambda _task: ledger.book_once()).delay()
+    fields = {"trace": {RECEIPTS_OF: task_key("default", "dropped")}, "created_at": datetime.now(UTC) - timedelta(31)}
+    flows.app.outbox.store.database["trigger_effects"].update_one({"event_id": result.id}, {"$set": fields})
+    flows.work()
+    assert "their receipts may have expired" in flows.row(result)["last_error"]
+    assert ledger.results() == []
 
 
 def test_erasing_a_call_that_replaced_a_dropped_one_removes_its_results(flows, ledger):

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 _MAY_BE_UNSEARCHABLE = f"{LARGE}|{ENCODED}|{RESULTS_OF}|argsrepr|{MAY_HAVE_SECRET}"
 _MAY_HAVE_SECRET = re.compile(MAY_HAVE_SECRET, re.IGNORECASE)
 _ORDINARY = "it is an ordinary task of the same workflow; AsyncResult(id).forget() removes its result"
+_UNLISTED_CHUNKS = "large values of expired or changed calls were not searched; workers delete those within a day"
 _NO_INDEX = "the events that these tasks have published cannot be listed until `outbox schema` has built an index"
 
 
@@ -81,6 +82,11 @@ class Leftovers:
                 self.events |= dict.fromkeys(self._store.events.published_by(page), "erased work has published it")
             return
         self.notes.append(_NO_INDEX)
+
+    def add_unlisted_chunks(self, tenant_id: str | None) -> None:
+        """Note the large values that no task leads to, and that a search therefore cannot count."""
+        if self._store.events.has_unlisted_chunks(tenant_id):
+            self.notes.append(_UNLISTED_CHUNKS)
 
     def remove(self, key: str) -> None:
         """Take back a task or event that is erased after all."""

@@ -302,6 +302,8 @@ class TaskQuery:
             scans = [replace(scan, states=(state,)) for state in scan.states]
             pages = (page for one in scans for page in query._pages(one, min(_CHANGED_ROWS, limiter.rate)))
             report = _apply(eraser, pages, limiter, report, progress)
+        if search:
+            eraser.leftovers.add_unlisted_chunks(scan.tenant_id)
         return eraser.finish(report, partial(self._selected_among, scan))
 
     def _selected_among(self, scan: TaskScan, effect_ids: Sequence[str]) -> set[str]:

@@ -17,12 +17,11 @@ from outbox_core.effects.outcomes import DISCARDED, TransitionValues
 from outbox_core.effects.states import DISCARD, State
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.base import prefix_range
-from outbox_core.stores.codec.chords import CHORDS
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.documents import ids_of
-from outbox_core.stores.mongo.effects.chunks import CHUNKS, KEPT_UNTIL
+from outbox_core.stores.mongo.effects.chunks import CHUNKS, KEPT_UNTIL, unlisted_chunks
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import called_task_id, of_events
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
@@ -122,7 +121,7 @@ class MongoEventData:
         is_complete = True
         with translated():
             sent_by = estimated_now(self._database) - SENDING
-            unlisted = self._unlisted(ids_of(chunks.find(query, ["_id"], hint="check")))
+            unlisted = unlisted_chunks(self._database, ids_of(chunks.find(query, ["_id"], hint="check")))
             for chunk in chunks.find(self._with_ids(unlisted), hint=BY_ID):
                 named = set(_EVENT_ID.findall(zlib.decompress(chunk["data"]).decode()))
                 if named and named.isdisjoint(event_ids):
@@ -132,14 +131,6 @@ class MongoEventData:
                 else:
                     is_complete = False
         return is_complete
-
-    def _unlisted(self, chunk_ids: list[str]) -> set[str]:
-        unlisted = set(chunk_ids)
-        for name in (EFFECTS, CHORDS):
-            if unlisted:
-                listing = {CHUNKS: {"$in": list(unlisted), "$exists": True}}
-                unlisted.difference_update(self._database[name].distinct(CHUNKS, listing))
-        return unlisted
 
     def erase(self, events: Sequence[Event], transaction: Transaction) -> None:
         session = transaction.session

@@ -22,7 +22,8 @@ from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.events import decode_journal
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.documents import decode_leniently, raw, whole_number
+from outbox_core.stores.mongo.documents import decode_leniently, ids_of, raw, whole_number
+from outbox_core.stores.mongo.effects.chunks import CHUNKS, unlisted_chunks
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.events import decode_entry
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
@@ -46,6 +47,7 @@ _NEWEST_FIRST = dict.fromkeys(LogPosition._fields, -1)
 _INDEXES = {"subject": "by_subject", "tenant_id": "by_tenant", "type": "by_type"}
 """The index that begins with each term. The most selective term usually comes first."""
 
+_MAX_CHUNKS = 1_000
 _TENANTS_PER_READ = 5_000
 _MAX_SUBSCRIPTIONS = 20_000
 """The most subscriptions whose types are read. Those for all tenants come first."""
@@ -261,6 +263,12 @@ class MongoEventSearch:
         # A cause begins with the key of its event. Unlike the publisher's row, it lasts as long as the event.
         causes = [{_CAUSE: prefix_range(join_key(key, ""))["_id"]} for key in keys if key.count("|") == 1]
         return found | self._unerased({"$or": causes}, "by_cause") if causes else found
+
+    def has_unlisted_chunks(self, tenant_id: str | None) -> bool:
+        query = prefix_range(join_key(tenant_id, "")) if tenant_id else {}
+        chunk_ids = ids_of(self._find(CHUNKS, query, ["_id"], hint=BY_ID, limit=_MAX_CHUNKS))
+        with translated():
+            return len(chunk_ids) == _MAX_CHUNKS or bool(unlisted_chunks(self._database, chunk_ids))
 
     def with_data(self, sources: Collection[str]) -> set[str]:
         found = self._unerased({"_id": {"$in": list(sources)}}, BY_ID) if sources else set()

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.stores.postgres.savepoints import async_savepoint, savepoint
 from outbox_core.stores.postgres.schema import table_access
 from outbox_core.stores.postgres.sessions import CallersConnections, CallersTable
-from outbox_core.tasks.sql.receipts import HASH_BITS, Written
+from outbox_core.tasks.sql.receipts import GRACE, HASH_BITS, Written
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -18,9 +17,6 @@ if TYPE_CHECKING:
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.stores.postgres.database import Queries
     from outbox_core.tasks.sql.receipts import Receipt
-
-GRACE = timedelta(days=30)
-"""A receipt outlasts its task by this long, because a frozen worker or a restored backup may still run the task."""
 
 _TABLE = CallersTable("receipts", "result", "SELECT, INSERT, UPDATE, DELETE")
 

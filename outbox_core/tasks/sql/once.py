@@ -19,7 +19,7 @@ from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt, current_inline_call, current_step
 from outbox_core.tasks.sql.fingerprints import Fingerprint
-from outbox_core.tasks.sql.receipts import HASH_BITS, Receipt
+from outbox_core.tasks.sql.receipts import GRACE, HASH_BITS, Receipt
 from outbox_core.tasks.sql.rows import is_sql_session
 from outbox_core.tasks.sql.sessions import is_async_sql_session, unscoped
 from outbox_core.tasks.sql.uses import Use, uses_of
@@ -80,6 +80,11 @@ def _stored_receipt(
     key = _key(name, session, workflow.replacement if workflow else "")
     called_at = effect.first_created_at or effect.created_at
     effect_id = effect.trace.get(RECEIPTS_OF, effect.effect_id)
+    if effect_id != effect.effect_id and effect.due_at - called_at >= GRACE:
+        raise InvalidInputError(
+            f"run_once {name!r}: this call has replaced a dropped one over {GRACE.days} days ago, so their receipts "
+            "may have expired; check its writes, and then cancel it or repeat its event with a backfill and --again"
+        )
     return Receipt(name, effect_id, key, called_at, _id_window(runtime, effect), task_arguments, own_arguments)
 
 

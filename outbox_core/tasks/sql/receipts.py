@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
-    from datetime import datetime, timedelta
+    from datetime import datetime
+
+GRACE = timedelta(days=30)
+"""A receipt outlasts its task by this long, because a frozen worker or a restored backup may still run the task."""
 
 HASH_BITS = 32
 

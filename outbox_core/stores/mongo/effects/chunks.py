@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import zlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import require_own
 from outbox_core.effects.chunks import CHUNK_CHECK, distinct
+from outbox_core.stores.codec.chords import CHORDS
+from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.mongo.effects.base import EffectCollections
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import timedelta
+
+    from pymongo.database import Database
 
     from outbox_core.effects.chunks import Chunk
 
@@ -20,6 +24,16 @@ CHUNKS = "chunks"
 
 KEPT_UNTIL = "kept_until"
 _CHARS_PER_WRITE = 4_000_000
+
+
+def unlisted_chunks(database: Database[dict[str, Any]], chunk_ids: Iterable[str]) -> set[str]:
+    """Return those of the chunks that no effect or chord lists. Raises the driver's errors."""
+    unlisted = set(chunk_ids)
+    for name in (EFFECTS, CHORDS):
+        if unlisted:
+            listing = {CHUNKS: {"$in": list(unlisted), "$exists": True}}
+            unlisted.difference_update(database[name].distinct(CHUNKS, listing))
+    return unlisted
 
 
 class ChunkWrites(EffectCollections):
