@@ -83,6 +83,8 @@ class ChordEnded:
     succeeded: bool
     keep: timedelta
     round: str = ""
+    body: str = ""
+    """Replaces the stored body, unless it is empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +146,7 @@ class ChordHead:
     failed: bool
     outer: tuple[ChordMember, ...]
     later: tuple[str, ...]
+    has_predecessor: bool
 
 
 def task_ids(shape: Shape) -> Iterator[str]:

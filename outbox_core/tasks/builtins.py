@@ -71,6 +71,7 @@ from outbox_core.tasks.canvas.backend import EXACT_ERROR
 from outbox_core.tasks.canvas.batches import held_calls
 from outbox_core.tasks.canvas.context import as_last_member, inline_error_links
 from outbox_core.tasks.canvas.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
+from outbox_core.tasks.canvas.shortening import shorter_body
 from outbox_core.tasks.canvas.signatures import chord_mark, first_durable, inherit_headers, task_of, walk
 from outbox_core.tasks.current import current_attempt, current_inline_call
 from outbox_core.tasks.headers import context_headers
@@ -188,6 +189,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
     if queue := _queue_of_other_service(self, chord, body):
         raise self.retry(queue=queue, countdown=0)
     keep = RUN_TTL
+    shorter = ""
     if body.task == RESUME:
         keep = _resume_caller(self, chord_id, chord, body, failed)
     elif refusal:
@@ -198,6 +200,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
         with as_last_member(self.attempt, chord, stored) as headers:
             _call_body(self, body, results, headers)
         run.follow_ons[:] = continuing_body(run.store, run.follow_ons)
+        shorter = shorter_body(self.app, chord)
     elif head.failed or replaces_stopped_task(run.store, body):  # No error links are due.
         with self.attempt.following():
             self.app.backend.fail_members(body, _dependency_error(self.app, failed))
@@ -206,7 +209,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool, refusal: str = ""
             _fail_body(self, body, _dependency_error(self.app, failed), headers)
     if failed is not None:
         close_abandoned(run.store, head)
-    ended = ChordEnded(chord_id, succeeded, keep, head.round)
+    ended = ChordEnded(chord_id, succeeded, keep, head.round, shorter)
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
 
 

@@ -208,17 +208,17 @@ def serializer_name(text: str, app: Any, usual: str) -> str:
     return usual if registry.name_to_type.get(usual) == content_type else str(registry.type_to_name[content_type])
 
 
-def without_chain(text: str, app: Any, usual_serializer: str) -> str:
-    """Return a stored call without the later tasks of its chain. A large one that is not JSON stays as it is."""
+def without_signatures(text: str, names: list[str], app: Any, usual_serializer: str) -> str:
+    """Return a stored call without these EMBEDDED fields. A large one that is not JSON stays as it is."""
     fields = json.loads(text)
     if ENCODED not in fields:
-        fields.pop("chain", None)
+        fields = {name: value for name, value in fields.items() if name not in names}
         if LARGE in fields:
-            fields[LARGE] = [[field, key, ids] for field, key, ids in fields[LARGE] if field != "chain"]
+            fields[LARGE] = [[field, key, ids] for field, key, ids in fields[LARGE] if field not in names]
         return _to_json(fields)
     if LARGE in fields:
         return text
-    request = {**decode_message(text, app, usual_serializer), "chain": None}
+    request = {**decode_message(text, app, usual_serializer), **dict.fromkeys(names)}
     return encode_message(request, serializer_name(text, app, usual_serializer), len(text))
 
 

@@ -23,7 +23,8 @@ def accepting_pickle(app, monkeypatch):
 
 
 def stored_bytes(database):
-    return sum(len(bson.encode(one)) for name in ("trigger_effects", "chunks") for one in database[name].find())
+    collections = ("trigger_effects", "chunks", "chords")
+    return sum(len(bson.encode(one)) for name in collections for one in database[name].find())
 
 
 @pytest.mark.parametrize(("serializer", "padding"), [("json", 0), ("pickle", 0), ("json", 3_000)])
@@ -55,6 +56,51 @@ def test_a_task_of_a_long_chain_can_be_retried_shown_and_repeated(flows, seriali
     assert outbox.find_tasks("link-1").change("again", **OPERATOR).settled == 1
     flows.work()
     assert flows.ran("value") == [*values, argument]
+
+
+def chain_of_chords(flows, length):
+    """The chords are appended, because `|` nests them in earlier versions of Celery."""
+    links = flows.value.si(0) | chord([flows.value.si(1), flows.value.si(2)], flows.value.si(3))
+    for first in range(4, 3 * length, 3):
+        *members, body = [flows.value.si(number) for number in range(first, first + 3)]
+        links.tasks = [*links.tasks, chord(members, body)]
+    return links
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_a_finished_chain_of_chords_keeps_bytes_in_proportion_to_its_length(app, mongo_harness, serializer):
+    app.conf.task_serializer = serializer
+    flows = Flows(app)
+    sizes = []
+    for length in (4, 20):
+        result = chain_of_chords(flows, length).delay()
+        flows.work()
+        assert flows.result(result) == 3 * length
+        sizes.append(stored_bytes(mongo_harness.database) - sum(sizes))
+    assert sizes[1] <= 6 * sizes[0]
+
+
+def test_a_member_of_a_chain_of_chords_can_be_retried_shown_and_repeated(flows):
+    outbox = flows.app.outbox
+    flows.broken.add(7)
+    result = chain_of_chords(flows, 6).delay()
+    flows.work()
+    assert [node.kind for node in outbox.workflow(result.id).nodes].count("chord") == 6
+    flows.broken.clear()
+    assert outbox.find_tasks(state="failed").change("retry", **OPERATOR).settled == 1
+    flows.work()
+    assert [node.kind for node in outbox.workflow(result.id).nodes].count("chord") == 6
+    assert outbox.find_tasks(name=flows.value.name).change("again", **OPERATOR).settled == 19
+    flows.work()
+    assert sorted(flows.ran("value")) == sorted(2 * list(range(19)))
+
+
+def test_only_the_first_member_keeps_a_wide_body_for_an_erasure_to_find(flows):
+    members = [flows.value.si(number).set(task_id=f"member-{number}") for number in range(3)]
+    chord(members, group([flows.value.si("ada") for _ in range(8)])).delay()
+    flows.work()
+    report = flows.app.outbox.find_tasks(search="ada").change("erase", **OPERATOR)
+    assert [key.rpartition("|")[-1] for key in report.remains.unsearchable_ids] == ["member-0"]
 
 
 def called(flows, members):

@@ -20,6 +20,7 @@ from outbox_core.effects.chords import (
     task_ids,
 )
 from outbox_core.effects.chunks import is_large
+from outbox_core.effects.places import stored_place
 from outbox_core.errors import DefinitiveError
 from outbox_core.stores.codec.base import chunk_fields
 
@@ -73,9 +74,9 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
             # It creates a document only if the chord has expired, or has not been told of this member yet.
             on_insert = {"task_id": write.task_id, "expires_at": now + RUN_TTL}
             yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, write.task_id), _part_values(write), on_insert)
-        case ChordEnded(_, succeeded, keep, round_id):
+        case ChordEnded(_, succeeded, keep, round_id, body):
             ended = {"succeeded" if succeeded else "failed": True, **({"ended_round": round_id} if round_id else {})}
-            yield ChordUpdate(chord_id, own_key, ended, {})
+            yield ChordUpdate(chord_id, own_key, {**ended, "body": body} if body else ended, {})
             yield ChordUpdate(chord_id, None, {"expires_at": now + keep}, {})
         case ChordReopened(_, round_id, members):
             yield ChordUpdate(chord_id, own_key, {"round": round_id}, {})
@@ -124,12 +125,14 @@ def _chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | Non
 
 def decode_head(own: Mapping[str, Any]) -> ChordHead:
     """Decode a chord's own document."""
+    place = stored_place(own.get("place"))
     return ChordHead(
         round=stored_text(own, "round"),
         succeeded=bool(own.get("succeeded")),
         failed=bool(own.get("failed")),
         outer=stored_members(own.get("outer")),
         later=tuple(stored_ids(own.get("related"))),
+        has_predecessor=bool(place and place.after),
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -14,7 +14,6 @@ from celery.canvas import signature
 from celery.exceptions import (
     Ignore,
 )
-from kombu.exceptions import DecodeError
 
 from outbox_core.common.checks import is_too_late
 from outbox_core.common.limits import RUN_TTL
@@ -29,17 +28,15 @@ from outbox_core.effects.outcomes import (
     Retried,
     Suspended,
 )
-from outbox_core.effects.places import stored_place
 from outbox_core.effects.running import assigned, current_transaction
 from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.canvas.batches import in_batches
 from outbox_core.tasks.canvas.collecting import collected
+from outbox_core.tasks.canvas.shortening import shorter_message
 from outbox_core.tasks.canvas.signatures import chord_mark, inherit_scheduled_for
 from outbox_core.tasks.sending.calls import ChordResults
 from outbox_core.tasks.sending.joining import django_transaction
-from outbox_core.tasks.serialization import without_chain
 from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
@@ -52,9 +49,6 @@ if TYPE_CHECKING:
     from outbox_core.tasks.running.run_retry import RunRetry
     from outbox_core.tasks.running.run_state import RunState
     from outbox_core.tasks.task import DurableTask
-
-_MAX_KEPT_CHAIN = 5
-"""A task that has succeeded keeps this many later tasks of its chain. Replacing its message costs a statement."""
 
 
 class FollowOns:
@@ -141,8 +135,7 @@ class FollowOns:
             return
         if not self._state.is_settled:
             self._send_links(request, result, in_stored_chord=in_stored_chord)
-            if len(request.chain or ()) > _MAX_KEPT_CHAIN:
-                self._forget_chain()
+            self._shorter_message = shorter_message(self._task, self._run)
         request.callbacks = None
         request.chain = None
         if in_stored_chord:
@@ -157,14 +150,6 @@ class FollowOns:
                 signature(request.chain[-1], app=app).apply_async((result,), chain=request.chain[:-1])
             if in_stored_chord:
                 self._task.backend.on_chord_part_return(request, states.SUCCESS, result)
-
-    def _forget_chain(self) -> None:
-        """Leave the chain to the next task. The first task keeps it too, for the view of the workflow."""
-        call = self._run.call
-        place = stored_place(call.place)
-        if place and place.after:
-            with suppress(InvalidInputError, DecodeError):  # A serializer's error must not fail the task now.
-                self._shorter_message = without_chain(call.message, self._task.app, self._task.serializer)
 
     def success(self) -> Outcome:
         """Return the outcome of a body that has succeeded. Its calls continue the tasks that were replaced."""

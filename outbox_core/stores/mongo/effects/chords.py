@@ -70,7 +70,7 @@ class Chords(EffectCollections):
 
     def chord_head(self, chord_id: str) -> ChordHead | None:
         query = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}, "tenant_id": self._tenant, "chord_id": chord_id}
-        fields = ["succeeded", "failed", "round", "outer", "related"]
+        fields = ["succeeded", "failed", "round", "outer", "related", "place"]
         for own in self._find(CHORDS, query, fields, hint=BY_ID, latest=True):
             return decode_head(own)
         return None
