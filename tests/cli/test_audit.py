@@ -226,8 +226,9 @@ def test_a_page_costs_few_commands_each_by_its_index(
         assert one["docsExamined"] <= one["nreturned"] + 1, one
         assert one["keysExamined"] <= 2 * one["nreturned"] + 1_100, one
     # Pages of a thousand numbers, or rows; rows are asked for by events that owe a thousand, and runs of the absent.
+    # Without a run record, the event says whether the launch has succeeded.
     numbers, rows, owed = 3, 5, 6
-    expected = {"board_events": numbers + rows, "trigger_effects": owed + rows + 1, "runs": owed}
+    expected = {"board_events": numbers + rows + owed, "trigger_effects": owed + rows + 1, "runs": owed}
     assert {name: by_collection[name] for name in expected} == expected
     assert by_collection["drain_journal"] == numbers
     assert sum(by_collection.values()) < 45

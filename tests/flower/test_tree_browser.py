@@ -99,7 +99,7 @@ def test_an_operator_accepts_the_changes_of_a_held_task(page, documents):
     page.get_by_role("link", name="Continue").click()
     look(page, "accepted")
     expect(page.locator("header .badge")).to_have_text("succeeded")
-    expect(row(page, "Workflow", "accepted by ann")).to_contain_text("asked by support")
+    expect(row(page, "Workflow", "allowed to skip its wait by ann")).to_contain_text("asked by support")
     expect(row(page, "Workflow", "ask run")).to_contain_text("not reached")
 
 

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.model import STORE_CALLS, NewTask
 from outbox_core.operations.tasks.query import TaskQuery
 from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.tasks.scan import TaskScan
@@ -47,8 +47,10 @@ def test_a_change_finds_a_task_that_changed_after_the_candidates_were_read(query
     read_candidates = MongoSearch.candidates
     changed = []
 
-    def read_and_change(*args):
-        candidates = read_candidates(*args)
+    def read_and_change(search, scan, size):
+        candidates = read_candidates(search, scan, size)
+        if scan.name == STORE_CALLS:
+            return candidates
         changed.extend(harness.raw("trigger_effects", event_id=RARE[0]))
         harness.put_raw("trigger_effects", {**changed[0], "updated_at": harness.now()})
         return candidates

@@ -292,9 +292,10 @@ class Claiming(EffectCollections):
         if not launch_ids:
             return set()
         keys = sorted({event_key for event_key, _name in map(split_launch_id, launch_ids)})
-        query = {"_id": {"$in": keys}, "tenant_id": self._tenant, LAUNCHED: {"$exists": True}}
+        query = {"_id": {"$in": keys}, "tenant_id": self._tenant}
         events = self._find("board_events", query, [LAUNCHED], hint=BY_ID, batch_size=len(keys) + 1)
-        return launch_ids & {join_key(event["_id"], name) for event in events for name in stored_ids(event[LAUNCHED])}
+        marked = {join_key(event["_id"], name) for event in events for name in stored_ids(event.get(LAUNCHED))}
+        return launch_ids & marked
 
     def next_in_queue(self, queue: str, limit: int, default_queue: str = "") -> Sequence[str]:
         query = self._due_filter(one_queue(queue, default_queue), suspects=True)
