@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -252,12 +252,15 @@ def run_in_session(
     return result
 
 
-def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
+def run_in_transaction(
+    store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T], *, is_own: bool = False
+) -> _T:
     """Run `body` in a transaction, commit its writes and appends together, and return its result.
 
     The body is retried after a conflict, so it must write only through the transaction. Aborts and raises on any error
     from the body (driver errors included), with TransientError if the store is unavailable, and with ContentionError
-    after GAP_GRACE of conflicts, or at the end of the wait budget.
+    after GAP_GRACE of conflicts, or at the end of the wait budget. The body's slow commands count toward that budget
+    only if it `is_own`, which means that it has no code of the application.
 
     UnclearCommitError means that the commit may have succeeded. Retrying with the same event ids appends nothing twice,
     but repeats the body's other writes.
@@ -268,7 +271,7 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
     while True:
         try:
             with open_transaction(store, runtime) as outbox_transaction:
-                with callers_commands():
+                with nullcontext() if is_own else callers_commands():
                     result = body(outbox_transaction)
                 # The caller consumes a lazy view of results, but an unstarted function body has written nothing.
                 if not is_lazy_view(result):
@@ -291,7 +294,7 @@ def retry_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Outb
     Unclear commits are retried too, so `body` must detect whether it has already committed.
     """
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    return retry_transient(runtime.clock, deadline, lambda: run_in_transaction(store, runtime, body))
+    return retry_transient(runtime.clock, deadline, lambda: run_in_transaction(store, runtime, body, is_own=True))
 
 
 @dataclass(frozen=True, slots=True)

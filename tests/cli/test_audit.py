@@ -231,7 +231,7 @@ def test_a_page_costs_few_commands_each_by_its_index(
     expected = {"board_events": numbers + rows + owed, "trigger_effects": owed + rows + 1, "runs": owed}
     assert {name: by_collection[name] for name in expected} == expected
     assert by_collection["drain_journal"] == numbers
-    assert sum(by_collection.values()) < 45
+    assert sum(by_collection.values()) < 45 + owed
 
 
 @pytest.mark.promise("O03")

@@ -220,7 +220,7 @@ class Proxy:
         from_client, to_client = await asyncio.open_connection(sock=accepted)
         try:
             from_server, to_server = await asyncio.open_connection(HOST, self._target_port())
-        except OSError:
+        except (OSError, asyncio.CancelledError):
             to_client.transport.abort()
             return
         connection = _Connection(to_client, to_server)

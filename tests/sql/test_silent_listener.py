@@ -5,6 +5,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from outbox_core.common.limits import Limits
 from tests.deploy.test_redis_faults import Relay
 from tests.stores.postgres.deployment import Deployment
 from tests.stores.postgres.test_observing import LISTENERS, consumer
@@ -45,7 +46,8 @@ def test_the_relay_continues_on_new_connections(deploy, server, connection, prox
 def test_an_observer_polls_and_listens_again(server, proxy, everything):
     with ExitStack() as stack:
         pg = Deployment(server, stack)
-        with consumer(pg.open(postgres_url=through(proxy, pg.url))):
+        limits = Limits(consumer_idle_cap=Limits().consumer_poll)  # An idle consumer would next poll after 15 s.
+        with consumer(pg.open(postgres_url=through(proxy, pg.url), limits=limits)):
             pg.delete(1)
             wait_until(pg.seen)
             wait_until(lambda: listeners(pg.admin))
