@@ -102,6 +102,11 @@ class WorkerReport:
         """The service that the worker belongs to."""
         return Service(self.app_name, self.default_queue, self.app, self.broker)
 
+    @property
+    def is_0_5_0_or_older(self) -> bool:
+        """Whether the worker runs release 0.5.0 or an earlier one."""
+        return self.backends is None
+
     def consumes(self, queue: str) -> bool:
         """Return whether the worker takes a queue's tasks. "" is the default queue."""
         return (queue or self.default_queue) in self.queues

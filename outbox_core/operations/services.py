@@ -49,7 +49,7 @@ class Services:
         self._store = store
         self._workers = workers
         self._live = [worker for worker in workers if worker.alive]
-        self._earlier = [worker for worker in self._live if not worker.broker]
+        self._earlier = [worker for worker in self._live if worker.is_0_5_0_or_older]
         """The live workers of release 0.5.0 or earlier, which store calls without their default queue's name."""
         self._own = own
         self.others = [worker for worker in workers if worker.service.differs_from(own)]

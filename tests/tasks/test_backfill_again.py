@@ -208,7 +208,15 @@ def test_nothing_is_repeated_beside_a_worker_of_an_earlier_release(kit, drop):
     drop()
     kit.outbox.store.workers.record(
         WorkerReport(
-            worker_id="w", name="old", queues=[], default_queue="", tasks=[], pool="", concurrency=1, running=0
+            backends=None,
+            worker_id="w",
+            name="old",
+            queues=[],
+            default_queue="",
+            tasks=[],
+            pool="",
+            concurrency=1,
+            running=0,
         )
     )
     with pytest.raises(InvalidInputError, match="worker old runs a release"):

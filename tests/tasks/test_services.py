@@ -135,14 +135,14 @@ def test_doctor_reports_what_a_worker_of_0_5_0_does_to_another_service(services,
     shop = services.add("shop", "shop", {"common": {}})
     tasks = {"common" if has_common_task else "invoice": {}}
     services.add("billing", "billing", tasks)
-    services.add("billing", "billing", tasks, worker_id="earlier", broker="", stopped=is_stopped)
+    services.add("billing", "billing", tasks, worker_id="earlier", broker="", backends=None, stopped=is_stopped)
     expected = {"earlier workers": "warning", **({"calls without a queue": "error"} if has_common_task else {})}
     assert {name: one.status for name, one in services.findings(shop).items()} == ({} if is_stopped else expected)
 
 
 def test_doctor_accepts_a_worker_of_0_5_0_in_the_only_service(services):
     shop = services.add("shop", "shop", {"send": {}})
-    services.add("shop", "shop", {"send": {}}, worker_id="earlier", broker="")
+    services.add("shop", "shop", {"send": {}}, worker_id="earlier", broker="", backends=None)
     assert services.findings(shop) == {}
 
 

@@ -77,4 +77,4 @@ def require_subscription(store: Store, sub_id: str, tenant_ids: Iterable[str], p
 
 def earlier_worker(store: Store) -> str:
     """Return the name of a live worker of release 0.5.0 or earlier, which would fail a repeated launch, or ""."""
-    return next((worker.name for worker in store.workers.all() if worker.alive and not worker.broker), "")
+    return next((worker.name for worker in store.workers.all() if worker.alive and worker.is_0_5_0_or_older), "")

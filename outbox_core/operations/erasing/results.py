@@ -107,7 +107,7 @@ class ResultEraser:
             consumed = queue or worker.default_queue
             if worker.queues and consumed not in worker.queues:
                 consumed = worker.queues[0]
-            if worker.backends is None:
+            if worker.is_0_5_0_or_older:
                 is_same_app = bool(worker.app) and worker.app == self._runtime.service.app
                 targets[worker.app] = _Target("", consumed, is_local=is_same_app)
             for backend in worker.backends or ():
@@ -178,7 +178,7 @@ class ResultEraser:
     def await_workers(self, tenant_id: str | None = None) -> None:
         """Wait for the calls that forget results, for as long as workers make progress with them."""
         clock = self._runtime.clock
-        able = [worker for worker in self._workers if worker.alive and worker.backends is not None]
+        able = [worker for worker in self._workers if worker.alive and not worker.is_0_5_0_or_older]
         waiting: set[str] = set()
         deadline = 0.0
         while self.has_asked_workers and not self._runtime.stopping():
