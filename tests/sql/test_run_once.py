@@ -219,9 +219,11 @@ def test_a_backfill_keeps_a_dropped_calls_receipts_but_not_a_repeated_ones(app, 
     assert returned == [1, 1, 2]
 
 
-def test_a_call_that_replaced_a_dropped_one_long_ago_does_not_write(flows, ledger):
+@pytest.mark.parametrize("old_times", [["created_at"], ["created_at", "not_before"]], ids=["retried", "paused"])
+def test_a_call_that_replaced_a_dropped_one_long_ago_does_not_write(flows, ledger, old_times):
     result = flows._task("pay", lambda _task: ledger.book_once()).delay()
-    fields = {"trace": {RECEIPTS_OF: task_key("default", "dropped")}, "created_at": datetime.now(UTC) - timedelta(31)}
+    fields = dict.fromkeys(old_times, datetime.now(UTC) - timedelta(31))
+    fields["trace"] = {RECEIPTS_OF: task_key("default", "dropped")}
     flows.app.outbox.store.database["trigger_effects"].update_one({"event_id": result.id}, {"$set": fields})
     flows.work()
     assert "their receipts may have expired" in flows.row(result)["last_error"]

@@ -32,7 +32,7 @@ class OnceMethods(TaskMethods):
         used the name for another write.
         """
         within = require_session(transaction_of(session, self), is_async=False)
-        use = use_for(self.runtime, name, within, function, args, kwargs)
+        use = use_for(self, name, within, function, args, kwargs)
 
         def write() -> str:
             with writing_once(name), nullcontext() if session is None else self.using(within):
@@ -48,7 +48,7 @@ class OnceMethods(TaskMethods):
     ) -> Any:
         """Like `run_once`, for an asynchronous session. The function may be a coroutine function."""
         within = require_session(transaction_of(session, self), is_async=True)
-        use = use_for(self.runtime, name, within, function, args, kwargs)
+        use = use_for(self, name, within, function, args, kwargs)
 
         async def write() -> str:
             with writing_once(name):

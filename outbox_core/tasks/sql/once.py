@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import Effect
     from outbox_core.runtime import Runtime
+    from outbox_core.tasks.api import TaskMethods
 
 
 def require_session(within: object, *, is_async: bool) -> object:
@@ -48,10 +49,16 @@ def require_session(within: object, *, is_async: bool) -> object:
 
 
 def use_for(
-    runtime: Runtime, name: str, session: object, function: object, args: Sequence[object], kwargs: Mapping[str, object]
+    outbox: TaskMethods,
+    name: str,
+    session: object,
+    function: object,
+    args: Sequence[object],
+    kwargs: Mapping[str, object],
 ) -> Use:
     """Identify a write of the running task, step or bot. Raises InvalidInputError."""
     require_name(name, "run_once: the name")
+    runtime = outbox.runtime
     calls = [argument for argument in (*args, *kwargs.values()) if isinstance(argument, BatchCall)]
     effect = _running_effect(calls)
     eager_task = _eager_task()
@@ -60,7 +67,7 @@ def use_for(
     if effect and eager_task:
         raise InvalidInputError("run_once: `apply()` has a new id in each run of its caller; use `delay()` instead")
     if effect:
-        receipt = _stored_receipt(runtime, name, session, effect, calls, own_arguments)
+        receipt = _stored_receipt(outbox, name, session, effect, calls, own_arguments)
         return Use(receipt, uses_of(effect), runtime.checks, _name_of(runtime, effect), effect.task_id, call)
     if eager_task:
         request = eager_task.request
@@ -73,19 +80,19 @@ def use_for(
 
 
 def _stored_receipt(
-    runtime: Runtime, name: str, session: object, effect: Effect, calls: Sequence[BatchCall], own_arguments: int
+    outbox: TaskMethods, name: str, session: object, effect: Effect, calls: Sequence[BatchCall], own_arguments: int
 ) -> Receipt:
     task_arguments = _task_hash(effect, lambda: _task_arguments(effect, calls)) if effect.call else None
     workflow = effect.call.workflow if effect.call else None
     key = _key(name, session, workflow.replacement if workflow else "")
     called_at = effect.first_created_at or effect.created_at
     effect_id = effect.trace.get(RECEIPTS_OF, effect.effect_id)
-    if effect_id != effect.effect_id and effect.due_at - called_at >= GRACE:
+    if effect_id != effect.effect_id and outbox.store.maintenance.estimated_now() - called_at >= GRACE:
         raise InvalidInputError(
             f"run_once {name!r}: this call has replaced a dropped one over {GRACE.days} days ago, so their receipts "
             "may have expired; check its writes, and then cancel it or repeat its event with a backfill and --again"
         )
-    return Receipt(name, effect_id, key, called_at, _id_window(runtime, effect), task_arguments, own_arguments)
+    return Receipt(name, effect_id, key, called_at, _id_window(outbox.runtime, effect), task_arguments, own_arguments)
 
 
 def _eager_receipt(name: str, session: object, task: Any, own_arguments: int) -> Receipt:
