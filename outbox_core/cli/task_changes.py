@@ -57,11 +57,11 @@ _HELP = {
 _SHARED_HELP = """
 
 Give task ids, a filter or --all. With a filter, the command counts the tasks and asks first. Ctrl-C stops it, and the
-same command continues. Exits with 1 if it was stopped, or if a task that was given by id is unchanged.
+same command continues. Exits with 1 if it was stopped or lists failures, or if a task given by id is unchanged.
 
 \b
 JSON: {"action", "dry_run": BOOL, "changed": N, "unchanged": N,
-  "failures": {ID: WHY}, "ended": BOOL}
+  "failures": {ID: WHY}, "ended": BOOL, "warnings": [TEXT]}
 """
 _DONE = {
     TaskAction.RETRY: "retried",
@@ -147,7 +147,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
         options |= {"with_calls": with_calls, "without_postgres": without_postgres}
         is_erasure = action is TaskAction.ERASE
         with opened() as outbox:
-            if is_erasure:
+            if is_erasure or action is TaskAction.AGAIN:
                 load_tasks()
             with _explaining_unknown_ids(outbox):
                 query = filters.query(outbox, *task_ids)
@@ -228,7 +228,7 @@ def _explain_unchanged(states: Sequence[TaskState], tasks: Sequence[StoredTask])
 def _print_report(action: TaskAction, report: SettleReport, *, dry_run: bool, as_json: bool) -> None:
     if as_json:
         remains = remains_document(report) if action is TaskAction.ERASE else {}
-        print_json({**report_document(action.value, report, dry_run=dry_run), **remains})
+        print_json({**report_document(action.value, report, dry_run=dry_run), "warnings": report.warnings, **remains})
         return
     line = f"{counted(report.settled, 'task')} {'would be ' if dry_run else ''}{_DONE[action]}"
     echo(f"{line}; {report.taken} unchanged" if report.taken else line)

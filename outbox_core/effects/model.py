@@ -494,7 +494,7 @@ class NewTask:
     origin: Origin | None = None
     """The subscription and event that have made the call."""
     matched_at: datetime | None = None
-    """When its match was stored. Operators have seen the task since then."""
+    """When its match, or the call of STORE_CALLS that held it, was stored. For operators, it was called then."""
     copy_of: FirstCall | None = None
     """The call that it repeats for an operator."""
     place: Place | None = field(default=None, compare=False)

@@ -12,7 +12,18 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.quotas import Quota
 
-CODE_FIELDS = ("tasks", "limits", "batches", "schedules", "declared", "unique", "bots", "keyed", "parameters")
+CODE_FIELDS = (
+    "tasks",
+    "limits",
+    "batches",
+    "schedules",
+    "declared",
+    "unique",
+    "bots",
+    "keyed",
+    "parameters",
+    "retentions",
+)
 """The fields of a report that grow with the application. They are written only when they change."""
 
 RECORD_INTERVAL = timedelta(seconds=10)
@@ -86,6 +97,8 @@ class WorkerReport:
     """Its tasks whose calls by name it gives their keys. Release 0.5.0 has none."""
     parameters: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """The names of its tasks' positional parameters."""
+    retentions: Mapping[str, timedelta] = field(default_factory=dict)
+    """How long it keeps each task's finished calls. Release 0.5.0 reports none."""
     bots: Sequence[str] = ()
     """The ids of its bots."""
     url_database: str = ""

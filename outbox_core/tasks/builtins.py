@@ -446,9 +446,10 @@ def _close_replaced(self: _OwnTask, *task_ids: str) -> None:
 
 
 def _store_calls(self: _OwnTask, text: str) -> None:
-    """Store a batch of calls with this task's outcome."""
+    """Store further members of a wide group with this task's outcome."""
     run = self.attempt.run
-    run.follow_ons += held_calls(text, run.now() - run.effect.created_at)
+    called_at = run.effect.created_at
+    run.follow_ons += held_calls(text, run.now() - called_at, called_at)
 
 
 def _store_chunk(self: _OwnTask, chunk_id: str, text: str) -> None:

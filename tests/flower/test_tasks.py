@@ -15,6 +15,7 @@ from outbox_core.effects.hints import unblock
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.flower import display
+from outbox_core.tasks.canvas import batches
 from tests.flower.test_routes import (  # noqa: F401 - fixtures
     BASIC,
     EVENT_PAGES,
@@ -85,6 +86,17 @@ def test_the_event_pages_are_in_the_menu_only_with_a_subscription_or_consumer(cl
     wait_until(lambda: menu() == ["/events"])
 
 
+def test_cancelling_names_the_call_that_holds_further_members(client, outbox, monkeypatch):
+    monkeypatch.setattr(batches, "BATCH", 1)
+    calls = [
+        NewTask(tenant_id="default", task_id=one, bot_id="shop.charge", message="{}", follows=True) for one in "ab"
+    ]
+    outbox.enqueue_many(batches.in_batches(outbox.runtime.entropy, "", calls))
+    page = submit(client, form_of(client, "/outbox/action?do=cancel-tasks&name=shop.charge"))
+    assert "1 cancelled, 1 failed" in page
+    assert "outbox.store_calls holds tasks that may match (1)" in page
+
+
 def test_each_count_opens_the_tasks_that_it_counts(client, send):
     send("a")
     send("b", queue="mail")
@@ -145,7 +157,7 @@ def test_a_search_finds_arguments_and_ids(client, send):
 
 def test_a_search_that_stops_early_can_be_continued(client, send, monkeypatch, mongo_harness):
     monkeypatch.setattr("outbox_core.operations.tasks.query.SEARCH_S", 0)
-    monkeypatch.setattr("outbox_core.operations.tasks.query.FIRST_STRETCH", 3)
+    monkeypatch.setattr("outbox_core.operations.tasks.reading.FIRST_STRETCH", 3)
     for number in range(5):
         send(f"t{number}", order=number)
         mongo_harness.change(

@@ -29,7 +29,7 @@ def shows(what, pattern):
     return Reason(f"shows {what}", counts=pattern)
 
 
-STRETCH = Reason("first 1,000 keys", {"operations.tasks.query.FIRST_STRETCH": 60})
+STRETCH = Reason("first 1,000 keys", {"operations.tasks.reading.FIRST_STRETCH": 60})
 PAGE = Reason(
     "stops after 0.25 s with a cursor",
     {**STRETCH.constants, "operations.tasks.query.SEARCH_S": 0},

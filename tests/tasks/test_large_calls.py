@@ -136,16 +136,6 @@ def test_a_chord_fails_if_a_batch_of_its_members_is_cancelled(timed, kit, monkey
     assert (result.state, timed.unfinished()) == ("FAILURE", {})
 
 
-def test_a_change_by_filter_says_that_it_has_not_found_a_batch(flows, monkeypatch):
-    monkeypatch.setattr(batches, "BATCH", 3)
-    chord(map(flows.value.si, range(4)), flows.total.s()).delay()
-    query = flows.app.outbox.find_tasks(name="value")
-    report = query.change("cancel", **OPERATOR)
-    assert (report.settled, [STORE_CALLS in warning for warning in report.warnings]) == (3, [True])
-    flows.work()
-    assert query.change("cancel", **OPERATOR).warnings == ()
-
-
 def test_a_chord_takes_large_results_and_a_large_body(flows):
     sizes = flows._task("sizes", lambda _, results, page: flows.do([*map(len, results), len(page)]))
     chord([flows.value.si(BIG), flows.value.si("ab")], sizes.s(BIG + "!")).delay()

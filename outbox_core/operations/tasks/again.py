@@ -9,6 +9,7 @@ an interrupted command has stored the beginning of each ordering key. The calls 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -21,9 +22,11 @@ from outbox_core.effects.dead_letters import AUDIT_CALLED_AGAIN, SettleReport
 from outbox_core.effects.flow import BACKFILL_POSITIONS
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.matches import call_id_of, launch_id_of
+from outbox_core.errors import AccessDeniedError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
+from outbox_core.tasks.registry import handlers_of
 from outbox_core.tasks.sending.again import copy_of_call, why_not_again
 
 if TYPE_CHECKING:
@@ -158,11 +161,13 @@ def _first_id(task: StoredEffect) -> str:
     return task_id
 
 
-def retention_warnings(runtime: Runtime, scan: TaskScan, default_retention: timedelta) -> tuple[str, ...]:
+def retention_warnings(store: Store, runtime: Runtime, scan: TaskScan, default_retention: timedelta) -> tuple[str, ...]:
     """Return a warning if the scan's range begins before the oldest succeeded tasks that are kept."""
-    handler = runtime.tasks.get(scan.name or scan.subscription or "")
-    retention = handler.keep if handler else default_retention
-    if scan.since is None or scan.since >= scan.now - retention - _COMMAND_TIME:
+    if scan.since is None:
+        return ()
+    retentions = _retentions(store, runtime, scan)
+    retention = min(retentions.values(), default=default_retention)
+    if scan.since >= scan.now - retention - _COMMAND_TIME:
         return ()
     words = [
         "outbox subscriptions backfill",
@@ -173,8 +178,26 @@ def retention_warnings(runtime: Runtime, scan: TaskScan, default_retention: time
         words.append(f"--until {scan.until:%Y-%m-%dT%H:%M:%S%z}")
     if scan.tenant_id:
         words.append(f"--tenant {scan.tenant_id}")
-    left_out = f"succeeded tasks are kept for {duration_text(retention)}, so the older ones of this range are left out"
+    tasks = "succeeded tasks"
+    if len(set(retentions.values())) > 1:
+        tasks = f"some succeeded tasks, such as {min(retentions, key=retentions.__getitem__)},"
+    left_out = f"{tasks} are kept for {duration_text(retention)}, so the older ones of this range are left out"
     return (f"{left_out}; to repeat all of a subscriber's events, use `{' '.join(words)}`",)
+
+
+def _retentions(store: Store, runtime: Runtime, scan: TaskScan) -> dict[str, timedelta]:
+    """Return the shortest retention of each task that the scan may select. Workers' reports override this process."""
+    reported: dict[str, timedelta] = {}
+    with suppress(AccessDeniedError):
+        for worker in with_retries(runtime, store.workers.all):
+            for name, keep in worker.retentions.items():
+                reported[name] = min(keep, reported.get(name, keep))
+    known = {name: handler.keep for name, handler in handlers_of(runtime.tasks).items()} | reported
+    chosen = scan.name or scan.subscription  # A declared subscription has its task's name.
+    if chosen is None:
+        return known
+    names = {chosen} if scan.name or chosen in known else scan.subscribed
+    return {name: keep for name, keep in known.items() if name in names}
 
 
 def with_copies(tenant: TenantStore, effect_ids: Iterable[str]) -> set[str]:

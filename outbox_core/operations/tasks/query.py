@@ -1,22 +1,19 @@
-"""Find stored tasks by id or by filter, in any state and tenant."""
+"""The public query that lists, changes and signals stored tasks, by id or by filter."""
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import is_text, require_event_id, split_key
+from outbox_core.common.ids import is_text, require_event_id
 from outbox_core.common.limits import DEFAULT_RATE, DONE_TTL
-from outbox_core.common.scanning import note_scanned
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import OperatorRequest, SettleReport, operator_request, require_rate
-from outbox_core.effects.model import STORE_CALLS, TASK
+from outbox_core.effects.model import TASK
 from outbox_core.effects.order import EPOCH, in_ms
-from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.steps import require_name
 from outbox_core.effects.workers import only_default_queue
 from outbox_core.errors import InvalidInputError
@@ -25,11 +22,10 @@ from outbox_core.operations.dead_letters import require_limit, stopped_by
 from outbox_core.operations.erasing.leftovers import CountingSearch
 from outbox_core.operations.erasing.postgres import PostgresAccess, reach_postgres
 from outbox_core.operations.erasing.tasks import TaskEraser
-from outbox_core.operations.replay import RateLimiter, with_retries
+from outbox_core.operations.replay import RateLimiter
 from outbox_core.operations.tasks.accepting import Accepter
 from outbox_core.operations.tasks.again import Repeater, retention_warnings
 from outbox_core.operations.tasks.changes import (
-    UNFINISHED_STATES,
     TaskAction,
     TaskChanger,
     count_with_step,
@@ -38,18 +34,25 @@ from outbox_core.operations.tasks.changes import (
 )
 from outbox_core.operations.tasks.data import DataChanger, require_queue
 from outbox_core.operations.tasks.errors import ErrorGroups, error_groups
-from outbox_core.operations.tasks.lookup import rows_by_id
-from outbox_core.operations.tasks.matches import with_arguments, with_calls
+from outbox_core.operations.tasks.matches import with_arguments
 from outbox_core.operations.tasks.model import TaskPage, stored_task
-from outbox_core.operations.tasks.narrowing import first_tasks, narrow
 from outbox_core.operations.tasks.progress import progress_of
+from outbox_core.operations.tasks.reading import MILLISECOND, SEARCHED_ROWS, TaskReader
+from outbox_core.operations.tasks.selecting import (
+    has_selection,
+    scan_for,
+    selected_among,
+    unfinished_pages,
+    without_suspended,
+)
 from outbox_core.operations.tasks.signals import Signaller, operator_signal
-from outbox_core.tasks.scan import KINDS, WITH_ERRORS, TaskPosition, TaskScan
-from outbox_core.tasks.states import TaskState, task_state
+from outbox_core.operations.tasks.unstored import unstored_members
+from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition, TaskScan
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
-    from datetime import datetime
+    from datetime import datetime, timedelta
 
     from outbox_core.common.ids import Id
     from outbox_core.effects.stored import StoredEffect
@@ -64,30 +67,10 @@ if TYPE_CHECKING:
 SEARCH_S = 0.25
 """A page ends early once it has taken this long."""
 
-FIRST_STRETCH = 1_000
-MAX_STRETCH = 10_000
-"""Tasks that one command examines."""
-
-_T = TypeVar("_T")
-_SEARCHED_ROWS = 500
 _CHANGED_ROWS = 100
 _REPLAYED_ROWS = 50
 _SIGNALLED_ROWS = 25
-_MILLISECOND = timedelta(milliseconds=1)
 _CURSOR = re.compile(r"(-?[0-9]{1,15})@(.*)", re.DOTALL)
-_UNSTORED = (
-    f"filters do not find the members of a wide group that still wait in calls of {STORE_CALLS}; "
-    "repeat this when a worker has run those"
-)
-_SUSPENDED_LEFT_OUT = "suspended tasks were left out; select them with --state suspended, with --step or by id"
-
-
-class _Read(NamedTuple):
-    """What one command found. `after` is where the next one starts, or None at the end."""
-
-    rows: Sequence[StoredEffect]
-    looked: int
-    after: TaskPosition | None
 
 
 class TaskQuery:
@@ -115,6 +98,7 @@ class TaskQuery:
         self._retention = retention
         self._search = search
         self._ids = ids
+        self._reader = TaskReader(store, runtime, search, ids)
         self._receipts = receipts
         self._outbox = outbox
 
@@ -137,7 +121,7 @@ class TaskQuery:
         rows: list[StoredEffect] = []
         looked = 0
         position = None
-        for read in self._reads(scan, limit + 1):
+        for read in self._reader.reads(scan, limit + 1):
             rows += read.rows
             looked += read.looked
             position = read.after
@@ -147,7 +131,7 @@ class TaskQuery:
         if full:
             del rows[limit:]
             position = TaskPosition.of(rows[-1])
-        rows = [row.with_started(scan.started) for row in (*self._with_searched_id(scan), *rows)]
+        rows = [row.with_started(scan.started) for row in (*self._reader.with_searched_id(scan), *rows)]
         rows = with_arguments(self._store, rows)
         progress = progress_of(self._store, rows)
         default_queue = only_default_queue(self._store.workers) if rows else ""
@@ -175,12 +159,6 @@ class TaskQuery:
         has_claimed = TaskState.RUNNING in self._scan.states or TaskState.WAITING in self._scan.states
         started = self._store.search.started(now) if has_claimed else None
         return replace(self._scan, now=now, started=started, subscribed=self._subscribed())
-
-    def _with_searched_id(self, scan: TaskScan) -> Sequence[StoredEffect]:
-        """Return the tasks whose id was searched for. They precede the first page, and the scan leaves them out."""
-        if self._search is None or not self._search.task_id or scan.after is not None or not scan.states:
-            return ()
-        return self._store.search.tasks_with_id(replace(scan, patterns=()), self._search.task_id)
 
     def change(  # noqa: PLR0911, PLR0913 - one return for each kind of action; as DeadLetters.replay
         self,
@@ -219,6 +197,8 @@ class TaskQuery:
         A retry leaves expired tasks failed, and revoked ones unless they were selected by id. `failures` names them.
         A retry `from_step` forgets that finished step and those after it, and leaves alone the tasks without it.
 
+        A filter cannot change the members of a wide group that are not stored yet. They count as `failed`.
+
         `dry_run` only counts, in `settled`. Pass its report's `until` as `as_of` to leave alone the tasks that were
         called, or that failed, after the count. The other arguments are as in `DeadLetters.replay`.
         """
@@ -234,47 +214,40 @@ class TaskQuery:
         runtime = stopped_by(stopping, self._runtime)
         limiter = RateLimiter(runtime, require_rate(rate))
         scan = self._scan_now()
-        until = as_of or scan.now + _MILLISECOND
-        is_for_ended = wanted in {TaskAction.RETRY, TaskAction.AGAIN}
-        report = SettleReport(until=until, warnings=() if is_for_ended else self._unstored_warnings(scan))
+        until = as_of or scan.now + MILLISECOND
+        report = SettleReport(until=until)
         if not dry_run:
             forbid_in_observer(f"{wanted} tasks")
         if wanted is TaskAction.ERASE:
             postgres = self._postgres(optional=without_postgres)
             eraser = TaskEraser(self._store, runtime, request, postgres, with_calls=with_calls, dry_run=dry_run)
-            eraser.leftovers.notes += report.warnings
+            eraser.leftovers.notes += unstored_members(self._reader, scan, until).warnings
             return self._erase(eraser, scan, until, limiter, progress)
         if accept_changes:
             size = min(_CHANGED_ROWS, rate)
-            selected = self._unfinished_pages(replace(scan, delayed=True, or_open_waits=True), until, size)
+            selected = unfinished_pages(self._reader, replace(scan, delayed=True, or_open_waits=True), until, size)
             if dry_run:
                 return replace(report, settled=sum(map(len, selected)))
             accepter = Accepter(self._store, runtime, replace(request, accept_changes=True))
             return _apply(accepter, accepter.pages(selected, size), limiter, report, progress) + accepter.remaining()
-        scan = self._scan_for(wanted, scan, until)
+        scan = scan_for(self._reader, wanted, scan, until)
         if wanted is TaskAction.RUN and not self._chooses_states():
-            scan, warnings = self._without_suspended(scan)
+            scan, warnings = without_suspended(self._reader, scan)
             report += SettleReport(warnings=warnings)
         if wanted is TaskAction.AGAIN:
-            report = replace(
-                report, warnings=retention_warnings(runtime, replace(scan, until=self._scan.until), self._retention)
-            )
+            asked = replace(scan, until=self._scan.until)
+            report += SettleReport(warnings=retention_warnings(self._store, runtime, asked, self._retention))
             repeater = Repeater(self._store, runtime, request, new_id)
-            report += repeater.select(self._pages(scan, _CHANGED_ROWS))
+            report += repeater.select(self._reader.pages(scan, _CHANGED_ROWS))
             if dry_run:
                 return report
             return _apply(repeater, repeater.pages(rate), limiter, replace(report, settled=0), progress)
         changer = self._changer(wanted, runtime, request, to)
+        unstored = unstored_members(self._reader, scan, until)
         if dry_run:
-            return report + self._count_changes(scan, from_step)
-        return _apply(changer, self._pages(scan, min(_CHANGED_ROWS, rate)), limiter, report, progress)
-
-    def _unstored_warnings(self, scan: TaskScan) -> tuple[str, ...]:
-        """Warn if a filter may miss members of a wide group, because they still wait in a batch."""
-        if self._ids or scan.name == STORE_CALLS:
-            return ()
-        batches = TaskScan(now=scan.now, states=UNFINISHED_STATES, tenant_id=scan.tenant_id, name=STORE_CALLS)
-        return (_UNSTORED,) if first_tasks(self._store.search, batches, 1) else ()
+            return report + unstored + self._count_changes(scan, from_step)
+        pages = self._reader.pages(scan, min(_CHANGED_ROWS, rate))
+        return unstored + _apply(changer, pages, limiter, report, progress)
 
     def _postgres(self, *, optional: bool) -> PostgresAccess:
         if self._outbox is None:
@@ -290,54 +263,32 @@ class TaskQuery:
         progress: Callable[[SettleReport], object] | None,
     ) -> SettleReport:
         search = self._search and CountingSearch(self._search.text, eraser.leftovers)
-        query = TaskQuery(self._store, self._runtime, scan, search, self._ids)
-        scan = query._scan_for(TaskAction.ERASE, replace(scan, patterns=search.patterns if search else ()), until)
+        reader = replace(self._reader, search=search)
+        scan = scan_for(reader, TaskAction.ERASE, replace(scan, patterns=search.patterns if search else ()), until)
         # A task that was erased before still leads to its calls.
         scan = replace(scan, with_erased=bool(self._ids) or eraser.with_calls)
         report = SettleReport(until=until)
         if eraser.dry_run:
-            report = sum(map(eraser.change, query._pages(scan, _SEARCHED_ROWS)), report)
+            report = sum(map(eraser.change, reader.pages(scan, SEARCHED_ROWS)), report)
         else:
             # Failed tasks are erased first, because their chords need the other members until then.
             scans = [replace(scan, states=(state,)) for state in scan.states]
-            pages = (page for one in scans for page in query._pages(one, min(_CHANGED_ROWS, limiter.rate)))
+            pages = (page for one in scans for page in reader.pages(one, min(_CHANGED_ROWS, limiter.rate)))
             report = _apply(eraser, pages, limiter, report, progress)
         if search:
             eraser.leftovers.add_unlisted_chunks(scan.tenant_id)
-        return eraser.finish(report, partial(self._selected_among, scan))
-
-    def _selected_among(self, scan: TaskScan, effect_ids: Sequence[str]) -> set[str]:
-        if self._ids:
-            return set(effect_ids).intersection(self._ids)
-        of_tenant = [one for one in effect_ids if scan.tenant_id in {None, split_key(one)[0]}]
-        among = tuple(one for one in of_tenant if scan.among is None or one in scan.among)
-        return {row.effect_id for rows in self._pages(replace(scan, among=among), _SEARCHED_ROWS) for row in rows}
+        return eraser.finish(report, partial(selected_among, self._reader, scan))
 
     def _count_changes(self, scan: TaskScan, from_step: str | None) -> SettleReport:
         if from_step is None:
-            return SettleReport(settled=self._count(scan))
-        return sum((count_with_step(rows, from_step) for rows in self._pages(scan, _SEARCHED_ROWS)), SettleReport())
+            return SettleReport(settled=self._reader.count(scan))
+        return sum(
+            (count_with_step(rows, from_step) for rows in self._reader.pages(scan, SEARCHED_ROWS)), SettleReport()
+        )
 
     def _chooses_states(self) -> bool:
         """Return whether the selection has ids, a step or a state. Only then does "run" replay suspended tasks."""
         return bool(self._ids) or self._scan.step is not None or self._scan.states != tuple(TaskState)
-
-    def _without_suspended(self, scan: TaskScan) -> tuple[TaskScan, tuple[str, ...]]:
-        """Return the scan without suspended tasks, and a warning if it would have found one."""
-        has_suspended = any(self._pages(replace(scan, states=(TaskState.SUSPENDED,), kinds=(TASK,)), 1))
-        states = tuple(state for state in scan.states if state is not TaskState.SUSPENDED)
-        return replace(scan, states=states), (_SUSPENDED_LEFT_OUT,) if has_suspended and TASK in scan.kinds else ()
-
-    def _unfinished_pages(self, scan: TaskScan, as_of: datetime, size: int) -> Iterator[Sequence[StoredEffect]]:
-        """Yield each unfinished task that was called before a time once, although it moves ahead when it changes."""
-        states = tuple(state for state in scan.states if state in UNFINISHED_STATES)
-        with_held = TaskState.SUSPENDED in states
-        scan = replace(scan, states=states, with_held=with_held, oldest_first=True, called_before=as_of)
-        seen: set[str] = set()
-        for rows in self._pages(scan, size):
-            new = [row for row in rows if row.effect_id not in seen]
-            seen.update(row.effect_id for row in new)
-            yield new
 
     def signal(  # noqa: PLR0913 - as `change`
         self,
@@ -365,27 +316,28 @@ class TaskQuery:
         runtime = stopped_by(stopping, self._runtime)
         limiter = RateLimiter(runtime, require_rate(rate))
         scan = self._scan_now()
-        if not self._has_selection(scan):
+        if not has_selection(self._reader, scan):
             raise InvalidInputError("a signal to many tasks needs task ids or a filter, such as step= or name=")
         if TASK not in scan.kinds:
             raise InvalidInputError("a signal applies only to tasks")
-        until = as_of or scan.now + _MILLISECOND
-        pages = self._unfinished_pages(replace(scan, kinds=(TASK,)), until, min(_SIGNALLED_ROWS, rate))
+        until = as_of or scan.now + MILLISECOND
+        pages = unfinished_pages(self._reader, replace(scan, kinds=(TASK,)), until, min(_SIGNALLED_ROWS, rate))
         signaller = Signaller(self._store, runtime, request, signal)
-        report = SettleReport(until=until, warnings=self._unstored_warnings(scan))
+        report = SettleReport(until=until)
+        unstored = unstored_members(self._reader, scan, until)
         if dry_run:
-            return sum(map(signaller.count, pages), report)
+            return unstored + sum(map(signaller.count, pages), report)
         forbid_in_observer("signal tasks")
-        return _apply(signaller, pages, limiter, report, progress)
+        return unstored + _apply(signaller, pages, limiter, report, progress)
 
     def count_open_waits(self) -> int:
         """Count the matching tasks that have an open wait."""
-        return self._count(self._scan_of_open_waits())
+        return self._reader.count(self._scan_of_open_waits())
 
     def with_open_waits(self) -> Iterator[StoredEffect]:
         """Yield each of those tasks once. One that changes meanwhile moves to the end of the scan."""
         seen: set[int] = set()
-        for rows in self._pages(self._scan_of_open_waits(), _REPLAYED_ROWS):
+        for rows in self._reader.pages(self._scan_of_open_waits(), _REPLAYED_ROWS):
             for row in rows:
                 if row.open_wait is not None and hash(row.effect_id) not in seen:
                     seen.add(hash(row.effect_id))
@@ -395,7 +347,7 @@ class TaskQuery:
         scan = self._scan_now()
         ended = states_for(TaskAction.ERASE, discard=False)
         states = tuple(state for state in scan.states if state not in ended or state is TaskState.FAILED)
-        called_before = scan.now + _MILLISECOND
+        called_before = scan.now + MILLISECOND
         return replace(
             scan, states=states, kinds=(TASK,), oldest_first=True, open_waits=True, called_before=called_before
         )
@@ -413,122 +365,6 @@ class TaskQuery:
         if action is TaskAction.MOVE:
             return DataChanger(self._store, runtime, request, require_queue(to))
         return TaskChanger(self._store, runtime, action, request, by_filter=not self._ids)
-
-    def _has_selection(self, scan: TaskScan) -> bool:
-        unfiltered = TaskScan(
-            now=scan.now, states=tuple(TaskState), started=scan.started, kinds=scan.kinds, subscribed=scan.subscribed
-        )
-        return bool(self._ids or self._search) or scan != unfiltered
-
-    def _require_erasable(self, scan: TaskScan) -> None:
-        if not self._has_selection(scan):
-            raise InvalidInputError("erase needs task ids or a filter")
-        ended = states_for(TaskAction.ERASE, discard=True)
-        if count := self._count(replace(scan, states=tuple(state for state in scan.states if state not in ended))):
-            raise InvalidInputError(
-                f"nothing was erased, because some of these tasks are unfinished ({count:,}); end them with "
-                "`outbox tasks cancel` or `terminate` and the same filter, or select ended ones with --state"
-            )
-
-    def _scan_for(self, action: TaskAction, scan: TaskScan, as_of: datetime) -> TaskScan:
-        """Scan the oldest first, so that a task that changes meanwhile is still ahead."""
-        if action in {TaskAction.TERMINATE, TaskAction.ERASE, TaskAction.AGAIN}:
-            if TASK not in scan.kinds:
-                raise InvalidInputError(f"{action} applies only to tasks")
-            scan = replace(scan, kinds=KINDS["task"])
-        if action is TaskAction.ERASE:
-            self._require_erasable(scan)
-            scan = replace(scan, kinds=(TASK,))  # The data of a match is in its event.
-        chosen = bool(self._ids) or scan.states == (TaskState.FAILED,)
-        states = tuple(state for state in states_for(action, discard=chosen) if state in scan.states)
-        scan = replace(scan, states=states, oldest_first=True, delayed=action is TaskAction.RUN)
-        scan = replace(scan, with_own=action is TaskAction.MOVE, with_erased=action is not TaskAction.ERASE)
-        scan = replace(scan, with_merged=action not in {TaskAction.CANCEL, TaskAction.TERMINATE})
-        if action in {TaskAction.RUN, TaskAction.AGAIN} or states == (TaskState.FAILED,):
-            # Otherwise a task that fails again would be found again.
-            return replace(scan, until=min(scan.until or as_of, as_of - _MILLISECOND))
-        return replace(scan, called_before=as_of)
-
-    def _count(self, scan: TaskScan) -> int:
-        if self._ids or self._search:
-            return sum(map(len, self._pages(scan, _SEARCHED_ROWS)))
-        if scan.is_by_error and scan.error:
-            return self._store.search.count_tasks(scan)
-        count = 0
-        if narrowed := narrow(self._store.search, scan, MAX_STRETCH):
-            count = len(narrowed.candidates)
-            if narrowed.after is None:
-                return count
-            scan = replace(scan, after=narrowed.after)
-        while scan.states:
-            size, last = self._store.search.stretch(scan, MAX_STRETCH)
-            count += self._store.search.count_tasks(_ending_at(scan, last))
-            note_scanned(size, "tasks", last)
-            if last is None:
-                break
-            scan = replace(scan, after=TaskPosition(last))
-        return count
-
-    def _pages(self, scan: TaskScan, size: int) -> Iterator[Sequence[StoredEffect]]:
-        """Yield the matches, and an empty page after each command that found none."""
-        if with_id := self._with_searched_id(scan):
-            yield with_id
-        for read in self._reads(scan, size, to_end=True):
-            note_scanned(read.looked, "tasks", read.after.at if read.after else None)
-            for start in range(0, max(len(read.rows), 1), size):
-                yield read.rows[start : start + size]
-
-    def _reads(self, scan: TaskScan, limit: int, *, to_end: bool = False) -> Iterator[_Read]:
-        """With `to_end`, the caller takes every match, so reads are retried and more candidates are worth reading."""
-
-        def call(read: Callable[..., _T], *args: object) -> _T:
-            return with_retries(self._runtime, partial(read, *args)) if to_end else read(*args)
-
-        search = self._store.search
-        most = MAX_STRETCH if to_end else FIRST_STRETCH
-        if not self._ids and (narrowed := call(narrow, search, scan, most)):
-            for batch, after in narrowed.batches(limit):
-                rows = call(search.tasks, batch, limit)
-                yield _Read(call(self._matching, rows), len(rows), after)
-            if narrowed.after is None:
-                return
-            scan = replace(scan, after=narrowed.after)
-        size = FIRST_STRETCH
-        while scan.states:
-            read = call(self._by_id, scan) if self._ids else call(self._read, scan, size, limit)
-            yield read
-            if read.after is None:
-                return
-            scan = replace(scan, after=read.after)
-            size = size if read.after.effect_id else min(4 * size, MAX_STRETCH)
-
-    def _read(self, scan: TaskScan, size: int, limit: int) -> _Read:
-        """Examine the next `size` tasks, or stop at the last match that was asked for."""
-        search = self._store.search
-        most = max(limit, _SEARCHED_ROWS) if self._search else limit
-        stretch = search.stretch(scan, size)
-        rows = search.tasks(_ending_at(scan, stretch.last), most)
-        found = self._matching(rows)
-        if len(rows) == most:
-            return _Read(found, len(rows), TaskPosition.of(rows[-1]))
-        return _Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
-
-    def _matching(self, rows: Sequence[StoredEffect]) -> list[StoredEffect]:
-        """Apply the search, and leave out each match whose call is among the rows."""
-        call_keys = {row.effect_id for row in rows if row.is_task}
-        found = [row for row in rows if not (row.is_match and row.call_key in call_keys)]
-        if words := self._search:
-            found = with_arguments(self._store, found)
-            found = [row for row in found if words.matches(row) and (row.kind, row.task_id) != (TASK, words.task_id)]
-        return found
-
-    def _by_id(self, scan: TaskScan) -> _Read:
-        stored = [row.with_subscribed(scan.subscribed) for row in rows_by_id(self._store, self._ids)]
-        if TASK in scan.kinds:
-            stored = with_calls(self._store, stored)
-        rows = [row.with_started(scan.started) for row in stored if scan.has_kind_of(row)]
-        found = [row for row in rows if _is_selected(scan, row)]
-        return _Read(found, len(rows), None)
 
 
 def _with_restart(
@@ -559,37 +395,10 @@ def _apply(
     return report
 
 
-def _is_selected(scan: TaskScan, task: StoredEffect) -> bool:
-    """Apply the terms of a scan that also hold for a task which was asked for by its id."""
-    # A task that a canvas continues can be cancelled by its id, like one that waits for a call.
-    counts_as_suspended = task.is_continued and TaskState.SUSPENDED in scan.states
-    is_tried_again = scan.with_held and task.state in LIVE and task.open_wait is not None and task.open_wait.held_at
-    if task_state(task, scan.now) not in scan.states and not (counts_as_suspended or is_tried_again):
-        return False
-    may_resume = task.open_wait is not None and not task.is_revoked
-    if (task.is_erased and not scan.with_erased) or (scan.open_waits and not may_resume):
-        return False
-    if scan.blocked and task.state != State.BLOCKED:
-        return False
-    latest_failure = scan.called_before - _MILLISECOND if scan.called_before else scan.until
-    failed_at = task.updated_at if task.state == State.FAILED else None
-    if latest_failure and failed_at and failed_at > latest_failure:
-        return False
-    if scan.or_open_waits and task.is_unfinished and task.open_wait is not None:
-        return True
-    return not scan.delayed or (task.state == State.PENDING and task.is_later_than(scan.now))
-
-
-def _ending_at(scan: TaskScan, last: datetime | None) -> TaskScan:
-    if last is None:
-        return scan
-    return replace(scan, until=last) if scan.oldest_first else replace(scan, since=last)
-
-
 def _parse_cursor(after: object) -> TaskPosition | None:
     if after == "":
         return None
     if isinstance(after, str) and is_text(after) and (found := _CURSOR.fullmatch(after)):
         with suppress(OverflowError):
-            return TaskPosition(EPOCH + int(found[1]) * _MILLISECOND, found[2])
+            return TaskPosition(EPOCH + int(found[1]) * MILLISECOND, found[2])
     raise InvalidInputError(f"after: {after!r:.80} is not the start of a page; use the previous page's next_after")

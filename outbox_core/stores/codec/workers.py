@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_count, stored_text
@@ -27,6 +27,7 @@ def report_update(report: WorkerReport, unchanged: Collection[str] = ()) -> list
     lists["parameters"] = [[bot_id, *names] for bot_id, names in report.parameters.items()]
     lists["limits"] = [{"task": bot_id, **asdict(quota)} for bot_id, quota in report.limits.items()]
     lists["batches"] = [[bot_id, *batch] for bot_id, batch in report.batches.items()]
+    lists["retentions"] = [[bot_id, keep.total_seconds()] for bot_id, keep in report.retentions.items()]
     values = asdict(report) | lists
     fields = {name: {"$literal": value} for name, value in values.items() if name not in {"worker_id", *unchanged}}
     fields["relays_staged"] = {"$literal": True}
@@ -65,6 +66,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         unique=_names(document.get("unique")),
         keyed=_names(document.get("keyed")),
         parameters=_parameters(document.get("parameters")),
+        retentions=_retentions(document.get("retentions")),
         bots=_names(document.get("bots")),
         url_database=stored_text(document, "url_database"),
         backends=None if document.get("backends") is None else _names(document["backends"]),
@@ -90,6 +92,12 @@ def _limits(stored: object) -> dict[str, Quota]:
 def _batches(stored: object) -> dict[str, tuple[int, float]]:
     entries = [one for one in stored if isinstance(one, list)] if isinstance(stored, list) else []
     return {one[0]: (max(1, one[1]), one[2]) for one in entries if list(map(type, one)) == [str, int, float]}
+
+
+def _retentions(stored: object) -> dict[str, timedelta]:
+    entries = [one for one in stored if isinstance(one, list)] if isinstance(stored, list) else []
+    pairs = [one for one in entries if list(map(type, one)) == [str, float]]
+    return {name: timedelta(seconds=keep_s) for name, keep_s in pairs if 0 <= keep_s < timedelta.max.total_seconds()}
 
 
 def _parameters(stored: object) -> dict[str, tuple[str, ...]]:

@@ -1,7 +1,7 @@
 """Store a very wide group in several transactions, because one must fit in MongoDB's cache.
 
-The first transaction stores the first members, and one call of STORE_CALLS for each further batch. The outcome of that
-call is stored with its batch, so each member is still stored exactly once.
+The first transaction stores the first members, and one call of STORE_CALLS for each further part. The outcome of that
+call is stored with its members, so each member is still stored exactly once.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from outbox_core.tasks.sql.rows import decode_row, encode_row
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from datetime import timedelta
+    from datetime import datetime, timedelta
 
     from outbox_core.common.system import Entropy
 
@@ -27,7 +27,7 @@ BATCH = 2_000
 
 
 def in_batches(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> list[NewTask]:
-    """Return the calls, with those beyond the first batch inside calls of STORE_CALLS in a stored queue."""
+    """Return the calls, with those beyond the first BATCH inside calls of STORE_CALLS in a stored queue."""
     stored_now = []
     later: dict[tuple[str, Origin | None], list[NewTask]] = defaultdict(list)
     count = 0
@@ -71,10 +71,10 @@ def _holding(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> NewTask:
     )
 
 
-def held_calls(text: str, waited: timedelta) -> list[NewTask]:
-    """Return the calls in the argument of a call of STORE_CALLS that was stored `waited` ago."""
+def held_calls(text: str, waited: timedelta, called_at: datetime | None = None) -> list[NewTask]:
+    """Return the calls in the argument of a call of STORE_CALLS that was stored `waited` ago, at `called_at`."""
     row = unpacked(text)
     calls = cast("list[NewTask]", decode_row(row, waited))
     origin_fields = json.loads(row).get("origin")
     origin = Origin(*origin_fields) if origin_fields else None
-    return [replace(call, follows=True, relayed=False, origin=origin) for call in calls]
+    return [replace(call, follows=True, relayed=False, origin=origin, matched_at=called_at) for call in calls]

@@ -22,7 +22,7 @@ MAX_MEMBERS = 100_000
 MEMBERS_IN_SMALLEST_CACHE = 15_000
 _SMALLEST_CACHE_BYTES = 256 * 2**20
 _KEYED_WEIGHT = 3
-"""A member with a key counts this many times, because its call cannot wait in a later batch."""
+"""A member with a key counts this many times, because its call cannot wait in `outbox.store_calls`."""
 
 
 def require_headers_fit(app: Any, signature: Signature) -> None:

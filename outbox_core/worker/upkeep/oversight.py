@@ -132,6 +132,7 @@ class Oversight:
             "unique": tuple(name for name, handler in handlers.items() if handler.is_unique),
             "keyed": tuple(name for name, handler in handlers.items() if handler.has_keys),
             "parameters": {name: handler.parameters for name, handler in handlers.items() if handler.parameters},
+            "retentions": {name: handler.keep for name, handler in handlers.items()},
             "bots": tuple(sorted(runtime.bots.ids())),
             "app_name": runtime.service.name,
             "broker": runtime.service.broker,

@@ -1,0 +1,93 @@
+"""Report the members of wide groups that a change by a filter misses, because they wait in calls of STORE_CALLS."""
+
+from __future__ import annotations
+
+import json
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import task_key
+from outbox_core.effects.chunks import joined, listed_chunks
+from outbox_core.effects.dead_letters import SettleReport
+from outbox_core.effects.model import STORE_CALLS, TASK
+from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import broker_queue
+from outbox_core.operations.replay import with_retries
+from outbox_core.operations.tasks.changes import UNFINISHED_STATES
+from outbox_core.operations.tasks.narrowing import first_tasks
+from outbox_core.tasks.canvas.batches import held_calls
+from outbox_core.tasks.scan import TaskScan
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from outbox_core.effects.model import NewTask
+    from outbox_core.effects.stored import StoredEffect
+    from outbox_core.operations.tasks.reading import TaskReader
+    from outbox_core.store import Store
+
+_MAX_HOLDERS = 100
+_FIRST_STATES = frozenset({TaskState.WAITING, TaskState.SCHEDULED, TaskState.PAUSED})
+_WARNING = (
+    f"filters do not find the members of a wide group that still wait in calls of {STORE_CALLS}; "
+    "repeat this when a worker has run those"
+)
+
+
+def unstored_members(reader: TaskReader, scan: TaskScan, as_of: datetime) -> SettleReport:
+    """Count the members that may match as `failed`, and name the calls that hold them in `failures`.
+
+    Call this before the scan starts, so that a member that is stored meanwhile is either reported or found.
+    """
+    if reader.ids or not _may_select_new_calls(scan):
+        return SettleReport()
+    states = (*UNFINISHED_STATES, TaskState.FAILED)
+    of_holders = TaskScan(now=scan.now, states=states, tenant_id=scan.tenant_id, name=STORE_CALLS, called_before=as_of)
+    holders = with_retries(reader.runtime, partial(first_tasks, reader.store.search, of_holders, _MAX_HOLDERS + 1))
+    report = SettleReport()
+    for holder in holders[:_MAX_HOLDERS]:
+        members = with_retries(reader.runtime, partial(_members, reader.store, holder))
+        if count := sum(_may_match(scan, member) for member in members):
+            report += SettleReport(failed=count, failures={holder.effect_id: _reason(holder, count)})
+    if len(holders) > _MAX_HOLDERS:
+        reason = f"this and older calls of {STORE_CALLS} were not read; repeat this when a worker has run them"
+        report += SettleReport(failed=1, failures={holders[-1].effect_id: reason})
+    return report + SettleReport(warnings=(_WARNING,) if report.failed else ())
+
+
+def _may_select_new_calls(scan: TaskScan) -> bool:
+    if TASK not in scan.kinds or scan.name == STORE_CALLS or scan.step is not None or scan.blocked:
+        return False
+    return not _FIRST_STATES.isdisjoint(scan.states)
+
+
+def _members(store: Store, holder: StoredEffect) -> list[NewTask]:
+    """Return the calls that it holds. If they cannot be read, no worker can store them either."""
+    try:
+        outline = json.loads(holder.message)
+        texts = store.tenant(holder.tenant_id).effects.chunks(listed_chunks(outline))
+        return held_calls(joined(outline, texts, json.loads)["args"][0], timedelta(0))
+    except (KeyError, ValueError):
+        return []
+
+
+def _may_match(scan: TaskScan, member: NewTask) -> bool:
+    """A search and a range of times are not applied, so they may count too many."""
+    if scan.queues and broker_queue(member.queue) not in scan.queues:
+        return False
+    if scan.among is not None and task_key(member.tenant_id, member.task_id) not in scan.among:
+        return False
+    if scan.delayed and not member.due:
+        return False
+    sub_id = member.origin.sub_id if member.origin else None
+    return scan.name in {None, member.bot_id} and scan.subscription in {None, sub_id}
+
+
+def _reason(holder: StoredEffect, count: int) -> str:
+    first = "retry it" if holder.state == State.FAILED else "let a worker run it"
+    return (
+        f"this call of {STORE_CALLS} holds tasks that may match ({count:,}), and they are unchanged; "
+        f"pause them, {first} and repeat this, or cancel it by its id so that none of its tasks runs"
+    )
