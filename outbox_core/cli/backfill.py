@@ -28,14 +28,14 @@ if TYPE_CHECKING:
 @click.option("--until", metavar="TIME", help="Only events before this time or age.")
 @click.option("--tenant", metavar="TENANT", help="Only this tenant.  [default: all that have the subscription]")
 @click.option("--type", multiple=True, metavar="TYPE", help="Only events of this type. Repeatable.")
-@click.option("--again", is_flag=True, help="Also the events that it has had, once for each --why.")
+@click.option("--again", is_flag=True, help="Also repeat events that were already delivered, once for each --why.")
 @confirmation_options
 @json_option
 def backfill(*, sub_id: str, why: str, by: str, yes: bool, dry_run: bool, as_json: bool, **filters: Any) -> None:  # noqa: ANN401 - click's options
     """Give a subscription the stored events that it matches now and has never had.
 
-    That includes the events whose calls were dropped while it was disabled. With --again, it gets every matching event
-    whose call is not unfinished.
+    That includes the events whose calls were dropped while it was disabled. With --again, it gets every matching event,
+    unless its call is still waiting or running.
 
     For a task with `on`, ID is the task's name. Workers run these events after live ones. If the command is
     interrupted, run it again. A time without a time zone is in UTC.

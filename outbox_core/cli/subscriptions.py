@@ -264,14 +264,18 @@ def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
         stored = store_to_change(outbox.store, tenant, sub_id)
         changed = stored.set_enabled(sub_id, enabled=False)
         end_automatic_pause(outbox.store, outbox.runtime, tenant, sub_id)
-        backlogs = backlogs_of(outbox.store, [one for one in stored.all() if one.sub_id == sub_id])
-    for waiting, _failed in backlogs.values():
+        disabled = [one for one in stored.all() if one.sub_id == sub_id]
+        _warn_of_drops(outbox, disabled, "enable it")
+    _print_changed(sub_id, "disabled", changed=changed, as_json=as_json)
+
+
+def _warn_of_drops(outbox: Outbox, ended: Iterable[Subscription], undo: str) -> None:
+    for waiting, _failed in backlogs_of(outbox.store, ended).values():
         if waiting.number:
             say(
-                f"warning: its waiting calls ({waiting.text}) are dropped as they become due; to keep them, enable it "
+                f"warning: its waiting calls ({waiting.text}) are dropped as they become due; to keep them, {undo} "
                 "and use `outbox pause subscription`, or deliver them later with `outbox subscriptions backfill`"
             )
-    _print_changed(sub_id, "disabled", changed=changed, as_json=as_json)
 
 
 @tenant_command(subscriptions, "enable")
@@ -310,9 +314,13 @@ def remove(*, tenant: str | None, sub_id: str, as_json: bool) -> None:
             remove_declared(outbox.store, sub_id)
             existed = True
         else:
-            existed = store_to_change(outbox.store, tenant, sub_id).remove(sub_id)
+            stored = store_to_change(outbox.store, tenant, sub_id)
+            removed = [one for one in stored.get([sub_id]).values() if isinstance(one, Subscription)]
+            existed = stored.remove(sub_id)
             # Even if it is missing, because an earlier command may have been interrupted here.
             end_automatic_pause(outbox.store, outbox.runtime, tenant, sub_id)
+            if existed:
+                _warn_of_drops(outbox, removed, "add it again")
         if not existed:
             advice = "; for a tenant's own, name its tenant" if tenant == ALL_TENANTS else ""
             raise SubscriptionNotFoundError(f"tenant {tenant} has no subscription {sub_id!r}{advice}")

@@ -90,6 +90,8 @@ class Job:
     """Whether the worker's pool enforces the task's time limits, so that the running process does not."""
     gives_keys: bool = False
     """Whether it gives a call by name its keys, instead of running it."""
+    is_unsubscribed: bool = False
+    """Whether its call is revoked only because its subscription is disabled or removed."""
     has_rate: bool = False
     """Whether its batch has a rate limit. The permit is then for one call of the function."""
     keep: timedelta | None = None

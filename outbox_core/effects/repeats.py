@@ -9,9 +9,12 @@ What a repeated launch passes to its run is part of its trace context, which ear
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.ids import launch_key, split_key
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 REPEAT = "outbox_repeat"
 """The entry of a call's trace context that holds the token of its launch."""
@@ -56,6 +59,14 @@ class LaunchName(NamedTuple):
     def after_drop(self) -> LaunchName:
         """Return the name of the launch that replaces this one if it was dropped. It depends on no command."""
         return LaunchName(self.sub_id, _token(f"dropped {self.repeat}"))
+
+    def before_drops(self, backfilled: Iterable[LaunchName]) -> LaunchName:
+        """Return the launch that this one stands for after any number of drops, given those that its event lists."""
+        replaced = {name.after_drop(): name for name in (LaunchName(self.sub_id), *backfilled)}
+        original = self
+        while original in replaced:
+            original = replaced[original]
+        return original
 
 
 def launch_id_range(tenant_id: str, event_id: str, sub_id: str) -> tuple[str, str]:

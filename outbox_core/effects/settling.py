@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import task_key
 from outbox_core.effects.chords import ChordState, ending_call, with_deferred_checks
 from outbox_core.effects.combined import CombinedCommit, Committed, StartReading
+from outbox_core.effects.drops import drop_of, record_drops
 from outbox_core.effects.ending import (
     follow_ons_of_revoked,
     storing_revoked,
@@ -91,8 +92,8 @@ class OutcomeWriter:
         if len({one.job.effect.effect_id for one in uncommitted}) < len(uncommitted):
             raise ClaimLostError("this worker lost an effect and claimed it again, so it has two outcomes")
         checks: Mapping[tuple[str, str], NewTask] = {}
-        if any(one.follow_ons for one in uncommitted):
-            checks = self._write_with_tasks(uncommitted)
+        if any(one.follow_ons or drop_of(one) for one in uncommitted):
+            checks = self._write_in_transaction(uncommitted)
         elif uncommitted:
             self._write_plain(uncommitted, had_conflict=had_conflict)
         for one in finished:
@@ -115,7 +116,7 @@ class OutcomeWriter:
             else:
                 self._note_fenced_out(one)
 
-    def _write_with_tasks(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
+    def _write_in_transaction(self, finished: Sequence[Finished]) -> Mapping[tuple[str, str], NewTask]:
         """Write the outcomes in one transaction, and return the checks of chords that it has stored.
 
         Follow-on tasks commit with the fenced outcome, so a stale or repeated run adds none, whatever their ids.
@@ -137,13 +138,14 @@ class OutcomeWriter:
         begin = self._stores(finished[0].job.effect.tenant_id).transactions.begin
         combined = CombinedCommit(effects, finished)
         committed = None
-        if combined.is_possible():
+        if not any(map(drop_of, finished)) and combined.is_possible():
             with begin() as transaction:
                 committed = combined.commit(transaction, _claims(finished), self.starting, self.start_reading)
         if committed is None:
             with begin() as transaction:
                 calls, checks = with_deferred_checks(settle_with(effects, self._runtime, transaction, finished))
-                # Second, because a replacement takes over the id of the task that it replaces.
+                record_drops(self._stores, transaction, finished)
+                # Last, because a replacement takes over the id of the task that it replaces.
                 committed = Committed(calls, checks, self._commit_calls(effects, calls, transaction))
         for one in finished:
             one.follow_ons = ()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.effects.chords import ChordStarted, Part
+from outbox_core.effects.drops import drop_of
 from outbox_core.effects.write_queue import Write
 
 if TYPE_CHECKING:
@@ -43,11 +44,12 @@ def outcome_write(finished: Finished) -> Write[Finished]:
     """Describe the write that stores an outcome."""
     calls = () if finished.committed else finished.follow_ons
     keys = {call.key.name for call in calls if call.key} | {call.unique.key for call in calls if call.unique}
+    needs_transaction = bool(calls or drop_of(finished))
     return Write(
         item=finished,
         work=finished.job.work,
-        shares=(finished.committed, bool(calls)),
-        max_count=_MAX_PER_TRANSACTION if calls else MAX_COMMAND_ROWS,
+        shares=(finished.committed, needs_transaction),
+        max_count=_MAX_PER_TRANSACTION if needs_transaction else MAX_COMMAND_ROWS,
         size_bytes=0 if finished.committed else _outcome_bytes(finished),
         keys=tuple(sorted(keys)),
     )

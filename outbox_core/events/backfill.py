@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import launch_key
@@ -44,24 +45,77 @@ def give_events(
     subscription: Subscription,
     events: Iterable[Event],
     backfilled_ids: Container[str] = (),
+    *,
+    repeat: str = "",
 ) -> int:
     """Launch a subscription for those of a tenant's events that it matches and has not had.
 
-    Those in `backfilled_ids` wait behind live work, and the others have the normal priority.
+    Those in `backfilled_ids` wait behind live work, and the others have the normal priority. With the token
+    `repeat`, all wait behind live work, and those that were delivered before are delivered again.
 
     Returns the number of new launches. Raises RowsRefusedError if one cannot be stored, and TransientError. After an
     error or a crash, repeat the call. An event whose journal entry is gone is given unless its launch or run is stored.
     """
     giver = EventGiver(store, runtime, subscription)
-    selection = giver.select(events)
-    launches = giver.build([*selection.new, *selection.unknown])
-    for index, launch in enumerate(launches.effects):
-        if launch.event_id in backfilled_ids:
-            launches.effects[index] = replace(launch, placement=first_placement(runtime, subscription, launch))
+    selection = giver.select(events, LaunchName(subscription.sub_id, repeat) if repeat else None)
+    if repeat:
+        launches = giver.build_behind_live_work(selection)
+    else:
+        launches = giver.build([*selection.new, *selection.unknown])
+        for index, launch in enumerate(launches.effects):
+            if launch.event_id in backfilled_ids:
+                launches.effects[index] = replace(launch, placement=first_placement(runtime, subscription, launch))
     count = giver.write(launches, selection.unrecorded)
     if launches.failures:
         raise RowsRefusedError(launches.failures, frozenset())
     return count
+
+
+def restored_trace(store: TenantStore, event: Event, name: LaunchName) -> dict[str, str]:
+    """Return what a backfill added to the trace context of a repeated launch that is now lost."""
+    (history,) = _read_histories(store, PastMatches(store, name.sub_id), name.sub_id, [event])
+    earlier = list(takewhile(lambda one: one.name != name, history.deliveries))
+    return replace(history, deliveries=earlier).trace_of(name)
+
+
+@dataclass(frozen=True, slots=True)
+class _History:
+    """The deliveries of an event to one subscription, oldest first."""
+
+    event: Event
+    deliveries: Sequence[Delivery]
+    is_unknown: bool
+    """Whether the journal cannot tell if it was matched, and its launch may have expired."""
+    awaits_drain: bool
+
+    def trace_of(self, name: LaunchName) -> dict[str, str]:
+        """Return what the next launch, which has this name, adds to its trace context."""
+        may_have_succeeded = self.is_unknown or any(one.may_have_succeeded for one in self.deliveries)
+        first_id = launch_key(self.event.tenant_id, self.event.event_id, name.sub_id)
+        trace = {} if may_have_succeeded else {WEBHOOK_ID: first_id}
+        trace[REPEAT] = name.repeat
+        for delivery in self.deliveries:
+            if delivery.name.after_drop() == name and (receipts_of := _receipts_of(delivery)):
+                trace[RECEIPTS_OF] = receipts_of
+        return trace
+
+
+def _read_histories(store: TenantStore, matches: PastMatches, sub_id: str, events: Sequence[Event]) -> list[_History]:
+    if not events:
+        return []
+    past = matches.of(events)
+    matched_seqs = {seq for seq, match in past.items() if match in {PastMatch.MATCHED, PastMatch.WAITING}}
+    deliveries = read_deliveries(store, sub_id, events, matched_seqs)
+    kept_since = store.log.head().now - DONE_TTL
+    return [
+        _History(
+            event=event,
+            deliveries=deliveries[event.seq],
+            is_unknown=past[event.seq] is PastMatch.UNKNOWN and event.recorded_at <= kept_since,
+            awaits_drain=past[event.seq] is PastMatch.WAITING,
+        )
+        for event in events
+    ]
 
 
 @dataclass(slots=True)
@@ -75,13 +129,13 @@ class Selection:
     dropped: list[Event] = field(default_factory=list)
     """Those whose latest call was dropped, because it was disabled or removed."""
     repeated: list[Event] = field(default_factory=list)
-    """Those that it has had, and that an operator asks for again."""
+    """Those that were delivered before, and that an operator asks for again."""
     traces: dict[int, dict[str, str]] = field(default_factory=dict)
     """What each repeated launch adds to its trace context, by its event's number."""
     unrecorded: list[tuple[LaunchName, int]] = field(default_factory=list)
     """The stored launches that their events do not name yet, each with its event's number."""
     had: int = 0
-    """How many it has had, and does not get again."""
+    """How many were delivered before, and are skipped."""
     unfinished: int = 0
     """How many it does not get again only because their calls are unfinished."""
     with_failed_call: int = 0
@@ -118,38 +172,40 @@ class EventGiver:
         matching = _in_order(
             one for one in events if not one.erased and mismatch(self._subscription, one.attributes) is None
         )
-        selection = Selection()
-        if not matching:
-            return selection
-        past = self._past.of(matching)
-        matched_seqs = {seq for seq, match in past.items() if match in {PastMatch.MATCHED, PastMatch.WAITING}}
-        deliveries = read_deliveries(self._store, self._sub_id, matching, matched_seqs)
-        kept_since = self._store.log.head().now - DONE_TTL
-        for event in matching:
-            earlier = deliveries[event.seq]
+        undecided = [event for event in matching if not self._is_recorded(event, again)]
+        selection = Selection(had=len(matching) - len(undecided))
+        for history in _read_histories(self._store, self._past, self._sub_id, undecided):
+            event = history.event
+            earlier = history.deliveries
             selection.unrecorded += [(one.name, event.seq) for one in earlier if not one.is_recorded]
-            is_unknown = past[event.seq] is PastMatch.UNKNOWN and event.recorded_at <= kept_since
-            is_unfinished = past[event.seq] is PastMatch.WAITING or any(one.is_unfinished for one in earlier)
-            may_have_succeeded = is_unknown or any(one.may_have_succeeded for one in earlier)
-            trace = {} if may_have_succeeded else {WEBHOOK_ID: self._launch_id(event)}
+            is_unfinished = history.awaits_drain or any(one.is_unfinished for one in earlier)
             if again and all(one.name != again for one in earlier):
                 if is_unfinished:
                     selection.unfinished += 1
                     continue
-                chosen = selection.repeated if earlier or is_unknown else selection.new
+                chosen = selection.repeated if earlier or history.is_unknown else selection.new
                 chosen.append(event)
-                selection.traces[event.seq] = {**trace, REPEAT: again.repeat}
+                selection.traces[event.seq] = history.trace_of(again)
                 selection.with_failed_call += any(one.is_failed for one in earlier)
             elif earlier and earlier[-1].was_dropped and not is_unfinished:
                 selection.dropped.append(event)
-                selection.traces[event.seq] = trace | _trace_after_drop(earlier[-1])
+                selection.traces[event.seq] = history.trace_of(earlier[-1].name.after_drop())
             elif earlier:
                 selection.had += 1
-            elif is_unknown:
+            elif history.is_unknown:
                 selection.unknown.append(event)
             else:
                 selection.new.append(event)
         return selection
+
+    def _is_recorded(self, event: Event, again: LaunchName | None) -> bool:
+        """Return whether the event itself shows that it needs no launch.
+
+        It cannot show that for a first launch, which release 0.5.0 may have dropped without a record.
+        """
+        repeats = [name for name in event.backfilled_launches if name.sub_id == self._sub_id and name.repeat]
+        is_repeated = again in repeats if again else bool(repeats)
+        return is_repeated and str(repeats[-1]) not in event.dropped
 
     def build(self, events: Iterable[Event]) -> Launches:
         """Build the launches as a drain would, so that an event whose card is gone gets none. Writes nothing."""
@@ -207,14 +263,13 @@ class EventGiver:
         return launch_key(event.tenant_id, event.event_id, self._sub_id)
 
 
-def _trace_after_drop(dropped: Delivery) -> dict[str, str]:
+def _receipts_of(dropped: Delivery) -> str:
     """A call that was dropped while it waited for a retry may have made writes. Its receipts expire with it."""
-    trace = {REPEAT: dropped.name.after_drop().repeat}
-    if work := dropped.work:
-        own_receipts = work.effect_id if work.claims > 1 else ""
-        if receipts_of := work.trace_entry(RECEIPTS_OF) or own_receipts:
-            trace[RECEIPTS_OF] = receipts_of
-    return trace
+    work = dropped.work
+    if work is None:
+        return ""
+    own_receipts = work.effect_id if work.claims > 1 else ""
+    return work.trace_entry(RECEIPTS_OF) or own_receipts
 
 
 def _in_order(events: Iterable[Event]) -> list[Event]:

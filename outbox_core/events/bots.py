@@ -53,8 +53,8 @@ class Run:
     transaction: BotTransaction | None = None
     on_hold: Callable[[HoldTime], None] | None = field(default=None, repr=False, compare=False)
     endpoints: EndpointHolds | None = field(default=None, repr=False, compare=False)
-    unsuccessful_id: str = field(default="", repr=False, compare=False)
-    """If a backfill repeats an event whose runs have all been unsuccessful, the `effect_id` of the first."""
+    webhook_id: str = field(default="", repr=False, compare=False)
+    """The `webhook-id` to send instead of `effect_id`, if a backfill repeats a delivery that has never succeeded."""
 
     def hold_limit(self, until: HoldTime) -> None:
         """Let nothing start under the bot's limit, as `DurableTask.hold_limit` does."""

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
+from outbox_core.effects.drops import UNSUBSCRIBED
 from outbox_core.effects.matches import call_id_of
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, ENQUEUED, DropReason
 from outbox_core.effects.repeats import LaunchName
 from outbox_core.effects.states import State
-from outbox_core.events.unsubscribed import UNSUBSCRIBED
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence

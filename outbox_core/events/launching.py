@@ -37,7 +37,7 @@ from outbox_core.effects.outcomes import (
     bounded,
 )
 from outbox_core.effects.pauses import holds
-from outbox_core.effects.repeats import WEBHOOK_ID
+from outbox_core.effects.repeats import WEBHOOK_ID, LaunchName
 from outbox_core.effects.running import (
     acting_for,
     assigned,
@@ -225,6 +225,8 @@ def retry_policy(runtime: Runtime, job: EventJob) -> RetryPolicy | None:
 
 def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
     """Return the outcome of a launch that must not run, or None if it must."""
+    if _was_dropped(job):
+        return Dropped(DropReason.SUBSCRIPTION_DISABLED)
     subscription = _current_subscription(job.effect, job.context)
     if not isinstance(subscription, Subscription):
         return subscription
@@ -235,6 +237,16 @@ def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
     if not (runtime.bots.get(subscription.bot_id) or runtime.tasks.get(subscription.bot_id)):
         return _for_other_workers(runtime, job)
     return missing_event(job)
+
+
+def _was_dropped(job: EventJob) -> bool:
+    """Return whether a repeated drain or a repair has stored a dropped launch again. Only a backfill replaces it."""
+    event = job.context.events.get(job.effect.event_id)
+    if not isinstance(event, Event) or not (event.dropped or event.backfilled):
+        return False
+    name = LaunchName.parse(job.effect.effect_id)
+    is_replaced = str(name.after_drop()) in event.backfilled  # Release 0.5.0 does not record its drops.
+    return is_replaced or str(name) in event.dropped
 
 
 def _for_other_workers(runtime: Runtime, job: EventJob) -> Outcome:
@@ -431,7 +443,7 @@ class Launch:
             transaction=transaction,
             on_hold=self.hold if self.bot.flow.limited else None,
             endpoints=self.endpoints,
-            unsuccessful_id=self.effect.trace.get(WEBHOOK_ID, ""),
+            webhook_id=self.effect.trace.get(WEBHOOK_ID, ""),
         )
 
     def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.events.bots import event_argument
 from outbox_core.tasks.display import read_message
 
@@ -34,7 +35,8 @@ def is_untouched(work: StoredEffect) -> bool:
 
 def _is_replaceable(work: StoredEffect) -> bool:
     is_copy = work.is_task and work.first_call.task_id != work.task_id
-    return not (work.steps or work.is_replacement or work.is_revoked or is_copy or _may_have_other_callers(work))
+    has_progress = work.steps or work.trace_entry(RECEIPTS_OF)
+    return not (has_progress or work.is_replacement or work.is_revoked or is_copy or _may_have_other_callers(work))
 
 
 def _may_have_other_callers(work: StoredEffect) -> bool:

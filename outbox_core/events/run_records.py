@@ -35,11 +35,11 @@ class RunRecords(Protocol):
     def expire_launches(self, runs: Sequence[StoredRun]) -> None:
         """Expire the launches that have called their tasks. Their run records keep them from running again."""
 
-    def postpone(self, times: Mapping[StoredRun, datetime]) -> None:
-        """Set the time of each record's next review. The record of a task's launch keeps little more than its ids."""
+    def postpone(self, times: Mapping[StoredRun, datetime]) -> int:
+        """Set each record's next review, and return how many changed. That of a task keeps little more than its ids."""
 
     def mark_in_events(self, runs: Sequence[StoredRun]) -> None:
         """Record the successes in their events, where `finished_runs` also finds them."""
 
-    def expire(self, runs: Sequence[StoredRun]) -> None:
-        """Expire the records, and delete the receipts of their merged calls."""
+    def expire(self, runs: Sequence[StoredRun]) -> int:
+        """Expire the records, delete the receipts of their merged calls, and return how many records changed."""

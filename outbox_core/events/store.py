@@ -160,7 +160,7 @@ class EventLog(Protocol):
     def mark_backfilled(self, name: str, seqs: Sequence[int]) -> None:
         """Add a launch's name to `Event.backfilled` of these events. Safe to repeat."""
 
-    def mark_dropped(self, name: str, seqs: Sequence[int]) -> None:
+    def mark_dropped(self, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
         """Add a launch's name to `Event.dropped` of these events. Safe to repeat."""
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:

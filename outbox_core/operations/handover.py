@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
@@ -13,8 +14,7 @@ from outbox_core.effects.outcomes import CANCELLED, TransitionValues
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.repeats import REPEAT, LaunchName
 from outbox_core.effects.states import State
-from outbox_core.errors import RowsRefusedError
-from outbox_core.events.backfill import EventGiver, give_events
+from outbox_core.events.backfill import give_events
 from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.model import Event
 from outbox_core.events.moving import can_move
@@ -108,17 +108,16 @@ class Handovers:
     def _give_repeats(
         self, tenant: TenantStore, successor: Subscription, events: Sequence[Event], rows: Sequence[StoredEffect]
     ) -> None:
-        """An event that an operator has asked for again reaches the successor even if that has had it."""
-        first = LaunchName(successor.sub_id)
-        giver = EventGiver(tenant, self._runtime, successor)
-        for repeat in sorted({row.trace_entry(REPEAT) for row in rows} - {first.repeat, first.after_drop().repeat}):
-            event_ids = {row.origin_event_id for row in rows if row.trace_entry(REPEAT) == repeat}
-            repeated = [event for event in events if event.event_id in event_ids]
-            selection = giver.select(repeated, LaunchName(successor.sub_id, repeat))
-            launches = giver.build_behind_live_work(selection)
-            giver.write(launches, selection.unrecorded)
-            if launches.failures:
-                raise RowsRefusedError(launches.failures, frozenset())
+        """An event that an operator has asked for again reaches the successor even if it was delivered there before."""
+        by_id = {event.event_id: event for event in events}
+        by_repeat: dict[str, dict[str, Event]] = defaultdict(dict)
+        for row in rows:
+            if event := by_id.get(row.origin_event_id):
+                name = LaunchName(row.name, row.trace_entry(REPEAT))
+                if repeat := name.before_drops(event.backfilled_launches).repeat:
+                    by_repeat[repeat][event.event_id] = event
+        for repeat in sorted(by_repeat):
+            give_events(tenant, self._runtime, successor, by_repeat[repeat].values(), repeat=repeat)
 
     def _undo_cancellations(self, tenant: TenantStore, sub_id: str, events: Sequence[Event]) -> None:
         """After a rollback, events return to a task whose work for them an earlier handover has cancelled."""

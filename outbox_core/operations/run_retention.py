@@ -5,7 +5,7 @@ and is stored before the previous one expires:
 
 1. The launch, until the task's retention has passed.
 2. The run record, for a week and while its work is stored. It also leads from the event to the task.
-3. An entry in the event, which release 0.5.0 does not read.
+3. An entry in the event, which release 0.5.0 does not read. So nothing is reviewed while one of its workers is alive.
 
 The record of any other bot holds that bot's result, and is kept for RUN_TTL.
 """
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
 from outbox_core.common.limits import DONE_TTL
+from outbox_core.operations.backfill.selecting import earlier_worker
 from outbox_core.tasks.registry import handlers_of
 
 if TYPE_CHECKING:
@@ -37,10 +38,16 @@ _PAGE_GAP_S = 0.1
 
 
 def review_runs(store: Store, runtime: Runtime) -> float:
-    """Review a page of run records, and return the seconds until the next, if there is one. Raises TransientError."""
+    """Review a page of run records, and return the seconds until the next, if there is one. Raises TransientError.
+
+    Of the workers that have read the same page, only the one that changed most of it continues.
+    """
     records = store.maintenance.retention.runs
     now = store.maintenance.estimated_now()
     runs = records.to_review(_retentions(runtime), now, _PAGE)
+    if not runs or earlier_worker(store):
+        return math.inf
+    changed = 0
     ends = {run: run.finished_at + DONE_TTL for run in runs}
     if recent := [run for run in runs if ends[run] > now]:
         records.expire_launches(recent)
@@ -48,11 +55,12 @@ def review_runs(store: Store, runtime: Runtime) -> float:
         for run, work in _stored_work(store, old).items():
             ends[run] = max((_kept_until(effect, now) for effect in work), default=now)
     if postponed := {run: at for run, at in ends.items() if at > now}:
-        records.postpone(postponed)
+        changed += records.postpone(postponed)
     if ended := [run for run in runs if run not in postponed]:
         records.mark_in_events(ended)
-        records.expire(ended)
-    return _PAGE_GAP_S if len(runs) == _PAGE else math.inf
+        changed += records.expire(ended)
+    continues = len(runs) == _PAGE and changed > _PAGE / 2
+    return _PAGE_GAP_S * runtime.entropy.jitter() if continues else math.inf
 
 
 def _retentions(runtime: Runtime) -> dict[str, timedelta]:

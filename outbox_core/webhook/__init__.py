@@ -77,7 +77,7 @@ def webhook(
         "content-type": "application/json",
         "user-agent": "effect-outbox",
         **added,
-        **signed_headers(run.unsuccessful_id or run.effect_id, now, body, secrets),
+        **signed_headers(run.webhook_id or run.effect_id, now, body, secrets),
     }
     proxy = Proxy.of(settings)
     if run.endpoints:

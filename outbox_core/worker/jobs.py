@@ -32,7 +32,7 @@ from outbox_core.events.launching import (
 )
 from outbox_core.events.ordered import is_ordered_launch, launch_in_order
 from outbox_core.events.subscriptions import BOARD_MODE, Subscription
-from outbox_core.events.unsubscribed import apply_subscriptions, record_dropped_launches
+from outbox_core.events.unsubscribed import apply_subscriptions
 from outbox_core.tasks.running.claimed import check_task, run_task, run_tasks
 
 if TYPE_CHECKING:
@@ -86,7 +86,6 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
         if unchecked := jobs_to_check(jobs, last_revoked_at):
             apply_revocations((group or stores(unchecked[0].effect.tenant_id)).effects, unchecked)
         outcomes = [outcome_without_run(runtime, job, pauses[job.effect.tenant_id], leaving) for job in jobs]
-        record_dropped_launches(stores, jobs, outcomes)
     except BaseException:
         held.give_up(jobs)
         raise

@@ -1,5 +1,6 @@
 """What a subscriber's call and a webhook delivery leave stored, and that removing it repeats no event."""
 
+import math
 from datetime import timedelta
 
 import bson
@@ -7,8 +8,10 @@ import pytest
 
 from outbox_core import Match, TransientError
 from outbox_core.effects.ending import WRITE_RESULT
+from outbox_core.effects.workers import WorkerReport
 from outbox_core.events import launching
 from outbox_core.events.bots import Bot
+from outbox_core.operations import run_retention
 from outbox_core.operations.run_retention import review_runs
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.run_records import MongoRunRecords
@@ -115,6 +118,45 @@ def test_a_review_can_be_interrupted_before_each_write(shop, monkeypatch, age, w
     shop.drain_again()
     shop.wait("8d")
     assert (len(shop.calls), shop.stored()) == (1, [])
+
+
+def test_run_records_stay_while_a_worker_of_an_earlier_release_needs_them(shop):
+    shop.publish()
+    shop.kit.run_for("8d")
+    shop.outbox.store.workers.record(
+        WorkerReport(
+            backends=None,
+            worker_id="w",
+            name="old",
+            queues=[],
+            default_queue="",
+            tasks=[],
+            pool="",
+            concurrency=1,
+            running=0,
+        )
+    )
+    shop.wait("1s")
+    assert shop.database["runs"].count_documents({}) == 1
+    shop.wait("1h")
+    assert shop.stored() == []
+
+
+@pytest.mark.parametrize("age", ["61m", "8d"])
+def test_only_one_of_the_workers_that_have_read_a_page_continues(shop, monkeypatch, age):
+    to_review = MongoRunRecords.to_review
+
+    def read_and_be_overtaken(*arguments):
+        page = to_review(*arguments)
+        monkeypatch.setattr(MongoRunRecords, "to_review", to_review)
+        assert review_runs(shop.outbox.store, shop.outbox.runtime) < math.inf
+        return page
+
+    shop.publish(3)
+    shop.kit.run_for(age)
+    monkeypatch.setattr(run_retention, "_PAGE", 2)
+    monkeypatch.setattr(MongoRunRecords, "to_review", read_and_be_overtaken)
+    assert review_runs(shop.outbox.store, shop.outbox.runtime) == math.inf
 
 
 def test_an_event_leads_to_its_failed_call_after_the_week(shop):

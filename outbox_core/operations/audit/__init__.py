@@ -12,8 +12,10 @@ from outbox_core.common.ids import TASKS, join_key, split_key
 from outbox_core.common.scanning import note_scanned
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, NewEffect
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
+from outbox_core.events.backfill import restored_trace
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.store import Cursor
 from outbox_core.events.subscriptions import Subscription
@@ -297,7 +299,7 @@ def _plan(store: TenantStore, missing: Sequence[NewEffect]) -> tuple[list[NewEff
         elif event.attributes.subject in cards - live_cards and not event.attributes.tells_of_deletion:
             results[effect.effect_id] = Repair.CARD_GONE
         else:
-            effects.append(_rebuild(effect, event, subscriptions.get(effect.sub_id)))
+            effects.append(_rebuild(store, effect, event, subscriptions.get(effect.sub_id)))
     return effects, results
 
 
@@ -307,7 +309,8 @@ def _repair_result(effect_id: str, created: Container[str], existing: Container[
     return Repair.THERE if effect_id in existing else Repair.KEY_TAKEN
 
 
-def _rebuild(effect: NewEffect, event: Event, subscription: Subscription | str | None) -> NewEffect:
+def _rebuild(store: TenantStore, effect: NewEffect, event: Event, subscription: Subscription | str | None) -> NewEffect:
+    trace = restored_trace(store, event, LaunchName(effect.sub_id, effect.repeat)) if effect.repeat else effect.trace
     return NewEffect(
         tenant_id=effect.tenant_id,
         seq=effect.seq,
@@ -316,7 +319,7 @@ def _rebuild(effect: NewEffect, event: Event, subscription: Subscription | str |
         attributes=event.attributes,
         sub_id=effect.sub_id,
         bot_id=effect.bot_id,
-        trace={**event.trace, **effect.trace},
+        trace={**event.trace, **trace},
         paused=isinstance(subscription, Subscription) and subscription.paused,
         again=True,
         repeat=effect.repeat,

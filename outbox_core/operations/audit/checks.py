@@ -14,7 +14,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.dead_letters import SETTLED_BY_OPERATORS
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, MACHINE_REASONS, PROJECTION, NewEffect, key_of
 from outbox_core.effects.outcomes import bounded
-from outbox_core.effects.repeats import REPEAT, LaunchName
+from outbox_core.effects.repeats import LaunchName
 from outbox_core.events.matching import (
     CARD_GONE,
     MACHINE_CAUSED,
@@ -208,7 +208,6 @@ class LogAuditor:
                 sub_id=sub_id,
                 bot_id=self._bot_of(sub_id),
                 repeat=repeat,
-                trace={REPEAT: repeat} if repeat else {},
             )
 
     def _read_bot(self, sub_id: str) -> str:

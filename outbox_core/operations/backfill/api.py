@@ -38,7 +38,7 @@ class BackfillMethods(OperatorMethods):
         """Give a subscription the stored events that it matches now and has never had. Safe to repeat.
 
         That includes the events whose calls were dropped while it was disabled or removed. With `again`, it gets every
-        matching event whose call is not unfinished, once for each `why`.
+        matching event once for each `why`, unless its call is still waiting or running.
 
         `since` and `until` are aware datetimes, or ages such as "7d". Without `tenant`, it covers every tenant to which
         the subscription applies. `by` and `why` are required unless it is a `dry_run`, which only counts. After each

@@ -154,13 +154,14 @@ class MongoEventLog:
     def mark_backfilled(self, name: str, seqs: Sequence[int]) -> None:
         self._add_to_list("backfilled", name, seqs)
 
-    def mark_dropped(self, name: str, seqs: Sequence[int]) -> None:
-        self._add_to_list("dropped", name, seqs)
+    def mark_dropped(self, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
+        self._add_to_list("dropped", name, seqs, transaction)
 
-    def _add_to_list(self, field: str, name: str, seqs: Sequence[int]) -> None:
+    def _add_to_list(self, field: str, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
         query = {"tenant_id": self._tenant, "seq": {"$in": list(seqs)}, field: {"$ne": name}}
+        events = collection_in(transaction, self._events)
         with translated():
-            self._events.update_many(query, {"$push": {field: name}}, hint="by_seq")
+            events.update_many(query, {"$push": {field: name}}, hint="by_seq", session=session_of(transaction))
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
         query: dict[str, Any] = {"tenant_id": self._tenant, "source": BOARD, "subject": card_id}

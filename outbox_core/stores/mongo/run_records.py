@@ -72,11 +72,12 @@ class MongoRunRecords:
         with translated():
             self._database[EFFECTS].update_many(query, [{"$set": {"expires_at": NOW}}], hint=BY_ID)
 
-    def postpone(self, times: Mapping[StoredRun, datetime]) -> None:
+    def postpone(self, times: Mapping[StoredRun, datetime]) -> int:
         fields = {name: {"$cond": ["$result.task_id", "$$REMOVE", f"${name}"]} for name in _DETAILS}
         review_at = own_entry({run.launch_id: at for run, at in times.items()})
+        update = [{"$set": {**fields, "review_at": review_at}}]
         with translated():
-            self._runs.update_many(_with_ids(times), [{"$set": {**fields, "review_at": review_at}}], hint=BY_ID)
+            return self._runs.update_many(_with_ids(times), update, hint=BY_ID).modified_count
 
     def mark_in_events(self, runs: Sequence[StoredRun]) -> None:
         names_by_event = defaultdict(set)
@@ -92,7 +93,7 @@ class MongoRunRecords:
             with translated():
                 self._database["board_events"].bulk_write(writes, ordered=False)
 
-    def expire(self, runs: Sequence[StoredRun]) -> None:
+    def expire(self, runs: Sequence[StoredRun]) -> int:
         merged = [run for run in runs if run.task_id != call_id_of(run.launch_id)]
         receipts = [receipt_key(call_id_of(run.launch_id)) for run in merged]
         not_run_since = {**_with_ids(runs), "finished_at": {"$lte": max(run.finished_at for run in runs)}}
@@ -100,7 +101,7 @@ class MongoRunRecords:
         with translated():
             if receipts:
                 self._database[RESULTS].delete_many({"_id": {"$in": receipts}})
-            self._runs.update_many(not_run_since, update, hint=BY_ID)
+            return self._runs.update_many(not_run_since, update, hint=BY_ID).modified_count
 
 
 def _stored_run(document: Mapping[str, Any]) -> StoredRun:
