@@ -13,7 +13,7 @@ from outbox_core.stores.mongo.effects.settling import OutcomeWrites
 from outbox_core.testing import OutboxTest
 from tests.tasks.test_backfill_again import command, expire  # noqa: F401 - a fixture
 
-pytestmark = pytest.mark.promise("E67")
+pytestmark = [pytest.mark.promise("E67"), pytest.mark.long]
 
 TASKS = {
     "plain": {},

@@ -120,6 +120,7 @@ def test_a_review_can_be_interrupted_before_each_write(shop, monkeypatch, age, w
     assert (len(shop.calls), shop.stored()) == (1, [])
 
 
+@pytest.mark.long
 def test_run_records_stay_while_a_worker_of_an_earlier_release_needs_them(shop):
     shop.publish()
     shop.kit.run_for("8d")
@@ -143,6 +144,7 @@ def test_run_records_stay_while_a_worker_of_an_earlier_release_needs_them(shop):
 
 
 @pytest.mark.parametrize("age", ["61m", "8d"])
+@pytest.mark.long
 def test_only_one_of_the_workers_that_have_read_a_page_continues(shop, monkeypatch, age):
     to_review = MongoRunRecords.to_review
 
