@@ -63,11 +63,12 @@ def json_bytes(value: object, what: str) -> int:
     return len(_as_text(value if _is_plain(value, 0) else to_json(value, what)).encode())
 
 
-def require_json(value: object, what: str, max_bytes: int) -> None:
-    """Raise InvalidInputError if `value` has no JSON form, or EventTooLargeError if that exceeds `max_bytes`."""
+def require_json(value: object, what: str, max_bytes: int) -> int:
+    """Return the size of `value` as JSON. Raises InvalidInputError, or EventTooLargeError above `max_bytes`."""
     size = json_bytes(value, what)
     if size > max_bytes:
         raise EventTooLargeError(f"{what} is {size} bytes as JSON; the limit is {max_bytes}")
+    return size
 
 
 def _is_plain(value: Any, depth: int) -> bool:  # noqa: ANN401 - any value

@@ -114,10 +114,10 @@ def append_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEven
     `events`, gets its original sequence number. Raises InvalidInputError before writing anything, and
     TransientError after GAP_GRACE without a clear response; retrying with the same event ids is safe.
     """
-    for event in events:
-        check_event(event, runtime.limits)
+    data_bytes = sum(check_event(event, runtime.limits) for event in events)
+    allocate = partial(allocate_after_staged, store, runtime)
     with runtime.spans.append(store.tenant_id, events) as carrier:
-        return _append(store, runtime, traced(events, carrier), partial(allocate_after_staged, store, runtime))
+        return _append(store, runtime, traced(events, carrier), allocate, data_bytes)
 
 
 def publish_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], *, may_stage: bool) -> None:
@@ -125,17 +125,22 @@ def publish_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEve
     if not may_stage:
         append_events(store, runtime, events)
     elif not stage_if_others_wait(store, runtime, events):
-        _append(store, runtime, events, store.log.allocate)
+        data_bytes = sum(json_bytes(dict(event.data), "data") for event in events)
+        _append(store, runtime, events, store.log.allocate, data_bytes)
 
 
 def _append(
-    store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], allocate: Callable[..., Allocation]
+    store: TenantStore,
+    runtime: Runtime,
+    events: Sequence[NewEvent],
+    allocate: Callable[..., Allocation],
+    data_bytes: int,
 ) -> Sequence[Appended]:
     by_id = first_by_id(events)
     appended: dict[str, Appended] = {}
     needs_hint = False
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    is_quick = _is_one_small_command(events)
+    is_quick = _is_one_small_command(len(events), data_bytes)
     while missing := [event for event_id, event in by_id.items() if event_id not in appended]:
         allocation = retry_transient(runtime.clock, deadline, partial(allocate, len(missing), direct=is_quick))
         is_quick = False  # If the insert loses its numbers, the next one gets the whole grace period.
@@ -148,13 +153,9 @@ def _append(
     return [appended[event.event_id] for event in events]
 
 
-def _is_one_small_command(events: Sequence[NewEvent]) -> bool:
+def _is_one_small_command(count: int, data_bytes: int) -> bool:
     """Of several commands, only the earlier ones could lose their numbers, which would change the events' order."""
-    if len(events) == 1:
-        return True
-    if len(events) > MAX_COMMAND_ROWS:
-        return False
-    return sum(json_bytes(dict(event.data), "data") for event in events) <= DEFAULT_EVENT_BYTES
+    return count == 1 or (count <= MAX_COMMAND_ROWS and data_bytes <= DEFAULT_EVENT_BYTES)
 
 
 def _insert(store: TenantStore, runtime: Runtime, events: list[Event], deadline: float) -> dict[str, Appended]:
@@ -242,16 +243,16 @@ def _append_in_session(
     return [appended[event.event_id] for event in events]
 
 
-def check_event(event: NewEvent, limits: Limits) -> None:
-    """Raise InvalidInputError if the event cannot be stored or exceeds a limit."""
+def check_event(event: NewEvent, limits: Limits) -> int:
+    """Return the size of the event's data. Raises InvalidInputError if it cannot be stored or exceeds a limit."""
     label = f"event {event.event_id}"
     event.attributes.require_storable(f"{label}: the set of attributes that subscriptions match")
     if event.trace:
         require_json(dict(event.trace), f"{label}: trace", MAX_ATTRIBUTES_BYTES)
-    if event.data:
-        require_json(dict(event.data), f"{label}: data", limits.max_event_bytes)
+    data_bytes = require_json(dict(event.data), f"{label}: data", limits.max_event_bytes) if event.data else 0
     if not all(isinstance(value, str) for value in event.trace.values()):
         raise InvalidInputError(f"{label}: trace values must be strings")
+    return data_bytes
 
 
 def traced(events: Sequence[NewEvent], carrier: Mapping[str, str]) -> Sequence[NewEvent]:

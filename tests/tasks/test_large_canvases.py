@@ -1,10 +1,13 @@
 """Long chains and wide chords."""
 
+from unittest.mock import patch
+
 import bson
 import pytest
 from celery import chain, chord, group
 
 from outbox_core import InvalidInputError
+from outbox_core.common.limits import Limits
 from outbox_core.stores.mongo.maintenance import MongoMaintenance
 from outbox_core.tasks.canvas import batches, width
 from outbox_core.tasks.canvas.batches import STORE_CALLS
@@ -155,5 +158,9 @@ def test_the_limit_grows_with_the_cache_and_is_lower_for_keys(timed, monkeypatch
     assert timed.unfinished() == {"pending": 8}
 
 
-def test_the_size_of_the_cache_is_read_from_the_server(mongo_harness):
-    assert mongo_harness.store.maintenance.cache_bytes() == 256 * 2**20
+def test_the_size_of_the_cache_is_read_from_the_server_once(mongo_harness):
+    database = mongo_harness.database
+    maintenance = MongoMaintenance(database, Limits())
+    with patch.object(database, "command", wraps=database.command) as command:
+        assert maintenance.cache_bytes() == maintenance.cache_bytes() == 256 * 2**20
+    command.assert_called_once_with("serverStatus")

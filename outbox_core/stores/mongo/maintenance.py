@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
+import time
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from bson.datetime_ms import DatetimeMS
 from pymongo import UpdateOne
-from pymongo.errors import DuplicateKeyError, PyMongoError
+from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
 
 from outbox_core.common.ids import ALL_TENANTS, is_id
 from outbox_core.effects.chunks import CHUNK_CHECK
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
 
+_CACHE_SIZE_KEPT_S = 60.0
+
 
 class MongoMaintenance:
     """The Maintenance operations in MongoDB."""
@@ -44,6 +48,8 @@ class MongoMaintenance:
     def __init__(self, database: Database[dict[str, Any]], limits: Limits) -> None:
         self._database = database
         self._limits = limits
+        self._cache_bytes: int | None = None
+        self._cache_read_at = -math.inf
         self.leases = MongoLeases(database)
         self.retention = MongoRetention(database)
 
@@ -56,11 +62,17 @@ class MongoMaintenance:
     def cache_bytes(self) -> int | None:
         if is_stand_in(self._database):
             return None
+        if time.monotonic() - self._cache_read_at < _CACHE_SIZE_KEPT_S:
+            return self._cache_bytes
         try:
             status = self._database.command("serverStatus")
-            return int(status["wiredTiger"]["cache"]["maximum bytes configured"])
-        except (PyMongoError, KeyError):  # The user may lack the privilege, and mongos has no cache.
-            return None
+            self._cache_bytes = int(status["wiredTiger"]["cache"]["maximum bytes configured"])
+        except (OperationFailure, KeyError):  # The user may lack the privilege, and mongos has no cache.
+            self._cache_bytes = None
+        except PyMongoError:  # The next call asks again.
+            return self._cache_bytes
+        self._cache_read_at = time.monotonic()
+        return self._cache_bytes
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
         ticks = self._tolerant("ticks")

@@ -7,13 +7,11 @@ import socket
 import time
 from collections import deque
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.concurrency import prefork, solo
 from celery.worker import state
 
-from outbox_core.common.background import in_background
 from outbox_core.effects.job import Job
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
@@ -28,7 +26,6 @@ from outbox_core.worker.pool import Duties
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from concurrent.futures import Future
 
     from outbox_core.worker.celery.install import Installation
     from outbox_core.worker.celery.pool_process import PoolCall
@@ -92,7 +89,7 @@ class PoolFeeder:
         self._prefork: PreforkPool | None = None
         self._check_due = False
         self._events_flush_at = 0.0
-        self._asking: Future[list[str] | None] | None = None
+        self._ask_again_at = 0.0
         self.stopper = RunStopper(pool)
         self.loop = Loop("starting requests", self._step, busy_wait_s=_CHECK_S)
         if consumer.hub is not None:
@@ -262,13 +259,13 @@ class PoolFeeder:
 
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
         """Return the queues that no worker consumes, or nothing if the workers cannot be asked."""
-        if self._asking is not None and not self._asking.done():
+        if time.monotonic() < self._ask_again_at:
             return []
-        # Celery publishes the question through the app's pool of connections, which has no timeouts.
-        self._asking = in_background("asking the workers", partial(self._installation.without_workers, queues))
-        with suppress(UnreachableError, TimeoutError):
-            return self._asking.result(_ASK_S) or []
-        return []
+        try:
+            return self._installation.without_workers(queues, timeout_s=_ASK_S) or []
+        except UnreachableError:
+            self._ask_again_at = time.monotonic() + _ASK_S
+            return []
 
     def _wake(self) -> None:
         if self.consumer.hub is None:

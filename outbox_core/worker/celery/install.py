@@ -247,14 +247,17 @@ class Installation:
         extend_sending(app)
         _extend_control(app)
 
-    def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
+    def without_workers(
+        self, queues: Sequence[str], *, own: bool = False, timeout_s: float | None = None
+    ) -> list[str] | None:
         """Return the queues that no worker consumes. With `own`, also check `duty_queues`.
 
         Returns None without remote control. Raises UnreachableError.
         """
         try:
+            # Celery publishes the question through the app's pool of connections, which has no timeouts.
             asked = in_background("asking the workers", partial(consumed_queues, self.app))
-            consumed = asked.result(self.settings.limits.op_timeout.total_seconds() + _REPLIES_S)
+            consumed = asked.result(timeout_s or self.settings.limits.op_timeout.total_seconds() + _REPLIES_S)
         except Exception as error:  # Each transport has its own errors.
             raise UnreachableError(f"the broker cannot be reached: {type(error).__name__}: {error}") from error
         if consumed is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, join_key
+from outbox_core.common.pages import pages_of
 from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
 from outbox_core.effects.repeats import launch_id_range
 from outbox_core.effects.states import State
@@ -20,7 +21,7 @@ from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.effects.store import CreatedEffect
 
@@ -97,14 +98,14 @@ class Listing(EffectCollections):
 
     def _by_ids(self, collection: str, effect_ids: Iterable[str]) -> dict[str, Mapping[str, Any]]:
         found: list[Mapping[str, Any]] = []
-        for ids in _chunks(effect_ids, _BATCH[collection]):
+        for ids in pages_of(list(effect_ids), _BATCH[collection]):
             query = {"_id": {"$in": ids}, "tenant_id": self._tenant}
             found += self._find(collection, query, hint=BY_ID, batch_size=len(ids) + 1)
         return {document["_id"]: document for document in found}
 
     def _by_events(self, collection: str, event_ids: Iterable[str], sub_id: str = "") -> dict[str, Mapping[str, Any]]:
         found: list[Mapping[str, Any]] = []
-        for ids in _chunks(event_ids, _EVENT_BATCH):
+        for ids in pages_of(list(event_ids), _EVENT_BATCH):
             query = {"$or": [self._event_range(event_id, sub_id) for event_id in ids], "tenant_id": self._tenant}
             found += self._find(collection, query, hint=BY_ID, batch_size=_BATCH[collection])
         return {document["_id"]: document for document in found}
@@ -174,9 +175,3 @@ def _next_after(state: State, scanned: Sequence[Mapping[str, Any]], cursor: Effe
     if cursor is not None and (cursor.number, cursor.sub_id) == (time_ms, sub_id):
         skip += cursor.skip
     return position_text(EffectPosition(state.value, time_ms, skip, sub_id))
-
-
-def _chunks(ids: Iterable[str], size: int) -> Iterator[list[str]]:
-    items = list(ids)
-    for start in range(0, len(items), size):
-        yield items[start : start + size]
