@@ -273,8 +273,8 @@ class RetentionStore(Protocol):
     def runs(self) -> RunRecords:
         """The run records of subscribed tasks and webhooks."""
 
-    def to_review(self, now: datetime, limit: int) -> Sequence[StoredEffect]:
-        """Return the done tasks whose retention may have ended, without their arguments and results."""
+    def to_review(self, now: datetime, limit: int, built_in: str = "") -> Sequence[StoredEffect]:
+        """Return the done tasks whose retention may have ended, without their data. `built_in` selects one name."""
 
     def event_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return a page of the tenants that may have drained events, in ascending order."""
@@ -332,8 +332,8 @@ class TenantData(Protocol):
     def require_privilege(self) -> None:
         """Raise AccessDeniedError unless the user may delete from every collection. Changes nothing."""
 
-    def tasks(self) -> Iterator[Sequence[StoredEffect]]:
-        """Yield the tasks in pages, with the fields that lead to their results."""
+    def effects(self) -> Iterator[Sequence[StoredEffect]]:
+        """Yield the effects in pages, without their arguments and results."""
 
     def delete_sources(self) -> Iterator[int]:
         """Delete what new work comes from, such as schedules and events, and yield the size of each page."""

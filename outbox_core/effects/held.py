@@ -17,6 +17,7 @@ from outbox_core.effects.leases import Held
 from outbox_core.effects.outcomes import Dropped, DropReason, PassedOver, settlement
 from outbox_core.effects.running import report_unknown
 from outbox_core.effects.settling import OutcomeWriter
+from outbox_core.effects.states import KILLED
 from outbox_core.effects.stored_queues import is_separate
 from outbox_core.effects.unwritten import Slowdown, outcome_write, slowdown
 from outbox_core.effects.write_queue import Write, WriteQueue
@@ -34,8 +35,6 @@ if TYPE_CHECKING:
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
 
-_KILLED = ("WorkerLostError", "TimeLimitExceeded")
-"""The error classes of a run whose process ended before it could report its time."""
 
 _DROPPED_BEFORE_THE_RUN = (DropReason.EXPIRED, DropReason.LABEL_SPENT, DropReason.CARD_GONE)
 
@@ -447,7 +446,7 @@ def _timing(job: Job, result: Result, settled: Settlement) -> Timing | None:
     if result.ran is not None:
         started = result.ran_from
         seconds = result.ran[1]
-    elif settled.error_class in _KILLED:
+    elif settled.error_class in KILLED:
         started = job.started_at
         seconds = job.clock.monotonic() - started
     else:

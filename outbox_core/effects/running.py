@@ -39,9 +39,8 @@ current_transaction: ContextVar[object] = ContextVar("outbox_transaction", defau
 current_launch: ContextVar[Effect | None] = ContextVar("outbox_launch", default=None)
 """The effect of the running bot."""
 
-current_batch_effects: ContextVar[Sequence[Effect]] = ContextVar("outbox_batch_effects", default=())
-"""The effects of the running batch of a task or bot."""
-
+current_jobs: ContextVar[Sequence[Job]] = ContextVar("outbox_current_jobs", default=())
+"""The job of the running task or bot, or those of its batch."""
 
 _log = logging.getLogger("outbox.run")
 
@@ -95,6 +94,7 @@ def running(
     token = time_limits.set((limit, soft))
     try:
         with (
+            assigned(current_jobs, current_jobs.get() or [job]),  # Tasks and batches have already set it.
             runtime.spans.run(job.effect, bot_id),
             runtime.interrupt.limit(limit, soft) if limit or soft else nullcontext(),
         ):

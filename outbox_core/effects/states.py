@@ -12,6 +12,9 @@ from enum import StrEnum
 CRASHED = "WorkerLostError"
 """The error class of a retry after the end of the run's process."""
 
+KILLED = (CRASHED, "TimeLimitExceeded")
+"""The error classes of a run whose process ended before it could report anything."""
+
 
 class State(StrEnum):
     """The state of an effect.

@@ -31,6 +31,9 @@ EVENT_FIELDS = ("type", "action", "subject")
 
 _MAX_EXACT_FLOAT = 2**53
 
+OUTPUT_TEXTS = ("result", "last_error", "traceback", "log")
+OUTPUT_ENTRIES = ("steps", "set_aside", "signals", "history")
+
 
 @dataclass(frozen=True, slots=True)
 class StoredEffect:
@@ -202,6 +205,16 @@ class StoredEffect:
     def calls_ordinary(self) -> bool:
         """Whether it has called an ordinary task that stores a result."""
         return bool(self.document.get("calls_ordinary"))
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether a run has crashed or was terminated, so that `calls_ordinary` may be missing."""
+        return bool(self.document.get("interrupted") or self.terminated_claim)
+
+    @property
+    def outputs(self) -> list[object]:
+        """The stored values, other than the call, that can have the application's data."""
+        return [self.document[field] for field in (*OUTPUT_TEXTS, *OUTPUT_ENTRIES) if self.document.get(field)]
 
     @property
     def keeps_id(self) -> bool:

@@ -20,7 +20,7 @@ from outbox_core.effects.running import (
     assigned,
     attempt,
     contended,
-    current_batch_effects,
+    current_jobs,
     outcome_from_exception,
     running,
 )
@@ -135,7 +135,7 @@ class _BotBatch:
             running(self._runtime, self._first, self._bot.bot_id, self._limit),
             acting_for(effect.tenant_id),
             assigned(current_cause, cause),
-            assigned(current_batch_effects, effects),
+            assigned(current_jobs, list(self._launches)),
             assigned(current_batch_writes, writes),
         ):
             returned = self._bot.function(list(self._calls.values()))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from outbox_core.common.ids import join_key
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.effects.stored import StoredEffect
@@ -99,6 +99,14 @@ class LaunchRun(NamedTuple):
     """The `task_id` in its result, or ""."""
 
 
+class ChordBody(NamedTuple):
+    """The stored body of a chord. Its `key` is like a task's, and `called` has those of the tasks that followed it."""
+
+    key: str
+    body: str
+    called: Sequence[str]
+
+
 class EventSearch(Protocol):
     """Every call may raise TransientError. Effects are read without their arguments and results."""
 
@@ -145,6 +153,15 @@ class EventSearch(Protocol):
 
     def published_by(self, keys: Collection[str]) -> set[str]:
         """Return the keys of the events, unless erased, that these tasks, batches or events' work have published."""
+
+    def called_for_others(self, tenant_id: str) -> set[str]:
+        """Return the keys of other tenants' tasks, unless erased, that a tenant's events have led to."""
+
+    def published_for_others(self, tenant_id: str) -> set[str]:
+        """Return the keys of other tenants' events, unless erased, that a tenant's tasks and bots have published."""
+
+    def chord_bodies(self, tenant_id: str | None) -> Iterator[ChordBody]:
+        """Yield the body of each stored chord. This scan reports its progress."""
 
     def has_unlisted_chunks(self, tenant_id: str | None) -> bool:
         """Return whether a large value may have outlasted its task. It is true if there are too many to check."""

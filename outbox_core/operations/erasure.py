@@ -8,7 +8,7 @@ from outbox_core.common.ids import require_id
 from outbox_core.effects.remains import Remains
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.operations.erasing.leftovers import notes_on_expired_calls, notes_on_ordinary_calls
+from outbox_core.operations.erasing.leftovers import Leftovers
 from outbox_core.operations.erasing.postgres import reach_postgres
 from outbox_core.operations.erasing.results import UNWRITTEN, ResultEraser
 from outbox_core.stores.mongo.tenant_data import naming
@@ -33,11 +33,11 @@ class TenantErasure:
         self._abandon_chords = abandon_chords
         self._outbox = outbox
         self._tenant = require_id(tenant_id, "tenant")
-        self._mongo = self._postgres = self._results = None
+        self._mongo = self._postgres = self._results = self._leftovers = None
         self._access = reach_postgres(outbox, optional=without_postgres)
-        self._notes = list(self._access.notes)
+        self._has_read_work = False
         if outbox.settings.uses_mongo:
-            self._notes += notes_on_expired_calls(outbox.store)
+            self._leftovers = Leftovers(outbox.store, self._access.notes)
             self._mongo = outbox.tenant(tenant_id).tenant_data
             self._results = ResultEraser(outbox.store, outbox.runtime)
         if outbox.settings.postgres_url and not self._access.is_skipped:
@@ -55,8 +55,22 @@ class TenantErasure:
 
     def remains(self) -> Remains:
         """Return what is left outside the records, such as results that workers have yet to forget."""
-        results = self._results.remaining(self._tenant) if self._results else {}
-        return Remains(results=results, notes=tuple(dict.fromkeys(self._notes)))
+        if not (self._mongo and self._results and self._leftovers):
+            return Remains(notes=self._access.notes)
+        if not self._has_read_work:
+            self._read_work(self._mongo, self._leftovers)
+        self._leftovers.add_traced_to(self._tenant)
+        return self._leftovers.remains(self._results.remaining(self._tenant))
+
+    def _read_work(self, data: TenantData, leftovers: Leftovers, results: ResultEraser | None = None) -> None:
+        """Note what the tenant's work has left elsewhere and, with `results`, forget its results."""
+        for work in data.effects():
+            tasks = [effect for effect in work if effect.is_task]
+            leftovers.add_ordinary_calls(work)
+            leftovers.add_calls_for_others(self._tenant, tasks)
+            if results:
+                results.forget(self._tenant, tasks, with_ordinary=True)
+        self._has_read_work = True
 
     def _require_finished(self) -> None:
         cancel = f"`outbox tasks terminate --tenant {self._tenant}`"
@@ -86,20 +100,18 @@ class TenantErasure:
             self._mongo.require_privilege()
         if self._postgres:
             yield from self._postgres.delete()
-        if self._mongo and self._results:
-            yield from self._erase_mongo(self._mongo, self._results, request)
+        if self._mongo and self._results and self._leftovers:
+            yield from self._erase_mongo(self._mongo, self._leftovers, request)
             if self._results.has_asked_workers:  # A pause of the tenant would have held their calls until now.
                 self._results.await_workers(self._tenant)
-                yield from self._erase_mongo(self._mongo, self._results, request)
+                yield from self._erase_mongo(self._mongo, self._leftovers, request)
         elif self._postgres:
             self._postgres.note(_AUDIT_CODE, request)
 
-    def _erase_mongo(self, data: TenantData, results: ResultEraser, request: OperatorRequest) -> Iterator[int]:
+    def _erase_mongo(self, data: TenantData, leftovers: Leftovers, request: OperatorRequest) -> Iterator[int]:
         yield from data.delete_sources()
         self._require_finished()  # A schedule or an application may have made a call meanwhile.
-        for tasks in data.tasks():
-            results.forget(self._tenant, tasks, with_ordinary=True)
-            self._notes += notes_on_ordinary_calls(tasks)
+        self._read_work(data, leftovers, self._results)
         yield from data.delete_records()
         self._require_finished()
         data.delete_mentions()

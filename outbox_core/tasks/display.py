@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 ENCODED = "outbox_body"
 """The field of a stored call that holds the content type, encoding and Base64 data from another serializer."""
 
+BASE64 = "base64:"
+"""The prefix of a stored result whose serializer returns bytes."""
+
 EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
 """The fields of a request that hold signatures. As in Celery, they are encoded with the arguments."""
 

@@ -33,6 +33,7 @@ from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.unique import receipt_key
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.current import current_attempt
+from outbox_core.tasks.display import BASE64
 from outbox_core.tasks.internals import KeyValueHooks
 from outbox_core.tasks.result_polling import Fetched, Needs, poller_of
 from outbox_core.tasks.serialization import read_fields
@@ -49,10 +50,9 @@ if TYPE_CHECKING:
     Meta = dict[str, Any]
 
 _logger = logging.getLogger("outbox.results")
-_BASE64 = "base64:"
 _MAX_CHILDREN_BYTES = 3 * 1024 * 1024
 _MAX_RETURNED_BYTES = MAX_CALL_BYTES + _MAX_CHILDREN_BYTES
-_MAX_INLINE_CHARS = len(_BASE64) + 4 * (MAX_TASK_RESULT_BYTES // 3 + 1)
+_MAX_INLINE_CHARS = len(BASE64) + 4 * (MAX_TASK_RESULT_BYTES // 3 + 1)
 """Earlier releases can read a result up to this length."""
 
 _FIRST_POLL_S = 0.01
@@ -390,8 +390,8 @@ def _meta(status: str, result: object = None, **fields: Any) -> Meta:
 def _text(payload: str | bytes, max_bytes: int = MAX_TASK_RESULT_BYTES) -> str:
     if len(payload) > max_bytes:
         raise EncodeError(f"the result is {len(payload)} bytes, above {max_bytes}; return an id instead")
-    return payload if isinstance(payload, str) else _BASE64 + base64.b64encode(payload).decode()
+    return payload if isinstance(payload, str) else BASE64 + base64.b64encode(payload).decode()
 
 
 def _payload(text: str) -> str | bytes:
-    return base64.b64decode(text.removeprefix(_BASE64)) if text.startswith(_BASE64) else text
+    return base64.b64decode(text.removeprefix(BASE64)) if text.startswith(BASE64) else text

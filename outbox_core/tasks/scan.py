@@ -78,6 +78,8 @@ class TaskScan:
     name: str | None = None
     queues: tuple[str, ...] = ()
     patterns: tuple[str, ...] = ()
+    with_outputs: bool = False
+    """Whether `patterns` also keep the tasks whose results, errors, steps or signals may match."""
     called_before: datetime | None = None
     delayed: bool = False
     or_open_waits: bool = False

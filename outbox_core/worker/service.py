@@ -97,6 +97,8 @@ class WorkerService:
             if retention.is_used:
                 review = after_step(outbox.store, "retention", retention.step)
                 self._loops.append(Loop("ending the retention of tasks", review))
+            elif outbox.tasks.keys():
+                self._loops.append(Loop("ending the retention of held calls", retention.review_held_calls))
             self._add_review_of_runs()
             self._loops.append(schema_completion_loop(outbox.store))
             if settings.postgres_url:

@@ -64,7 +64,7 @@ def test_an_operator_finds_follows_and_erases_events(page, stack):
     expect(page.get_by_role("alert").first).to_contain_text("related events that are not erased: 1")
     look(page, "event-erasure")
     confirm(page, "2 erased.")
-    expect(page.get_by_role("alert").get_by_role("listitem")).to_contain_text("erased work has published it")
+    expect(page.get_by_role("alert").get_by_role("listitem")).to_contain_text("published by an erased task")
     look(page, "event-erasure-remains")
     click(page, "Continue")
     expect(row(page, "Events", "(erased)")).to_have_count(2)

@@ -34,17 +34,17 @@ def count_chunks(site):
     return site.outbox.store.database["chunks"].count_documents({})
 
 
-@pytest.mark.parametrize("has_expired", [False, True])
-def test_the_calls_that_waited_in_a_batch_are_erased(site, has_expired):
+@pytest.mark.parametrize("review", [None, Retention.step, Retention.review_held_calls])
+def test_the_calls_that_waited_in_a_batch_are_erased(site, review):
     start_after_a_task(site)
     site.work()
     assert count_chunks(site) == 1
-    if has_expired:
+    if review:
         effects = site.outbox.store.database["trigger_effects"]
         earlier = datetime.now(UTC) - timedelta(hours=2)
         reviewed = {"bot_id": STORE_CALLS, "review_at": {"$exists": True}}
         effects.update_one(reviewed, {"$set": {"done_at": earlier, "review_at": earlier}})
-        Retention(site.outbox.store, site.outbox.runtime, None).step()
+        review(Retention(site.outbox.store, site.outbox.runtime, None))
         assert effects.delete_many({"expires_at": earlier}).deleted_count == 1
     report = site.outbox.find_tasks(name="echo").change("erase", **WHO)
     assert (report.settled, report.warnings, count_chunks(site)) == (5, (), 0)

@@ -12,8 +12,8 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.search import EventFilter, LogPosition
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import dead_filter, require_limit
-from outbox_core.operations.erasing.leftovers import CountingSearch
 from outbox_core.operations.erasing.postgres import reach_postgres
+from outbox_core.operations.erasing.searching import CountingSearch
 from outbox_core.operations.events.erasing import EventEraser, note_searched_tasks
 from outbox_core.operations.events.lookup import find_event
 from outbox_core.operations.events.model import EventPage

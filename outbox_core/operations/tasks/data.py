@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import DONE_TTL, SHORTEST_RETENTION
 from outbox_core.effects.dead_letters import SettleReport, operator_request
 from outbox_core.effects.ending import ending_relatives
+from outbox_core.effects.model import STORE_CALLS
 from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored_queues import is_queue_name
@@ -141,14 +141,19 @@ class Retention:
         """Handle a page of each kind, and return the seconds until the next."""
         now = self._store.maintenance.now()
         rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS)
-        rows_by_tenant = defaultdict(list)
-        for row in rows:
-            rows_by_tenant[row.tenant_id].append(row)
-        for tenant_id, some in rows_by_tenant.items():
+        for tenant_id, some in by_tenant(rows).items():
             self._review(self._store.tenant(tenant_id), some, now)
         if self._keep_failed:
             self._discard(now, now - self._keep_failed)
         return 0.0 if rows or self._after else _IDLE_S * self._runtime.entropy.jitter()
+
+    def review_held_calls(self) -> float:
+        """Replaces `step` unless `is_used`. MongoDB would expire a call of STORE_CALLS, but not its chunks."""
+        now = self._store.maintenance.now()
+        rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS, STORE_CALLS)
+        for tenant_id, some in by_tenant(rows).items():
+            self._review(self._store.tenant(tenant_id), some, now)
+        return 0.0 if rows else SHORTEST_RETENTION.total_seconds()
 
     def _keep(self, name: str) -> timedelta:
         handler = self._runtime.tasks.get(name)

@@ -19,8 +19,8 @@ from outbox_core.effects.workers import only_default_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.operations.dead_letters import require_limit, stopped_by
-from outbox_core.operations.erasing.leftovers import CountingSearch
 from outbox_core.operations.erasing.postgres import PostgresAccess, reach_postgres
+from outbox_core.operations.erasing.searching import CountingSearch
 from outbox_core.operations.erasing.tasks import TaskEraser
 from outbox_core.operations.replay import RateLimiter
 from outbox_core.operations.tasks.accepting import Accepter
@@ -262,9 +262,11 @@ class TaskQuery:
         limiter: RateLimiter,
         progress: Callable[[SettleReport], object] | None,
     ) -> SettleReport:
-        search = self._search and CountingSearch(self._search.text, eraser.leftovers)
+        search = CountingSearch(self._search.text, eraser.leftovers) if self._search else None
         reader = replace(self._reader, search=search)
-        scan = scan_for(reader, TaskAction.ERASE, replace(scan, patterns=search.patterns if search else ()), until)
+        if search:
+            scan = replace(scan, patterns=search.patterns, with_outputs=True)
+        scan = scan_for(reader, TaskAction.ERASE, scan, until)
         # A task that was erased before still leads to its calls.
         scan = replace(scan, with_erased=bool(self._ids) or eraser.with_calls)
         report = SettleReport(until=until)
@@ -276,6 +278,7 @@ class TaskQuery:
             pages = (page for one in scans for page in reader.pages(one, min(_CHANGED_ROWS, limiter.rate)))
             report = _apply(eraser, pages, limiter, report, progress)
         if search:
+            search.check_chords(self._store.events.chord_bodies(scan.tenant_id))
             eraser.leftovers.add_unlisted_chunks(scan.tenant_id)
         return eraser.finish(report, partial(selected_among, self._reader, scan))
 

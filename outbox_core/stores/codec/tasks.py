@@ -11,7 +11,7 @@ from outbox_core.effects.outcomes import DELIVERED, ENQUEUED, PROMOTED, RAISED
 from outbox_core.effects.paths import OPEN_WAIT, split_label
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import StepKind, wait_target
-from outbox_core.effects.stored import EVENT_FIELDS
+from outbox_core.effects.stored import EVENT_FIELDS, OUTPUT_ENTRIES, OUTPUT_TEXTS
 from outbox_core.effects.stored_queues import queue_prefixes, stored_forms
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.paths import HAS_CURRENT_WAIT, WITH_OPEN_WAIT
@@ -224,7 +224,11 @@ def _containing(pattern: str, scan: TaskScan) -> list[dict[str, Any]]:
     """Return the alternatives that match work whose displayed arguments may contain a pattern, or none if any may."""
     contains = {"$regex": f"(?i){pattern}"}
     if TASK in scan.kinds:
-        return [{"message": contains}, {"message": {"$regex": _ENCODED_LIST}}]
+        alternatives: list[dict[str, Any]] = [{"message": contains}, {"message": {"$regex": _ENCODED_LIST}}]
+        if scan.with_outputs:
+            alternatives += [{field: contains} for field in OUTPUT_TEXTS]
+            alternatives += [{field: {"$exists": True}} for field in OUTPUT_ENTRIES]
+        return alternatives
     if pattern.lower() in ("event", *EVENT_FIELDS):
         return []
     matches = {"bot_id": {"$in": sorted(scan.subscribed)}}  # Their arguments are in their events.

@@ -12,6 +12,7 @@ from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.paths import OPEN_WAIT
 from outbox_core.effects.states import (
     CRASHED,
+    KILLED,
     PASS_OVER,
     RECLAIM,
     RENEW,
@@ -29,7 +30,7 @@ from outbox_core.effects.states import (
     State,
 )
 from outbox_core.effects.stored_queues import unlimited_queue
-from outbox_core.errors import InvariantError
+from outbox_core.errors import BotOverstayedError, InvariantError
 from outbox_core.stores.codec.base import with_chunks
 from outbox_core.stores.codec.effects import call_fields
 from outbox_core.stores.codec.paths import PATH_FIELDS, claimed_open_wait, path_fields
@@ -147,7 +148,7 @@ def edge_update(
     not_before = _not_before(edge, values)
     if not_before is not None:
         fields["not_before"] = not_before
-    fields |= _flags(edge) | _ordering(edge) | _start_mark(edge)
+    fields |= _flags(edge) | _ordering(edge) | _start_mark(edge) | _interruption(edge, values)
     if edge is RENEW:  # One that changes nothing is no write, so it does not abort the transaction of a step.
         fields["updated_at"] = {"$cond": [{"$gt": [not_before, "$not_before"]}, NOW, "$updated_at"]}
     if edge is RECLAIM:
@@ -173,6 +174,12 @@ def _start_mark(edge: Edge) -> dict[str, Any]:
     if not is_requeued or edge in (PASS_OVER, REROUTE):  # These two are decided before the task runs.
         return {}
     return {"may_have_run": {"$cond": ["$unique_key", True, "$$REMOVE"]}}
+
+
+def _interruption(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Mark a run whose process could not report `calls_ordinary`. Unlike the history, this outlasts an erasure."""
+    was_killed = values.error_class in (*KILLED, BotOverstayedError.__name__)
+    return {"interrupted": True} if edge is RECLAIM or was_killed else {}
 
 
 def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import zlib
-from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +14,6 @@ from outbox_core.effects.chunks import CHUNK_CHECK
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.outcomes import DISCARDED, TransitionValues
 from outbox_core.effects.states import DISCARD, State
-from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
@@ -26,7 +24,7 @@ from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_search import called_task_id, of_events
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import BY_ID
-from outbox_core.stores.mongo.task_data import SENDING
+from outbox_core.stores.mongo.task_data.erasing import SENDING
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
@@ -61,17 +59,22 @@ class MongoEventData:
             self._database["ordering_keys"].delete_many(self._with_ids([]))
 
     def add_batch(self, sources: Collection[str], batch: str) -> None:
-        """Without the privilege or the index, the batch is found only while its own calls are stored."""
+        """Until the index is built, a batch of other batches' calls reads all of the tenant's events."""
         log = self._database["board_events"]
         earlier = sorted(filter(is_batch_source, sources))
         event_keys = set(sources).difference(earlier)
         update = [{"$set": {"batches": {"$setUnion": [{"$ifNull": ["$batches", []]}, {"$literal": [batch]}]}}}]
-        with suppress(AccessDeniedError), UnlessIndexIsPending(), translated():
-            if event_keys:
+        if event_keys:
+            with translated():
                 log.update_many(self._with_ids(event_keys), update, hint=BY_ID)
-            if earlier:
-                of_batches = {"tenant_id": self._tenant, "batches": {"$in": earlier, "$exists": True}}
-                log.update_many(of_batches, update, hint="by_batch")
+        if not earlier:
+            return
+        of_batches = {"tenant_id": self._tenant, "batches": {"$in": earlier, "$exists": True}}
+        with UnlessIndexIsPending(), translated():
+            log.update_many(of_batches, update, hint="by_batch")
+            return
+        with translated():
+            log.update_many(of_batches, update, hint="by_event_id")
 
     def erase_outcomes(self, event_ids: Collection[str], transaction: Transaction) -> None:
         session = transaction.session

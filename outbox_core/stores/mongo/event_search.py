@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import pymongo
+
 from outbox_core.common.ids import ALL_TENANTS, dead_event_key, is_id, join_key, split_key, task_key
 from outbox_core.common.limits import MAX_EVENT_BATCH
 from outbox_core.common.payload import stored_ids, stored_text
@@ -15,7 +17,15 @@ from outbox_core.effects.staged import EVENTS_KEY
 from outbox_core.effects.states import State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.events.model import Event, Undecodable
-from outbox_core.events.search import DrainHistory, FoundEvent, LaunchRun, LogPosition, Scanned, StagedPosition
+from outbox_core.events.search import (
+    ChordBody,
+    DrainHistory,
+    FoundEvent,
+    LaunchRun,
+    LogPosition,
+    Scanned,
+    StagedPosition,
+)
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.chords import CHORDS
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
@@ -29,9 +39,10 @@ from outbox_core.stores.mongo.events import decode_entry
 from outbox_core.stores.mongo.features import UnlessIndexIsPending
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.staged_events import staged_event
+from outbox_core.stores.mongo.task_data.base import SCAN_S
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
     from pymongo.database import Database
@@ -47,12 +58,13 @@ _NEWEST_FIRST = dict.fromkeys(LogPosition._fields, -1)
 _INDEXES = {"subject": "by_subject", "tenant_id": "by_tenant", "type": "by_type"}
 """The index that begins with each term. The most selective term usually comes first."""
 
+_CHORDS_PER_READ = 1_000
 _MAX_CHUNKS = 1_000
 _TENANTS_PER_READ = 5_000
 _MAX_SUBSCRIPTIONS = 20_000
 """The most subscriptions whose types are read. Those for all tenants come first."""
 
-_WITHOUT_CONTENT = dict.fromkeys(("message", "result", "steps", "signals", "set_aside", "traceback", "log"), 0)
+WITHOUT_CONTENT = dict.fromkeys(("message", "result", "steps", "signals", "set_aside", "traceback", "log"), 0)
 
 
 class MongoEventSearch:
@@ -212,7 +224,7 @@ class MongoEventSearch:
         return runs
 
     def tasks(self, effect_ids: Collection[str]) -> Sequence[StoredEffect]:
-        return list(map(StoredEffect, self._by_ids(EFFECTS, effect_ids, _WITHOUT_CONTENT)))
+        return list(map(StoredEffect, self._by_ids(EFFECTS, effect_ids, WITHOUT_CONTENT)))
 
     def subscribed_tasks(self, tenant_id: str | None, event_ids: Collection[str]) -> Sequence[StoredEffect]:
         return self._effects(_subscribed_to(tenant_id, event_ids), "by_event")
@@ -264,6 +276,27 @@ class MongoEventSearch:
         causes = [{_CAUSE: prefix_range(join_key(key, ""))["_id"]} for key in keys if key.count("|") == 1]
         return found | self._unerased({"$or": causes}, "by_cause") if causes else found
 
+    def called_for_others(self, tenant_id: str) -> set[str]:
+        return self._of_others(tenant_id, EFFECTS, _SOURCE, "by_event")
+
+    def published_for_others(self, tenant_id: str) -> set[str]:
+        by_tasks = self._of_others(tenant_id, _EVENTS, f"trace.{PUBLISHER}", "by_publisher")
+        return by_tasks | self._of_others(tenant_id, _EVENTS, _CAUSE, "by_cause")
+
+    def _of_others(self, tenant_id: str, collection: str, field: str, index: str) -> set[str]:
+        own_keys = prefix_range(join_key(tenant_id, ""))["_id"]
+        query = {field: {**own_keys, "$exists": True}, "tenant_id": {"$ne": tenant_id}, "erased": None}
+        with pymongo.timeout(SCAN_S):
+            return set(ids_of(self._find(collection, query, ["_id"], hint=index)))
+
+    def chord_bodies(self, tenant_id: str | None) -> Iterator[ChordBody]:
+        keys = prefix_range(join_key(tenant_id, ""))["_id"] if tenant_id else {"$gt": ""}
+        fields = ["tenant_id", "chord_id", "body", "succeeded", "related"]
+        while page := self._find(CHORDS, {"_id": keys}, fields, hint=BY_ID, sort=BY_ID, limit=_CHORDS_PER_READ):
+            note_scanned(len(page), "tasks")
+            yield from (_chord_body(document) for document in page if "body" in document)
+            keys = {**keys, "$gt": page[-1]["_id"]}
+
     def has_unlisted_chunks(self, tenant_id: str | None) -> bool:
         query = prefix_range(join_key(tenant_id, "")) if tenant_id else {}
         chunk_ids = ids_of(self._find(CHUNKS, query, ["_id"], hint=BY_ID, limit=_MAX_CHUNKS))
@@ -282,7 +315,7 @@ class MongoEventSearch:
         return {event["_id"] for event in events if not event.get("erased")}
 
     def _effects(self, query: Mapping[str, Any], index: object) -> list[StoredEffect]:
-        return list(map(StoredEffect, self._find(EFFECTS, query, _WITHOUT_CONTENT, hint=index)))
+        return list(map(StoredEffect, self._find(EFFECTS, query, WITHOUT_CONTENT, hint=index)))
 
     def _by_ids(self, collection: str, ids: Collection[str], fields: Iterable[str]) -> list[dict[str, Any]]:
         return self._find(collection, {"_id": {"$in": list(ids)}}, fields, hint=BY_ID) if ids else []
@@ -292,6 +325,13 @@ class MongoEventSearch:
     ) -> list[dict[str, Any]]:
         with translated():
             return list(self._database[collection].find(query, fields, **options))
+
+
+def _chord_body(chord: Mapping[str, Any]) -> ChordBody:
+    tenant_id = stored_text(chord, "tenant_id")
+    later_ids = stored_ids(chord.get("related")) if chord.get("succeeded") else []
+    called = [task_key(tenant_id, task_id) for task_id in later_ids]
+    return ChordBody(task_key(tenant_id, stored_text(chord, "chord_id")), stored_text(chord, "body"), called)
 
 
 def of_events(event_keys: Collection[str]) -> dict[str, Any]:

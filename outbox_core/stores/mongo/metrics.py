@@ -46,7 +46,7 @@ from outbox_core.stores.mongo.limiters import MongoLimiters
 from outbox_core.stores.mongo.maintenance import distinct_values
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.stores.mongo.task_counts import TaskCounter
-from outbox_core.stores.mongo.task_data import MongoTaskData
+from outbox_core.stores.mongo.task_data.erasing import forget_failures
 from outbox_core.stores.mongo.task_schedules import SCHEDULES
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST
 from outbox_core.telemetry.metrics import (
@@ -121,7 +121,7 @@ class MongoMetricsStore:
             with translated():
                 ids -= set(self._of("trigger_effects").distinct("_id", {"_id": {"$in": list(ids)}, "erased": None}))
         if ids:
-            MongoTaskData(self._database).forget_failures({"$in": list(ids)})
+            forget_failures(self._database, {"$in": list(ids)})
 
     def activity(self) -> Sequence[Activity]:
         now = server_now(self._database)

@@ -22,7 +22,7 @@ from outbox_core.stores.mongo.event_search import MongoEventSearch
 from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.run_records import MongoRunRecords
 from outbox_core.stores.mongo.subscriptions import SubscriptionHistory
-from outbox_core.stores.mongo.task_data import MongoTaskData
+from outbox_core.stores.mongo.task_data.expiring import tasks_to_review
 from outbox_core.telemetry.metrics import sequence_or_zero
 
 if TYPE_CHECKING:
@@ -46,8 +46,8 @@ class MongoRetention:
     def runs(self) -> MongoRunRecords:
         return MongoRunRecords(self._database)
 
-    def to_review(self, now: datetime, limit: int) -> Sequence[StoredEffect]:
-        return MongoTaskData(self._database).to_review(now, limit)
+    def to_review(self, now: datetime, limit: int, built_in: str = "") -> Sequence[StoredEffect]:
+        return tasks_to_review(self._database, now, limit, built_in)
 
     def event_tenants(self, after: str, limit: int) -> Sequence[str]:
         cursors = self._database.get_collection("trigger_cursors", codec_options=TOLERANT)

@@ -29,7 +29,7 @@ from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.stores.mongo.sessions import CallersSessions
 from outbox_core.stores.mongo.staged_events import MongoStagedEvents
 from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
-from outbox_core.stores.mongo.task_data import MongoTenantTasks
+from outbox_core.stores.mongo.task_data.store import MongoTenantTasks
 from outbox_core.stores.mongo.task_schedules import MongoTaskSchedules
 from outbox_core.stores.mongo.tenant_data import MongoTenantData
 from outbox_core.stores.mongo.transactions import MongoTransactions

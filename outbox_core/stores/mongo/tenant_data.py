@@ -23,9 +23,11 @@ from outbox_core.stores.codec.results import RESULTS, result_key
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.event_search import WITHOUT_CONTENT
 from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.stores.mongo.schema import STEPS
-from outbox_core.stores.mongo.task_data import SCAN_S, MongoTaskData, of_tenant
+from outbox_core.stores.mongo.task_data.base import SCAN_S, of_tenant
+from outbox_core.stores.mongo.task_data.erasing import forget_failures
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -41,18 +43,6 @@ _COUNTERS = ("event_sequences", "trigger_cursors", "lifecycle_sequences")
 _OWN = sorted({one.name for step in STEPS for one in step.collections if one.of_tenant})
 _PAGE = 1_000
 _STILL_FORGETTING = {"bot_id": FORGET_RESULTS, "state": {"$ne": State.DONE.value}}
-_OF_RESULTS = (
-    "event_id",
-    "bot_id",
-    "state",
-    "outcome",
-    "queue",
-    "default_queue",
-    "members",
-    "place",
-    "related",
-    "calls_ordinary",
-)
 
 
 def naming(tenant_id: str) -> str:
@@ -109,12 +99,12 @@ class MongoTenantData:
             for name in self._filters:
                 self._database[name].delete_many({"_id": {"$in": []}})
 
-    def tasks(self) -> Iterator[Sequence[StoredEffect]]:
-        keys = prefix_range(task_key(self._tenant, ""))["_id"]
+    def effects(self) -> Iterator[Sequence[StoredEffect]]:
+        keys = prefix_range(f"{self._tenant}|")["_id"]
         while True:
             query = {"_id": keys, "tenant_id": self._tenant}
             with translated():
-                page = list(self._database[EFFECTS].find(query, _OF_RESULTS, hint=BY_ID, sort=BY_ID, limit=_PAGE))
+                page = list(self._database[EFFECTS].find(query, WITHOUT_CONTENT, hint=BY_ID, sort=BY_ID, limit=_PAGE))
             if not page:
                 return
             yield list(map(StoredEffect, page))
@@ -156,7 +146,7 @@ class MongoTenantData:
 
     def delete_mentions(self) -> None:
         own = {"$regex": of_tenant(self._tenant)}
-        MongoTaskData(self._database).forget_failures(own)
+        forget_failures(self._database, own)
         with translated():
             for field, entry in {"permits": {"effect_id": own}, "places": {"tenant": self._tenant}}.items():
                 self._database["limiters"].update_many({field: {"$elemMatch": entry}}, {"$pull": {field: entry}})

@@ -9,13 +9,13 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from dataclasses import replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from outbox_core.effects.chunks import KEPT, chunk_ids, distinct, packed, split, unpacked
 from outbox_core.effects.model import STORE_CALLS, NewTask, Origin
 from outbox_core.effects.places import Place
 from outbox_core.effects.stored_queues import broker_queue
-from outbox_core.tasks.sql.rows import decode_row, encode_row
+from outbox_core.tasks.sql.rows import decode_calls, encode_row
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -73,8 +73,8 @@ def _holding(entropy: Entropy, queue: str, calls: Sequence[NewTask]) -> NewTask:
 
 def held_calls(text: str, waited: timedelta, called_at: datetime | None = None) -> list[NewTask]:
     """Return the calls in the argument of a call of STORE_CALLS that was stored `waited` ago, at `called_at`."""
-    row = unpacked(text)
-    calls = cast("list[NewTask]", decode_row(row, waited))
-    origin_fields = json.loads(row).get("origin")
+    row = json.loads(unpacked(text))
+    calls = decode_calls(row["calls"], waited)
+    origin_fields = row.get("origin")
     origin = Origin(*origin_fields) if origin_fields else None
     return [replace(call, follows=True, relayed=False, origin=origin, matched_at=called_at) for call in calls]

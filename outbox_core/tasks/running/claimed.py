@@ -6,7 +6,6 @@ A task has no run record, so one write settles it and its id has one deduplicati
 from __future__ import annotations
 
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
@@ -17,7 +16,7 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import THIS_WORKER, Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.paths import PathChange
 from outbox_core.effects.pauses import PauseKind, holds
-from outbox_core.effects.running import acting_for, assigned, contended, current_batch_effects, running
+from outbox_core.effects.running import acting_for, assigned, contended, current_jobs, running
 from outbox_core.effects.stored_queues import broker_queue, is_left_queue, is_separate, limited_queue, unlimited_queue
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import (
@@ -48,9 +47,6 @@ if TYPE_CHECKING:
 
 UNKNOWN = "outbox.unknown"
 """The built-in task that drops a revoked or expired call whose own task this process lacks."""
-
-current_jobs: ContextVar[Sequence[Job]] = ContextVar("outbox_current_jobs", default=())
-"""The job of the running task, or those of its batch."""
 
 
 def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
@@ -131,7 +127,6 @@ def run_tasks(stores: Stores, runtime: Runtime, jobs: Sequence[Job]) -> Sequence
         acting_for(effect.tenant_id),
         assigned(current_cause, cause),
         assigned(current_caller, batch_caller(stores, effects, jobs[0].claim.claim_id)),
-        assigned(current_batch_effects, effects),
         assigned(current_jobs, jobs),
     ):
         return handler.run_batch([ClaimedTask(stores, runtime, job) for job in jobs])

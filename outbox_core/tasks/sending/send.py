@@ -18,7 +18,7 @@ from outbox_core.common.process import PerProcess
 from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.model import ACCUMULATE, DEFAULT_TENANT, MAP, STARMAP
 from outbox_core.effects.replaying import is_replaying
-from outbox_core.effects.running import current_tenant
+from outbox_core.effects.running import current_jobs, current_tenant
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.tasks.awaiting import RESULT_METHODS, SIGNATURE_METHODS, replies_by_message
 from outbox_core.tasks.builtins import register_builtins
@@ -39,7 +39,6 @@ from outbox_core.tasks.internals import (
     wrap_backends,
 )
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.running.claimed import current_jobs
 from outbox_core.tasks.sending.broker import BoundedProducer, Broker, bounded_producer
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
@@ -89,9 +88,13 @@ def _publish_with_id(
     task_id = ordered_id(app)
     if task_id is None or len(rest) > len(_POSITIONAL):
         return publish(name, args, kwargs, *rest, **options)
-    options = {**dict(zip(_POSITIONAL, rest, strict=False)), **options}
-    options["task_id"] = options.get("task_id") or task_id
-    return publish(name, args, kwargs, **options)
+    return publish(name, args, kwargs, **_with_id(task_id, rest, options))
+
+
+def _with_id(default_id: str, positional: Sequence[Any], options: dict[str, Any]) -> dict[str, Any]:
+    """Return all options of an ordinary call by name, with its id."""
+    named = {**dict(zip(_POSITIONAL, positional, strict=False)), **options}
+    return {**named, "task_id": named.get("task_id") or default_id}
 
 
 def _close_connections(app: Any) -> None:
@@ -147,8 +150,7 @@ def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
     is_in_task = current_attempt.get() is not None or calling_task(app) is not None
     if len(positional) > len(_POSITIONAL) or not is_in_task or not may_postpone(app):
         return publish(*positional, **message.options)
-    options = {**dict(zip(_POSITIONAL, positional, strict=False)), **message.options}
-    options["task_id"] = options.get("task_id") or new_task_id(app)
+    options = _with_id(new_task_id(app), positional, message.options)
     retry = app.conf.task_publish_retry if options.get("retry") is None else options["retry"]
     producer = bounded_producer(app, options.get("producer") or options.get("publisher"), verify=True, retry=retry)
     with suppress(NoAnswerError):
@@ -173,7 +175,7 @@ def _should_send(name: str, task: DurableTask | None, options: dict[str, Any]) -
 
 
 def _note_ordinary_call(app: Any, options: dict[str, Any]) -> None:
-    """Mark the running task, for an erasure. The calls that follow its outcome are stored, so they need no mark."""
+    """Mark the running task or bot, for an erasure. The calls that follow its outcome are stored, and need no mark."""
     jobs = current_jobs.get()
     attempt = current_attempt.get()
     is_follow_on = attempt is not None and attempt.is_ending and canvas_of(app) is not None

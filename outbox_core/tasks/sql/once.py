@@ -14,7 +14,7 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.effects.batches import BatchCall
 from outbox_core.effects.repeats import RECEIPTS_OF
-from outbox_core.effects.running import current_batch_effects, current_launch, current_tenant
+from outbox_core.effects.running import current_jobs, current_launch, current_tenant
 from outbox_core.effects.steps import require_name
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.current import current_attempt, current_inline_call, current_step
@@ -154,7 +154,7 @@ def _key(name: str, session: object, replacement: str) -> str:
 def _running_effect(calls: Sequence[BatchCall]) -> Effect | None:
     if attempt := current_attempt.get():
         return attempt.run.effect
-    batch = current_batch_effects.get()
+    batch = [job.effect for job in current_jobs.get() if job.effect.batch_size]
     if not batch:
         return current_launch.get()
     call_ids = {call.id for call in calls}

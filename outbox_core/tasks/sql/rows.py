@@ -318,7 +318,7 @@ def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal | Tena
         if version == EVENT_FORMAT:
             return decode_event(content)
         if version == FORMAT:
-            return _signal(*content["signal"]) if "signal" in content else _calls(content["calls"], age)
+            return _signal(*content["signal"]) if "signal" in content else decode_calls(content["calls"], age)
     except (
         ValueError,
         TypeError,
@@ -342,7 +342,8 @@ def _signal(task_id: str, signal_id: str, name: str, value: str, tenant_id: str 
     return SqlSignal(task_id, signal, tenant_id, require_id(own_tenant, "tenant"))
 
 
-def _calls(calls: list[dict[str, Any]], age: timedelta) -> list[NewTask]:
+def decode_calls(calls: list[dict[str, Any]], age: timedelta) -> list[NewTask]:
+    """Read the field `calls` of a parsed row that was written `age` ago."""
     if not calls:
         raise ValueError("no calls")
     return [_call(fields, age) for fields in calls]

@@ -37,7 +37,7 @@ READS = frozenset(
         "tenant_data.unfinished",
         "tenant_data.has_open_chord",
         "tenant_data.counts",
-        "tenant_data.tasks",
+        "tenant_data.effects",
         "retention.to_review",
         "retention.event_tenants",
         "staged.exist",

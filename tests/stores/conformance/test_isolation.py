@@ -622,7 +622,7 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, v: acme.task_data.give_places({one.effect_id: Place("root") for one in v.effects()}),
         None,
     ),
-    "tenant_data.tasks": (lambda acme, _: list(acme.tenant_data.tasks()), []),
+    "tenant_data.effects": (lambda acme, _: list(acme.tenant_data.effects()), []),
     "event_data.erase_keys": (lambda acme, v: acme.event_data.erase_keys([one.effect_id for one in v.effects()]), True),
     "event_data.erase_chunks": (lambda acme, v: acme.event_data.erase_chunks(["e1"], v.effects()), True),
     "event_data.erase": (

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import timedelta
 
+    from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
     from outbox_core.effects.chunks import Chunk
@@ -26,13 +27,18 @@ KEPT_UNTIL = "kept_until"
 _CHARS_PER_WRITE = 4_000_000
 
 
-def unlisted_chunks(database: Database[dict[str, Any]], chunk_ids: Iterable[str]) -> set[str]:
+def unlisted_chunks(
+    database: Database[dict[str, Any]], chunk_ids: Iterable[str], session: ClientSession | None = None
+) -> set[str]:
     """Return those of the chunks that no effect or chord lists. Raises the driver's errors."""
     unlisted = set(chunk_ids)
     for name in (EFFECTS, CHORDS):
         if unlisted:
             listing = {CHUNKS: {"$in": list(unlisted), "$exists": True}}
-            unlisted.difference_update(database[name].distinct(CHUNKS, listing))
+            # A transaction cannot use `distinct` on a sharded collection.
+            pipeline: list[dict[str, Any]] = [{"$match": listing}, {"$group": {"_id": f"${CHUNKS}"}}]
+            for group in database[name].aggregate(pipeline, session=session):
+                unlisted.difference_update(group["_id"])
     return unlisted
 
 

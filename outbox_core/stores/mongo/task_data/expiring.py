@@ -1,0 +1,103 @@
+"""End the retention of done tasks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import ID_PATTERN
+from outbox_core.effects.model import STORE_CALLS
+from outbox_core.effects.order import EPOCH
+from outbox_core.effects.stored import StoredEffect
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.erasure import DONE_BUILT_IN, WITH_MESSAGE
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.features import UnlessIndexIsPending
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.task_data.base import DONE, ERASE, TaskCollections
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from datetime import datetime
+
+    from pymongo.database import Database
+
+    from outbox_core.stores.mongo.task_data.base import Document
+
+_RUN_DETAILS = ("not_before", "due_at", "matched_at", "claimed_at", "claimed_by", "ran", "runs_alone")
+_OMITTED_IF_UNSET = ("attempts", "retries", "origin.dependent", "origin.shared", "origin.provisional")
+_KEEP_IDS = {
+    **ERASE,
+    **dict.fromkeys((*_RUN_DETAILS, "attributes", "default_queue", "rank"), "$$REMOVE"),
+    **{name: {"$cond": [f"${name}", f"${name}", "$$REMOVE"]} for name in _OMITTED_IF_UNSET},
+    "claim_id": {"$cond": ["$batch_size", "$claim_id", "$$REMOVE"]},  # An erasure follows it to the batch's calls.
+}
+"""Leaves a subscribed task with its outcome, and the ids that lead to it and from it."""
+
+_RELATIONS = [
+    "tenant_id",
+    "event_id",
+    "bot_id",
+    "done_at",
+    "keeps_id",
+    "origin",
+    "members",
+    "related",
+    "place",
+    "debounce_key",
+]
+
+
+def tasks_to_review(database: Database[dict[str, Any]], now: datetime, limit: int, built_in: str) -> list[StoredEffect]:
+    """Return the done tasks whose retention may have ended. One without a valid tenant stays for the week."""
+    effects = database.with_options(codec_options=TOLERANT)[EFFECTS]
+    query = {
+        "tenant_id": {"$regex": rf"^{ID_PATTERN}\z"},
+        "state": DONE,
+        "review_at": {"$exists": True, "$lte": now},
+        "done_at": {"$type": "date"},
+    }
+
+    def find(terms: Document, index: str) -> list[StoredEffect]:
+        with translated():
+            found = effects.find({**query, **terms}, _RELATIONS, hint=index, limit=limit, batch_size=limit + 1)
+            return list(map(StoredEffect, found))
+
+    if not built_in:
+        return find({}, "review")
+    tasks: list[StoredEffect] = []
+    with UnlessIndexIsPending():
+        for with_message in WITH_MESSAGE:
+            tasks += find({"bot_id": built_in, "$and": [DONE_BUILT_IN, with_message]}, "built_in")
+    return tasks[:limit]
+
+
+class ExpiringTasks(TaskCollections):
+    """The methods of `TaskData` for retention."""
+
+    def review_again(self, rows: Sequence[StoredEffect], at: datetime) -> None:
+        self._update_reviewed(rows, {"review_at": at})
+
+    def expire(self, rows: Sequence[StoredEffect]) -> None:
+        if batches := [row for row in rows if row.name == STORE_CALLS]:
+            with translated():
+                self._delete_held_calls(self._with_ids(batches), BY_ID)
+        subscribed = [row for row in rows if row.has_origin]
+        keeping = [row for row in rows if row.keeps_id and not row.has_origin]
+        others = [row for row in rows if not row.keeps_id]
+        self._update_reviewed(subscribed, _KEEP_IDS)
+        self._update_reviewed(keeping, ERASE)
+        self._update_reviewed(others, {"expires_at": "$review_at", "review_at": "$$REMOVE"})
+
+    def _update_reviewed(self, rows: Sequence[StoredEffect], fields: Document) -> None:
+        """Skip a task that has run again since it was read, or whose retention another worker has ended."""
+        if not rows:
+            return
+        query = {
+            **self._with_ids(rows),
+            "state": DONE,
+            "done_at": {"$lte": max(row.done_at or EPOCH for row in rows)},
+            "review_at": {"$exists": True},
+        }
+        with translated():
+            self._effects.update_many(query, [{"$set": fields}], hint=BY_ID)

@@ -1,0 +1,40 @@
+"""Move stored tasks, and combine the parts of `TaskData`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.states import State
+from outbox_core.effects.stored_queues import moved_queue
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.task_data.base import DONE
+from outbox_core.stores.mongo.task_data.erasing import ErasingTasks
+from outbox_core.stores.mongo.task_data.expiring import ExpiringTasks
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.stored import StoredEffect
+
+
+class MongoTenantTasks(ErasingTasks, ExpiringTasks):
+    """One tenant's `TaskData` on MongoDB."""
+
+    def move(self, rows: Sequence[StoredEffect], queue: str, transaction: Transaction) -> int:
+        by_queue = defaultdict(list)
+        for row in rows:
+            by_queue[row.queue, row.is_match].append(row)
+        moved = 0
+        for (old, is_match), some in by_queue.items():
+            query = {**self._with_ids(some), "queue": old or None, "state": {"$nin": [State.CLAIMED.value, DONE]}}
+            update = {"$set": {"queue": moved_queue(old, queue) or None}}
+            if is_match:
+                update["$set"]["moved_to"] = queue
+            with translated():
+                moved += self._effects.update_many(
+                    query, update, hint=BY_ID, session=transaction.session
+                ).modified_count
+        return moved
