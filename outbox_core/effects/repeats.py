@@ -23,7 +23,7 @@ WEBHOOK_ID = "outbox_webhook_id"
 """The entry with the id of the earlier launch whose `webhook-id` a delivery keeps."""
 
 RECEIPTS_OF = "outbox_receipts_of"
-"""The entry with the effect id of a dropped call, whose `run_once` writes must not be made again."""
+"""The entry with the effect id of a dropped or moved call, whose `run_once` writes must not be made again."""
 
 _SEPARATOR = "#"
 _AFTER_SEPARATOR = "$"

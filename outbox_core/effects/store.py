@@ -311,9 +311,17 @@ class EffectStore(EffectWriter, Protocol):
         """Return tasks' names, and the stored fields that link them to their chords, calls and replacements."""
 
     def rerun(
-        self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], cause: TransitionValues
+        self,
+        transaction: Transaction,
+        effect_ids: Sequence[str],
+        replaced_ids: Sequence[str],
+        cause: TransitionValues,
+        receipts: Mapping[str, str] | None = None,
     ) -> None:
-        """Make tasks that have ended due again, and let replaced ones wait for their ids to be taken over again."""
+        """Make tasks that have ended due again, and let replaced ones wait for their ids to be taken over again.
+
+        `receipts` has a new value of RECEIPTS_OF for some of the tasks, by effect id.
+        """
 
     def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
         """End those of these replaced tasks whose canvas has no unfinished task, and return their ids."""

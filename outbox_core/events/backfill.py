@@ -30,7 +30,7 @@ from outbox_core.events.past_matches import PastMatch, PastMatches
 from outbox_core.events.subscriptions import mismatch
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Sequence
+    from collections.abc import Container, Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.effects.model import NewEffect
@@ -45,13 +45,15 @@ def give_events(
     subscription: Subscription,
     events: Iterable[Event],
     backfilled_ids: Container[str] = (),
+    receipts: Mapping[str, str] | None = None,
     *,
     repeat: str = "",
 ) -> int:
     """Launch a subscription for those of a tenant's events that it matches and has not had.
 
     Those in `backfilled_ids` wait behind live work, and the others have the normal priority. With the token
-    `repeat`, all wait behind live work, and those that were delivered before are delivered again.
+    `repeat`, all wait behind live work, and those that were delivered before are delivered again. `receipts` has
+    the value of RECEIPTS_OF by event id.
 
     Returns the number of new launches. Raises RowsRefusedError if one cannot be stored, and TransientError. After an
     error or a crash, repeat the call. An event whose journal entry is gone is given unless its launch or run is stored.
@@ -65,6 +67,9 @@ def give_events(
         for index, launch in enumerate(launches.effects):
             if launch.event_id in backfilled_ids:
                 launches.effects[index] = replace(launch, placement=first_placement(runtime, subscription, launch))
+    for index, launch in enumerate(launches.effects):
+        if receipts and launch.event_id in receipts:
+            launches.effects[index] = replace(launch, trace={**launch.trace, RECEIPTS_OF: receipts[launch.event_id]})
     count = giver.write(launches, selection.unrecorded)
     if launches.failures:
         raise RowsRefusedError(launches.failures, frozenset())

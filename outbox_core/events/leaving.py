@@ -19,7 +19,7 @@ from outbox_core.effects.outcomes import Rerouted
 from outbox_core.effects.stored_queues import broker_queue, is_separate, left_queue, moved_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
-from outbox_core.events.moving import is_untouched
+from outbox_core.events.moving import has_started, is_untouched
 from outbox_core.events.subscriptions import failing_term
 from outbox_core.events.versions import declares, reporting, versions_of
 from outbox_core.tasks.display import read_message
@@ -86,13 +86,17 @@ class Leaving:
 
     def _succeeded_version(self, effect: Effect, attributes: Attributes) -> str:
         """A drain can store work just after its version was dropped. The next handover moves it."""
-        for declaration in self._declarations.values():
-            for predecessor in declaration.subscription.predecessors:
-                if predecessor.sub_id == effect.name and predecessor.moves(attributes):
-                    return "" if self._may_stay(effect) else predecessor.token
-        return ""
+        tokens = [
+            predecessor.token
+            for declaration in self._declarations.values()
+            for predecessor in declaration.subscription.predecessors
+            if predecessor.sub_id == effect.name and predecessor.moves(attributes)
+        ]
+        if not tokens or self._may_stay(effect, successors=tokens.count(tokens[0])):
+            return ""
+        return tokens[0]
 
-    def _may_stay(self, effect: Effect) -> bool:
+    def _may_stay(self, effect: Effect, successors: int) -> bool:
         """Return whether a handover may pass over a call, now or once other calls have been merged into it."""
         if effect.call is None:
             return False
@@ -100,6 +104,8 @@ class Leaving:
         if task and task.is_unique:
             return True
         stored = self._store.tenant(effect.tenant_id).effects.stored([effect.effect_id])
+        if successors > 1 and any(map(has_started, stored.values())):
+            return True
         return not all(map(is_untouched, stored.values()))
 
     def _stored_version(self, effect: Effect, attributes: Attributes) -> str:

@@ -1,11 +1,13 @@
-"""Decide which waiting work a handover may move. A successor gets only the event, so nothing else must be lost."""
+"""Decide which waiting work a handover may move. A successor gets only the event and the `run_once` receipts."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.repeats import RECEIPTS_OF
+from outbox_core.effects.states import CANCEL, RERUN, RUN_NOW
 from outbox_core.events.bots import event_argument
+from outbox_core.events.subscriptions import mismatch
 from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
@@ -13,10 +15,14 @@ if TYPE_CHECKING:
     from outbox_core.events.model import Event
     from outbox_core.events.retiring import Handover
 
+_EDGES_WITHOUT_RUN = {CANCEL.name, RERUN.name, RUN_NOW.name}
+
 
 def can_move(work: StoredEffect, event: Event, handover: Handover) -> bool:
     """Return whether the successors can take over a match or call, which was made for `event`."""
     if work.name != handover.sub_id or handover.stays(event):
+        return False
+    if has_started(work) and not _leaves_one_call(event, handover):
         return False
     if not handover.is_task_gone:
         return is_untouched(work)
@@ -29,20 +35,39 @@ def can_move(work: StoredEffect, event: Event, handover: Handover) -> bool:
 
 
 def is_untouched(work: StoredEffect) -> bool:
-    """Return whether a match or call has not begun, and stands for one event. Only that leaves a task that exists."""
+    """Return whether a match or call is no retry, and stands for one event. Only that leaves a task that exists."""
     return _is_replaceable(work) and not (work.retries or work.merged_calls)
+
+
+def has_started(work: StoredEffect) -> bool:
+    """Return whether a call, or one that it stands for, shows signs of a run. A killed run may use no attempt."""
+    has_ended_run = any(entry.edge not in _EDGES_WITHOUT_RUN for entry in work.history)
+    has_run = work.is_task and (has_ended_run or work.waiting_since or work.run_times)
+    return bool(has_run or work.trace_entry(RECEIPTS_OF))
+
+
+def receipts_to_pass(work: StoredEffect, event: Event, handover: Handover) -> str:
+    """Return the effect id whose receipts the successor must use, or "". A released claim may have run unrecorded."""
+    if not _leaves_one_call(event, handover):
+        return ""
+    own_receipts = work.effect_id if work.is_task and work.claims else ""
+    return work.trace_entry(RECEIPTS_OF) or own_receipts
+
+
+def _leaves_one_call(event: Event, handover: Handover) -> bool:
+    """If two calls shared receipts, one would skip its write because the other has made one with the same name."""
+    receivers = [one for one in handover.successors if mismatch(one, event.attributes) is None]
+    return handover.cancels and len(receivers) == 1
 
 
 def _is_replaceable(work: StoredEffect) -> bool:
     is_copy = work.is_task and work.first_call.task_id != work.task_id
-    has_progress = work.steps or work.trace_entry(RECEIPTS_OF)
-    return not (has_progress or work.is_replacement or work.is_revoked or is_copy or _may_have_other_callers(work))
+    return not (work.steps or work.is_replacement or work.is_revoked or is_copy or _may_have_other_callers(work))
 
 
 def _may_have_other_callers(work: StoredEffect) -> bool:
     """A call that joins a unique task after its start is not recorded."""
-    has_started = work.retries or work.attempts or work.waiting_since
-    return bool((work.origin and work.origin.shared) or (work.unique_key and has_started))
+    return bool((work.origin and work.origin.shared) or (work.unique_key and has_started(work)))
 
 
 def _has_only_argument(work: StoredEffect, event: Event) -> bool:

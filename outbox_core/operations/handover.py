@@ -17,7 +17,7 @@ from outbox_core.effects.states import State
 from outbox_core.events.backfill import give_events
 from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.model import Event
-from outbox_core.events.moving import can_move
+from outbox_core.events.moving import can_move, receipts_to_pass
 from outbox_core.events.subscriptions import mismatch
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
@@ -26,7 +26,7 @@ from outbox_core.tasks.scan import KINDS, TaskScan
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.retiring import Handover
@@ -93,20 +93,26 @@ class Handovers:
         free = [event for event in events if event.event_id not in claimed_ids]
         taken_ids: set[str] = set()
         backfilled_ids = {row.origin_event_id for row in movable if row.rank == BACKFILL_RANK}
+        receipts = _receipts_by_event(handover, movable, readable)
         for successor in handover.successors:
             taken = [event for event in free if mismatch(successor, event.attributes) is None]
             if taken and successor.sub_id in subscriptions:
                 # First, because the events that return are older than those that the successor has never had.
-                self._undo_cancellations(tenant, successor.sub_id, taken)
-                self._give_repeats(tenant, subscriptions[successor.sub_id], taken, movable)
-                give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken, backfilled_ids)
+                self._undo_cancellations(tenant, successor.sub_id, taken, receipts)
+                self._give_repeats(tenant, subscriptions[successor.sub_id], taken, movable, receipts)
+                give_events(tenant, self._runtime, subscriptions[successor.sub_id], taken, backfilled_ids, receipts)
                 taken_ids.update(event.event_id for event in taken)
                 _log.info("task %s takes over %d events of task %s", successor.sub_id, len(taken), handover.sub_id)
         moved = [row for row in movable if row.origin_event_id in taken_ids] if handover.cancels else []
         return self._cancel(tenant, moved) == len(moved) and len(free) == len(events)
 
     def _give_repeats(
-        self, tenant: TenantStore, successor: Subscription, events: Sequence[Event], rows: Sequence[StoredEffect]
+        self,
+        tenant: TenantStore,
+        successor: Subscription,
+        events: Sequence[Event],
+        rows: Sequence[StoredEffect],
+        receipts: Mapping[str, str],
     ) -> None:
         """An event that an operator has asked for again reaches the successor even if it was delivered there before."""
         by_id = {event.event_id: event for event in events}
@@ -117,25 +123,36 @@ class Handovers:
                 if repeat := name.before_drops(event.backfilled_launches).repeat:
                     by_repeat[repeat][event.event_id] = event
         for repeat in sorted(by_repeat):
-            give_events(tenant, self._runtime, successor, by_repeat[repeat].values(), repeat=repeat)
+            give_events(tenant, self._runtime, successor, by_repeat[repeat].values(), receipts=receipts, repeat=repeat)
 
-    def _undo_cancellations(self, tenant: TenantStore, sub_id: str, events: Sequence[Event]) -> None:
+    def _undo_cancellations(
+        self, tenant: TenantStore, sub_id: str, events: Sequence[Event], receipts: Mapping[str, str]
+    ) -> None:
         """After a rollback, events return to a task whose work for them an earlier handover has cancelled."""
         launch_ids = [launch_id for event in events for launch_id in launch_ids_of(event, sub_id)]
         call_ids = [task_key(tenant.tenant_id, call_id_of(launch_id)) for launch_id in launch_ids]
         stored = tenant.effects.stored([*launch_ids, *call_ids])
-        cancelled = [effect_id for effect_id, work in stored.items() if _was_handed_over(work)]
+        cancelled = {effect_id: work.origin_event_id for effect_id, work in stored.items() if _was_handed_over(work)}
         if not cancelled:
             return
+        inherited = {effect_id: receipts[event_id] for effect_id, event_id in cancelled.items() if event_id in receipts}
         cause = TransitionValues(by=_BY, why="the task subscribes to its event again")
         with tenant.transactions.begin() as transaction:
-            tenant.effects.rerun(transaction, cancelled, (), cause)
+            tenant.effects.rerun(transaction, list(cancelled), (), cause, inherited)
             transaction.commit()
 
     def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
         request = operator_request(_BY, _WHY_CANCELLED, self._runtime.entropy.token())
         changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
         return changer.cancel_unless_joined(tenant, rows)
+
+
+def _receipts_by_event(handover: Handover, rows: Sequence[StoredEffect], events: Mapping[str, Event]) -> dict[str, str]:
+    receipts = {}
+    for row in rows:
+        if effect_id := receipts_to_pass(row, events[row.origin_event_id], handover):
+            receipts[row.origin_event_id] = effect_id
+    return receipts
 
 
 def _was_handed_over(work: StoredEffect) -> bool:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.errors import TransientError
 from outbox_core.operations import handover
 from tests.simulation.workers.services import OPTIONS, simulated_site
@@ -146,14 +147,30 @@ def test_an_interrupted_handover_keeps_the_order_in_a_rollback(site, monkeypatch
     assert [run.event_id for run in site.runs] == published
 
 
+def kill_during_first_run(site, worker):
+    while not site.runs:
+        site.run_for(0.1)
+    worker.kill()
+
+
 def test_the_calls_of_a_killed_worker_are_handed_over_when_their_leases_expire(site):
     old = site.start({"send_ordered": {"placed"}})
     published = [site.publish("placed", seconds=2) for _ in range(3)]
-    site.run_for(1)
-    old.kill()
+    kill_during_first_run(site, old)
     site.start({"mail_ordered": {"placed"}})
     site.run_for(150)
     assert [run.event_id for run in site.runs if run.task == "mail_ordered"] == published
+    calls = {(row["bot_id"], row["origin"]["event_id"]): row for row in site.simulation.rows() if row.get("origin")}
+    assert calls["mail_ordered", published[0]]["trace"][RECEIPTS_OF] == calls["send_ordered", published[0]]["_id"]
+
+
+def test_a_killed_call_stays_with_its_task_if_several_take_over_its_event(site):
+    old = site.start({"send": {"placed"}})
+    event_id = site.publish("placed", seconds=2)
+    kill_during_first_run(site, old)
+    site.start({"send": set(), "mail": {"placed"}, "text": {"placed"}})
+    site.run_for(150)
+    assert site.tasks_of(event_id) == ["send", "send"]
 
 
 def test_the_events_of_a_deleted_task_without_a_successor_wait_for_its_return(site, caplog):

@@ -166,9 +166,12 @@ def test_a_handover_does_not_repeat_an_event_that_was_dropped_twice(app, kit):
     assert hand_over(kit) == ["outbox.store_revoked"]
 
 
-def test_a_handover_leaves_a_replacement_that_has_receipts(app, kit, receiver):
+def test_a_handover_passes_on_the_receipts_of_a_replacement(app, kit, receiver):
     app.task(name="s", shared=False)(lambda *_: receiver.receive())
     disable_with_waiting_call(kit, "s")
     app.task(name="successor", shared=False, on=Match(types=["job"]))(lambda _: None)
     drop_and_replace(kit)
-    assert hand_over(kit) == ["s"]
+    assert "successor" in hand_over(kit)
+    effects = kit.outbox.store.database["trigger_effects"]
+    dropped = effects.find_one({"bot_id": "s", "kind": "task"})
+    assert effects.find_one({"bot_id": "successor"})["trace"][RECEIPTS_OF] == dropped["_id"]

@@ -9,15 +9,16 @@ from outbox_core.common.ids import split_key, task_key
 from outbox_core.effects import states
 from outbox_core.effects.model import Revoked
 from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
+from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.stored import StoredEffect
 from outbox_core.effects.stored_queues import broker_queue, unlimited_queue
 from outbox_core.stores.codec.steps import CONTINUED
-from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
+from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, own_entry, revoke_update
 from outbox_core.stores.mongo.effects.base import EffectCollections
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
 
@@ -105,10 +106,19 @@ class RelativeWrites(EffectCollections):
         return bool(level)
 
     def rerun(
-        self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], cause: TransitionValues
+        self,
+        transaction: Transaction,
+        effect_ids: Sequence[str],
+        replaced_ids: Sequence[str],
+        cause: TransitionValues,
+        receipts: Mapping[str, str] | None = None,
     ) -> None:
         if effect_ids:
             update = edge_update(states.RERUN, cause)
+            if receipts:
+                inherited = own_entry(receipts)
+                trace = {"$mergeObjects": ["$trace", {RECEIPTS_OF: inherited}]}
+                update.append({"$set": {"trace": {"$cond": [inherited, trace, "$trace"]}}})
             query = edge_filter(states.RERUN, self._tenants, effect_ids)
             self._update_all(
                 {**query, "erased": None, "outcome": {"$in": [None, *UNSUCCESSFUL_OUTCOMES]}}, update, transaction

@@ -1,0 +1,80 @@
+"""A call that moves to another subscriber in a deployment does not repeat its `run_once` writes."""
+
+import pytest
+
+from outbox_core import Match, RetryLater
+from outbox_core.events.retiring import Handover
+from outbox_core.operations.handover import Handovers
+from outbox_core.testing import OutboxTest
+
+pytestmark = [pytest.mark.promise("E54"), pytest.mark.long]
+
+
+class Shop:
+    """Its subscribers book an order. The first run is interrupted after its write."""
+
+    def __init__(self, app, ledger, kit, interruption):
+        self.app = app
+        self.ledger = ledger
+        self.kit = kit
+        self.interruption = interruption
+        self.runs = []
+
+    def subscribe(self, name):
+        @self.app.task(name=name, bind=True, shared=False, on=Match(types=["order"]))
+        def pay(task, _event):
+            self.runs.append((name, self.ledger.book_once()))
+            if len(self.runs) == 1:
+                raise task.retry(countdown=60) if self.interruption == "retry" else RetryLater(60)
+
+        self.kit.outbox.declare_subscriptions()
+
+    def move(self, former, *names, cancels=True):
+        outbox = self.kit.outbox
+        for name in set(names) - set(self.app.tasks):
+            self.subscribe(name)
+        successors = [one for one in outbox.tenant("test").subscriptions.enabled() if one.sub_id in names]
+        assert len(successors) == len(names)
+        handover = Handover(sub_id=former, token="", successors=successors, cancels=cancels, is_task_gone=True)
+        assert Handovers(outbox.store, outbox.runtime).carry_out(handover)
+
+    def finish(self):
+        self.kit.run_to_the_end()
+        return self.runs
+
+
+@pytest.fixture(params=["retry", "later"])
+def shop(app, ledger, request):
+    with OutboxTest(app=app) as kit:
+        shop = Shop(app, ledger, kit, request.param)
+        shop.subscribe("pay")
+        kit.publish("order", {})
+        kit.outbox.drain_tenant("test")
+        yield shop
+
+
+@pytest.mark.parametrize("names", [["charge"], ["charge", "bill"], ["charge", "pay"], ["charge", "pay", "charge"]])
+def test_the_receipts_follow_a_call_through_renames_and_rollbacks(shop, names):
+    shop.kit.run_for("1s")
+    for former, name in zip(["pay", *names], names, strict=False):
+        shop.move(former, name)
+    assert shop.finish() == [("pay", 1), (names[-1], 1)]
+
+
+def test_a_rollback_brings_the_receipts_of_the_new_task(shop):
+    shop.move("pay", "charge")
+    shop.kit.run_for("1s")
+    shop.move("charge", "pay")
+    assert shop.finish() == [("charge", 1), ("pay", 1)]
+
+
+@pytest.mark.parametrize(("names", "cancels"), [(["charge", "bill"], True), (["charge"], False)])
+def test_a_started_call_stays_if_two_calls_would_share_its_receipts(shop, names, cancels):
+    shop.kit.run_for("1s")
+    shop.move("pay", *names, cancels=cancels)
+    assert shop.finish() == [("pay", 1), ("pay", 1)]
+
+
+def test_each_successor_of_a_call_that_has_not_started_makes_its_own_write(shop):
+    shop.move("pay", "charge", "bill")
+    assert sorted(dict(shop.finish()).values()) == [1, 2]
