@@ -90,14 +90,18 @@ def _limits(stored: object) -> dict[str, Quota]:
 
 
 def _batches(stored: object) -> dict[str, tuple[int, float]]:
-    entries = [one for one in stored if isinstance(one, list)] if isinstance(stored, list) else []
-    return {one[0]: (max(1, one[1]), one[2]) for one in entries if list(map(type, one)) == [str, int, float]}
+    return {name: (max(1, size), wait_s) for name, size, wait_s in _entries(stored, str, int, float)}
 
 
 def _retentions(stored: object) -> dict[str, timedelta]:
-    entries = [one for one in stored if isinstance(one, list)] if isinstance(stored, list) else []
-    pairs = [one for one in entries if list(map(type, one)) == [str, float]]
+    pairs = _entries(stored, str, float)
     return {name: timedelta(seconds=keep_s) for name, keep_s in pairs if 0 <= keep_s < timedelta.max.total_seconds()}
+
+
+def _entries(stored: object, *types: type) -> list[list[Any]]:
+    """Return the entries of a list whose values have these types."""
+    entries = [one for one in stored if isinstance(one, list)] if isinstance(stored, list) else []
+    return [one for one in entries if tuple(map(type, one)) == types]
 
 
 def _parameters(stored: object) -> dict[str, tuple[str, ...]]:
