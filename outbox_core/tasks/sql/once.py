@@ -89,7 +89,7 @@ def _stored_receipt(
     effect_id = effect.trace.get(RECEIPTS_OF, effect.effect_id)
     if effect_id != effect.effect_id and outbox.store.maintenance.estimated_now() - called_at >= GRACE:
         raise InvalidInputError(
-            f"run_once {name!r}: this call has replaced a dropped one over {GRACE.days} days ago, so their receipts "
+            f"run_once {name!r}: this call has replaced another over {GRACE.days} days ago, so their receipts "
             "may have expired; check its writes, and then cancel it or repeat its event with a backfill and --again"
         )
     return Receipt(name, effect_id, key, called_at, _id_window(outbox.runtime, effect), task_arguments, own_arguments)
