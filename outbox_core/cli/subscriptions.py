@@ -7,6 +7,7 @@ import json
 import sys
 from codecs import BOM_UTF8
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.common.terminal import say
 from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
+from outbox_core.errors import AccessDeniedError, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.declaring import remove_declared
 from outbox_core.events.shared import start_time, store_to_change
 from outbox_core.events.staged import relay_tenant
@@ -39,6 +40,7 @@ from outbox_core.events.subscribing import (
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
 from outbox_core.events.webhooks import end_automatic_pause
 from outbox_core.handlers import registry
+from outbox_core.operations.backfill.selecting import earlier_worker
 from outbox_core.operations.deliveries import endpoint_of
 from outbox_core.operations.tasks.backlogs import Backlog, backlogs_of
 
@@ -275,6 +277,16 @@ def _warn_of_drops(outbox: Outbox, ended: Iterable[Subscription], undo: str) -> 
             say(
                 f"warning: its waiting calls ({waiting.text}) are dropped as they become due; to keep them, {undo} "
                 "and use `outbox pause subscription`, or deliver them later with `outbox subscriptions backfill`"
+            )
+            _warn_of_unrecorded_drops(outbox)
+
+
+def _warn_of_unrecorded_drops(outbox: Outbox) -> None:
+    with suppress(AccessDeniedError):
+        if worker := earlier_worker(outbox.store):
+            say(
+                f"warning: worker {worker} runs a release that does not record the tasks that it drops; "
+                "only a backfill with --again delivers those, and it also repeats the events that have succeeded"
             )
 
 

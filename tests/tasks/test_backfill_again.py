@@ -203,9 +203,7 @@ def test_a_dropped_call_is_replaced_once_and_a_cancelled_one_is_not(kit, seen, d
     assert seen == ["dropped"]
 
 
-def test_nothing_is_repeated_beside_a_worker_of_an_earlier_release(kit, drop):
-    publish(kit, 1)
-    drop()
+def report_earlier_worker(kit):
     kit.outbox.store.workers.record(
         WorkerReport(
             backends=None,
@@ -219,6 +217,12 @@ def test_nothing_is_repeated_beside_a_worker_of_an_earlier_release(kit, drop):
             running=0,
         )
     )
+
+
+def test_nothing_is_repeated_beside_a_worker_of_an_earlier_release(kit, drop):
+    publish(kit, 1)
+    drop()
+    report_earlier_worker(kit)
     with pytest.raises(InvalidInputError, match="worker old runs a release"):
         kit.backfill("s", again=True)
     report = kit.backfill("s")
