@@ -84,7 +84,7 @@ def test_results_that_outlast_their_calls_are_said_to_remain(site, expires, expe
     with closing(install(other, site.outbox.settings, durable=["brief", "usual"])) as outbox:
         other.task(name="brief", keep_for="1h", shared=False)(returns)
         other.task(name="usual", shared=False)(returns)
-        assert outbox.tasks.outlasted == expected
+        assert outbox.tasks.with_lasting_results == expected
     site.outbox.store.workers.record(worker_report("worker", outlasted=expected))
     assert bool(TenantErasure(site.outbox, "default").remains()) == bool(expected)
 

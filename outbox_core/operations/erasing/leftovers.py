@@ -6,9 +6,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in, task_key
+from outbox_core.common.pages import pages_of
 from outbox_core.effects.outcomes import ENQUEUED
 from outbox_core.effects.remains import MAX_LISTED, Remains
-from outbox_core.operations.erasing.relatives import Relatives, pages_of
+from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.results import ordinary_ids
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, batch_sources
 from outbox_core.stores.mongo.features import UnlessIndexIsPending

@@ -6,9 +6,10 @@ Only the first task of a workflow is indexed. So the ids of a workflow are read 
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_key
+from outbox_core.common.pages import pages_of
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.places import Place, root_key, stored_place
 from outbox_core.operations.tasks.again import with_copies
@@ -16,12 +17,11 @@ from outbox_core.operations.tasks.lookup import by_tenant
 from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.store import Store
 
-_T = TypeVar("_T")
 _TASK_FIELDS = ("tenant_id", "event_id", "place", "members")
 _CHORD_FIELDS = ("tenant_id", "chord_id", "place")
 _IDS_PER_READ = 1_000
@@ -166,12 +166,6 @@ def batch_ids(effect: StoredEffect) -> list[str]:
     if not effect.batch_size:
         return []
     return list(filter(None, [effect.claim_id, *(entry.claim_id for entry in effect.history)]))
-
-
-def pages_of(items: Sequence[_T], size: int) -> Iterator[Sequence[_T]]:
-    """Yield the items, `size` at a time."""
-    for start in range(0, len(items), size):
-        yield items[start : start + size]
 
 
 def _may_have_earlier(task: StoredEffect) -> bool:

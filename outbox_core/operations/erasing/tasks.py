@@ -9,11 +9,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_built_in, join_key
+from outbox_core.common.pages import pages_of
 from outbox_core.effects.dead_letters import SettleReport
 from outbox_core.effects.model import ACCUMULATE
 from outbox_core.effects.states import State
 from outbox_core.operations.erasing.leftovers import Leftovers
-from outbox_core.operations.erasing.relatives import Relatives, pages_of
+from outbox_core.operations.erasing.relatives import Relatives
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, end_abandoned, obstacle_in
 from outbox_core.operations.tasks.data import DataChanger
 from outbox_core.operations.tasks.lookup import by_tenant

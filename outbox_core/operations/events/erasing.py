@@ -17,13 +17,13 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import effect_label, join_key, task_key
+from outbox_core.common.pages import pages_of
 from outbox_core.effects.dead_letters import SettleReport
 from outbox_core.effects.states import State
 from outbox_core.errors import OutboxError
 from outbox_core.events.staged import relay_tenant
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.leftovers import Leftovers
-from outbox_core.operations.erasing.relatives import pages_of
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, batch_sources, end_abandoned, obstacle_in
 from outbox_core.operations.tasks.data import DataChanger
 from outbox_core.operations.tasks.lookup import by_tenant

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import task_bot_id
+from outbox_core.tasks.registry import handlers_of
 from outbox_core.tasks.running.handler import Handler
 from outbox_core.tasks.running.worker_state import WorkerState
 from outbox_core.tasks.sending.routing import default_queue_of
@@ -67,12 +68,12 @@ class AppTasks(WorkerState):
         return tuple(sorted(other_backends(self.app)))
 
     @property
-    def outlasted(self) -> tuple[str, ...]:
+    def with_lasting_results(self) -> tuple[str, ...]:
         """The bot ids of the tasks whose results expire later than their calls."""
         from outbox_core.tasks.forgetting import result_outlasts  # noqa: PLC0415 - a sender does not need it
 
-        handlers = {bot_id: self.get(bot_id) for bot_id in self.keys()}
-        return tuple(bot_id for bot_id, one in handlers.items() if one and result_outlasts(one.task, one.keep))
+        handlers = cast("dict[str, Handler]", handlers_of(self))
+        return tuple(bot_id for bot_id, one in handlers.items() if result_outlasts(one.task, one.keep))
 
     def forget_results(self, backend: str, task_ids: Sequence[str]) -> None:
         """Forget results in one of `backends` or, for "", in all."""

@@ -37,7 +37,7 @@ _EVENT_DELAY_S = 0.1
 _RECHECK_S = 0.05
 _BROKER_POLL_S = 0.05
 _CHECK_S = 0.25
-_MAX_OUTLASTED = 3
+_MAX_EXAMPLES = 3
 _ASK_S = 5.0
 
 
@@ -67,7 +67,7 @@ class PoolFeeder:
         self._installation = installation
         self._lacks_default_queue = installation.lacks_default_queue
         self._backends = installation.tasks.backends
-        self._outlasted = installation.tasks.outlasted[:_MAX_OUTLASTED]
+        self._with_lasting_results = installation.tasks.with_lasting_results[:_MAX_EXAMPLES]
         self._receiver = Receiver(self, installation.outbox, installation.tasks)
         self._queued: deque[Job | PoolCall] = deque()
         self._terminated: deque[EffectRequest] = deque()
@@ -180,7 +180,7 @@ class PoolFeeder:
             periodic=entries.is_periodic,
             schedules=entries.tokens,
             backends=self._backends,
-            outlasted=self._outlasted,
+            outlasted=self._with_lasting_results,
             postgres=self._installation.outbox.settings.postgres_location,
         )
 
