@@ -138,7 +138,7 @@ def test_install_beside_a_running_worker_raises(plain_app):
     started, finish = threading.Event(), threading.Event()
     worker = WorkController.__new__(WorkController)
     worker.app = plain_app
-    WorkController.Blueprint().claim_steps()  # As its constructor does, which would also change this process's state.
+    plain_app.loader.init_worker()  # As its constructor does, which would also change this process's state.
     worker.blueprint = bootsteps.Blueprint(on_start=lambda: (started.set(), finish.wait(30)))
     worker.steps = []
     thread = threading.Thread(target=worker.start)
@@ -152,6 +152,12 @@ def test_install_beside_a_running_worker_raises(plain_app):
         thread.join()
     worker.blueprint.stop(worker)
     install(plain_app)
+
+
+def test_install_searches_no_memory_for_the_worker_of_an_app_that_has_had_none(plain_app, monkeypatch):
+    WorkController.Blueprint().claim_steps()  # As another app's worker does.
+    monkeypatch.delattr("gc.get_objects")
+    assert install(plain_app) is plain_app.outbox
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ import gc
 import json
 import logging
 import os
-import sys
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from importlib import import_module
@@ -123,7 +122,8 @@ def _default_settings() -> Settings | Callable[[], Settings]:
 
 def _has_running_worker(app: Celery) -> bool:
     """Return whether one of the app's workers is running in this process. Celery keeps no list of them."""
-    if "celery.worker.components" not in sys.modules:  # Creating a worker imports it. The search below is slow.
+    loader = vars(app).get("loader")
+    if loader is None or not loader.worker_initialized:  # Creating a worker sets it. The search below is slow.
         return False
     controller = symbol_by_name("celery.worker.worker:WorkController")
     workers = [one for one in gc.get_objects() if issubclass(type(one), controller)]
