@@ -1,6 +1,9 @@
 # The whole project needs only make and a python3 of 3.11 or newer on PATH.
 PYTHON ?= python3
 BIN := .venv/bin
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+# The first file exists when the demo can run, and the second when the development tools are installed too.
+INSTALLED := .venv/.installed
 READY := .venv/.ready
 
 .PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-guarantees soak test-deploy
@@ -15,14 +18,18 @@ unexport PYTEST_ADDOPTS OUTBOX_TEST_SOAK_SEED
 
 setup: $(READY)
 
-$(READY): pyproject.toml requirements.lock
+$(INSTALLED): pyproject.toml requirements.lock examples/demo/requirements.lock
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 		{ echo "effect-outbox needs Python 3.11 or newer; $(PYTHON) is not. Try: make PYTHON=python3.12" >&2; exit 1; }
 	@$(PYTHON) -c 'import venv, ensurepip' 2>/dev/null || \
 		{ echo "$(PYTHON) has no venv or ensurepip; on Debian or Ubuntu: apt install python3-venv" >&2; exit 1; }
 	$(PYTHON) -m venv --clear .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements.lock
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
+	$(INSTALL) --require-hashes -r examples/demo/requirements.lock
+	$(INSTALL) --no-deps --no-build-isolation -e .
+	@: > $@
+
+$(READY): $(INSTALLED)
+	$(INSTALL) --require-hashes -r requirements.lock
 	@: > $@
 
 # DEMO_INPUT=file takes other deliveries, DEMO=stay leaves the stack running.
@@ -32,7 +39,7 @@ demo: servers
 	@$(BIN)/python -m examples.demo
 
 # Runs 1,000 plain and 1,000 durable tasks through a broker flush and kill -9, and counts the lost and repeated ones.
-demo-crash: servers
+demo-crash: $(READY) servers
 	@$(BIN)/python -m benchmarks --cases task-losses
 
 # Deletes rows of a PostgreSQL table, kills one of two observers, and compares both caches with the table.
@@ -43,7 +50,7 @@ postgres: $(READY)
 	@$(BIN)/python -m outbox_core.dev --postgres
 
 # Downloads MongoDB and Valkey on first use, unless they are on PATH.
-servers: $(READY)
+servers: $(INSTALLED)
 	@$(BIN)/python -m outbox_core.dev
 
 test: lint stage-quick
@@ -68,7 +75,7 @@ stage-processes: TEST_PROCESSES = 5
 stage-alone stage-soak: override TEST_PROCESSES = 0
 
 # Seeds are fixed, and each file runs in order in one process. The report has the commit and each test's duration.
-stage-%: servers postgres
+stage-%: $(READY) servers postgres
 	@rm -f $(REPORTS)/$*.*
 	PYTHONHASHSEED=0 $(BIN)/pytest --stage=$* --junitxml=$(REPORTS)/$*.xml -n $(TEST_PROCESSES) \
 		--dist loadfile --no-loadscope-reorder --randomly-seed=0 --randomly-dont-reorganize \
@@ -77,7 +84,7 @@ stage-%: servers postgres
 # Random inputs, exhaustive and timing tests, one at a time, for MINUTES. Each round has a new seed.
 # SEED=7 runs the round of that seed up to its first failure, however long that takes, and TESTS=path selects tests.
 MINUTES ?= 30
-soak: servers postgres
+soak: $(READY) servers postgres
 	@end=$$(($$(date +%s) + 60 * $(MINUTES))); \
 	while [ $$(date +%s) -lt $$end ]; do \
 		seed=$(or $(SEED),$$(date +%s)); \
@@ -88,11 +95,11 @@ soak: servers postgres
 	done
 
 # A rolling upgrade, a restore, two shards, roles with TLS, probes and manifests, on servers of their own.
-test-deploy: servers
+test-deploy: $(READY) servers
 	$(BIN)/pytest -n 2 --dist worksteal tests/deploy
 
 # Builds the image, and runs the services of compose.yaml with Docker or podman. See docs/how-to/containers.md.
-test-containers: servers
+test-containers: $(READY) servers
 	$(BIN)/pytest -v tests/containers/check_compose.py
 
 # Lists the simulated tests whose workers behave differently than at the commit BASE. STAGE=simulation has more seeds.
@@ -101,7 +108,7 @@ compare-histories: $(READY)
 	@$(BIN)/python -m tests.simulation.digests $(BASE) --stage=$(or $(STAGE),quick)
 
 # Applies each deliberate fault to a copy of the tree and reports those that no test detects.
-mutants: servers postgres
+mutants: $(READY) servers postgres
 	$(BIN)/pytest -q tests/mutants/check_catalogue.py
 	@$(BIN)/python -m tests.mutants
 
@@ -143,7 +150,7 @@ docs: $(READY)
 	$(BIN)/zensical build --clean --strict
 
 # Rewrites docs/images from a sample application. Needs chromium.
-screenshots: servers
+screenshots: $(READY) servers
 	$(BIN)/python -m tests.manual.screenshots
 
 # Builds the sdist and the wheel in dist/, and checks them.
@@ -163,10 +170,11 @@ format: $(READY)
 	$(BIN)/ruff format
 
 # Needs uv; a plain `make` never does.
+LOCK := uv pip compile --universal --python-version 3.11 --generate-hashes --quiet --no-emit-index-url \
+	--no-emit-find-links --custom-compile-command "make lock" pyproject.toml
+LOCK_PART := $(LOCK) --constraint requirements.lock --no-annotate
+
 lock:
-	uv pip compile --universal --generate-hashes --extra embedded --extra otel --extra postgres --extra dev --quiet \
-		--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock" \
-		pyproject.toml --output-file requirements.lock
-	uv pip compile --universal --generate-hashes --extra otel --extra postgres --constraint requirements.lock --quiet \
-		--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock" --no-annotate \
-		pyproject.toml --output-file compose/requirements.lock
+	$(LOCK) --extra embedded --extra otel --extra postgres --extra dev --group build --output-file requirements.lock
+	$(LOCK_PART) --extra otel --extra postgres --output-file compose/requirements.lock
+	$(LOCK_PART) --extra embedded --group build --output-file examples/demo/requirements.lock

@@ -40,6 +40,15 @@ def test_every_direct_dependency_is_locked_and_has_a_lowest_version() -> None:
         assert "==" in bounds or ">=" in bounds, requirement
 
 
+def test_the_demo_installs_the_locked_versions_and_no_development_tool() -> None:
+    pin = re.compile(r"^([\w.-]+)==(\S+)", re.MULTILINE)
+    demo = set(pin.findall((ROOT / "examples/demo/requirements.lock").read_text("utf-8")))
+    assert demo <= set(pin.findall(LOCK))
+    needed = {re.match(r"[\w-]+", requirement)[0] for requirement in PROJECT["dependencies"]}
+    assert needed <= dict(demo).keys()
+    assert not {"pytest", "mypy", "django"} & dict(demo).keys()
+
+
 def test_the_packages_are_marked_as_typed() -> None:
     assert (ROOT / "outbox_core" / "py.typed").is_file()
     assert (ROOT / "tasks" / "py.typed").is_file()
