@@ -26,6 +26,7 @@ class Published(NamedTuple):
     """The services whose releases before and after the current deploy both subscribe to it."""
     unchanged: frozenset[str]
     """The tasks that subscribe to it in both releases."""
+    is_drained: bool = False
 
 
 class Service:
@@ -138,8 +139,11 @@ class Model:
 
     def as_drained_by(self, service, subscribers, event):
         """An event that has waited undrained through a deploy is not owed to what that deploy has unsubscribed."""
-        if self.site.outbox.explain(event.tenant, event=event.event_id).stands is DrainStatus.DRAINED:
-            return event
+        if (
+            event.is_drained
+            or self.site.outbox.explain(event.tenant, event=event.event_id).stands is DrainStatus.DRAINED
+        ):
+            return event._replace(is_drained=True)
         staying = subscribers_of(subscribers, event.type)
         gone = {task for task in event.unchanged if task.startswith(service.name)} - staying
         owed_to = event.owed_to if staying else event.owed_to - {service.name}
@@ -264,6 +268,7 @@ def seeds():
     return [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 12), 109, 116))]
 
 
+@pytest.mark.long
 @pytest.mark.varied
 @pytest.mark.parametrize("seed", seeds())
 def test_an_event_that_both_releases_subscribe_to_runs(seed):

@@ -79,7 +79,7 @@ def interleave(seed):
         return [(row["_id"], row["state"], row.get("claimed_by")) for row in simulation.server.versions]
 
 
-@pytest.mark.parametrize("seed", seeds(quick=4, long=26, soak=200))
+@pytest.mark.parametrize("seed", seeds(quick=1, long=29, soak=200))
 def test_no_order_of_steps_and_faults_breaks_a_guarantee(seed):
     interleave(seed)
 

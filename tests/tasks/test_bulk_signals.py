@@ -5,7 +5,7 @@ import pytest
 from outbox_core import InvalidInputError
 from tests.workflows.releases import OPERATOR, Service
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T17")]
+pytestmark = pytest.mark.promise("T17")
 
 IDS = ("one", "two", "three")
 

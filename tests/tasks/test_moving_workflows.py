@@ -12,7 +12,6 @@ from outbox_core.telemetry.metrics import ActiveAlarm
 from tests.workflows.releases import OPERATOR, Service
 
 pytestmark = [
-    pytest.mark.quick,
     pytest.mark.promise("T17"),
     pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning"),
 ]

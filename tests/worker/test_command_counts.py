@@ -67,6 +67,7 @@ def test_the_commands_to_append_drain_and_run_a_lone_effect(counting_harness: Mo
     assert counting_harness.acme.effects.counts() == {"done:delivered": 2}
 
 
+@pytest.mark.long
 def test_two_thousand_effects_in_full_batches_cost_a_small_fraction_of_a_command_each(
     counting_harness: MongoHarness,
 ) -> None:

@@ -18,7 +18,7 @@ from tests.workflows.programs import generate
 
 pytestmark = pytest.mark.promise("T14", "T16", "T17", "T18")
 
-PART_SIZE = 20
+PART_SIZE = 5
 FAILED_BEFORE = [663, 2367]  # In both, a hold during a run applies to the next call.
 
 
@@ -50,7 +50,7 @@ def judged(caplog):
         yield lambda chosen: {seed: found for seed in chosen if (found := run(seed))}
 
 
-@pytest.mark.parametrize("part", seeds(quick=1, long=7, soak=240))
+@pytest.mark.parametrize("part", seeds(quick=1, long=31, soak=960))
 def test_a_sample_of_programs_keeps_the_rules(judged, part):
     assert judged(range(part * PART_SIZE, (part + 1) * PART_SIZE)) == {}
 
