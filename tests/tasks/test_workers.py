@@ -244,13 +244,29 @@ def test_the_example_shop_with_fastapi_and_beanie(deploy):
 @pytest.mark.long
 def test_the_readme_example(deploy):
     shop = deploy()
-    for name, source in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL):
-        (shop.folder / name).write_text(source.replace("client.shop", f"client.{shop.database.name}"))
+    readme = (ROOT / "README.md").read_text()
+    blocks = re.findall(r"```python\n# (\w+\.py).*?\n(.*?)```", readme, re.DOTALL)
+    assert len(blocks) == readme.count("```python")
+    for name, source in blocks:
+        with (shop.folder / name).open("a") as file:
+            file.write(source.replace("client.shop", f"client.{shop.database.name}"))
+    sessions = re.findall(r"```pycon\n(.*?)```", readme, re.DOTALL)
+    sessions.append('>>> from shop import update_crm\n>>> result = update_crm.delay("Ann", "paid")\n')
+    (shop.folder / "sessions.txt").write_text("\n".join(sessions))
+
     dev = run_dev(shop, "shop", shop.folder)
-    subprocess.run([sys.executable, "order.py"], cwd=shop.folder, env=shop.environment, check=True)
+    for arguments in (["order.py"], ["-m", "doctest", "-o", "ELLIPSIS", "sessions.txt"]):
+        subprocess.run([sys.executable, *arguments], cwd=shop.folder, env=shop.environment, check=True)
     (order,) = shop.database["orders"].find()
-    lines = (f"Charged order {order['_id']}", "Receipt for ann@example.com")
-    wait_until(lambda: all(line in (shop.folder / "dev/logs/worker.log").read_text() for line in lines))
+    lines = (
+        f"Charged order {order['_id']}",
+        "Receipt for ann@example.com",
+        "Refund 17 approved by Ann",
+        "Noted for Ann: paid",
+    )
+    log = shop.folder / "dev/logs/worker.log"
+    wait_until(lambda: all(line in log.read_text() for line in lines))
+    assert log.read_text().count("Please approve refund 17") == 1
     dev.stop()
 
 
