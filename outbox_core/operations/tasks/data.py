@@ -140,9 +140,7 @@ class Retention:
     def step(self) -> float:
         """Handle a page of each kind, and return the seconds until the next."""
         now = self._store.maintenance.now()
-        rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS)
-        for tenant_id, some in by_tenant(rows).items():
-            self._review(self._store.tenant(tenant_id), some, now)
+        rows = self._review_page(now)
         if self._keep_failed:
             self._discard(now, now - self._keep_failed)
         return 0.0 if rows or self._after else _IDLE_S * self._runtime.entropy.jitter()
@@ -150,10 +148,14 @@ class Retention:
     def review_held_calls(self) -> float:
         """Replaces `step` unless `is_used`. MongoDB would expire a call of STORE_CALLS, but not its chunks."""
         now = self._store.maintenance.now()
-        rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS, STORE_CALLS)
+        rows = self._review_page(now, STORE_CALLS)
+        return 0.0 if rows else SHORTEST_RETENTION.total_seconds()
+
+    def _review_page(self, now: datetime, built_in: str = "") -> Sequence[StoredEffect]:
+        rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS, built_in)
         for tenant_id, some in by_tenant(rows).items():
             self._review(self._store.tenant(tenant_id), some, now)
-        return 0.0 if rows else SHORTEST_RETENTION.total_seconds()
+        return rows
 
     def _keep(self, name: str) -> timedelta:
         handler = self._runtime.tasks.get(name)
