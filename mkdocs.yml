@@ -38,7 +38,13 @@ plugins:
 
 nav:
   - Start: [index.md, tutorial.md, concepts.md, guarantees.md, comparison.md, benchmarks.md, glossary.md]
-  - Adopt: [how-to/migrate.md, how-to/django.md, how-to/fastapi.md, how-to/transactions.md, how-to/testing.md]
+  - Adopt:
+      - how-to/migrate.md
+      - how-to/django.md
+      - how-to/fastapi.md
+      - how-to/transactions.md
+      - how-to/testing.md
+      - how-to/whole-service.md
   - Write tasks:
       - how-to/tasks.md
       - how-to/async.md

@@ -1,0 +1,112 @@
+"""`python manage.py test` needs PostgreSQL, but no MongoDB, broker, worker or API."""
+
+from unittest import mock
+from uuid import uuid4
+
+import httpx
+from config.celery import app, outbox
+from django.contrib.auth.models import User
+from django.test import Client, TestCase
+
+from jobs.models import Job, Member, Status, Tenant
+from outbox_core.testing import OutboxTest
+
+
+def response(status, **options):
+    return httpx.Response(status, request=httpx.Request("POST", "/translate"), **options)
+
+
+TRANSLATED = response(200, json={"translation": "<b>Hallo</b>"})
+
+
+def user_of(name):
+    user = User.objects.create(username=name)
+    Member.objects.create(user=user, tenant=Tenant.objects.create(id=name))
+    return user
+
+
+class JobTests(TestCase):
+    def setUp(self):
+        self.kit = self.enterContext(OutboxTest(app=app))
+        self.api = self.enterContext(mock.patch("httpx.post", return_value=TRANSLATED))
+        self.client.force_login(user_of("acme"))
+        self.form = {"token": uuid4(), "text": "<b>Hello</b>\n\nGood morning"}
+        self.url = self.client.post("/", self.form).url
+
+    def assert_shows(self, text, *, billed):
+        self.assertContains(self.client.get(self.url), text)
+        self.assertContains(self.client.get("/"), f"Billed so far: {billed} cents")
+
+    def test_an_approved_job_is_billed_and_announced(self):
+        self.kit.run_for("2d")
+        self.assert_shows("Waiting for approval", billed=0)
+        self.client.post(f"{self.url}approve/")
+        self.kit.run_to_the_end()
+        self.assert_shows("Done", billed=15)
+        self.assertEqual([event.data for event in self.kit.events("job.done", tenant="acme")], [{"price_cents": 15}])
+
+    def test_repeated_requests_change_nothing(self):
+        self.assertEqual(self.client.post("/", self.form).url, self.url)
+        for action in ("approve", "approve", "reject"):
+            self.client.post(f"{self.url}{action}/")
+        self.kit.run_to_the_end()
+        self.client.post(f"{self.url}approve/")
+        self.kit.assert_quiet()
+        self.assert_shows("Done", billed=15)
+        self.assertEqual(self.api.call_count, 2)
+
+    def test_an_edited_form_is_a_new_job(self):
+        self.assertNotEqual(self.client.post("/", {**self.form, "text": "Goodbye"}).url, self.url)
+
+    def test_a_rejected_job_is_not_translated(self):
+        self.client.post(f"{self.url}reject/")
+        self.kit.run_to_the_end()
+        self.assert_shows("Rejected", billed=0)
+        self.api.assert_not_called()
+
+    def test_an_expired_job_cannot_be_approved(self):
+        self.kit.run_for("4d")
+        self.client.post(f"{self.url}approve/")
+        self.kit.assert_quiet()
+        self.assert_shows("Not approved in time", billed=0)
+
+    def test_an_approval_counts_if_its_signal_arrives_after_the_timeout(self):
+        Job.objects.update(status=Status.TRANSLATING)
+        self.kit.run_for("4d")
+        outbox.signal(Job.objects.get().task_id, "decision", True, tenant="acme")
+        self.kit.run_to_the_end()
+        self.assert_shows("Done", billed=15)
+
+    def test_progress_is_shown_while_the_api_asks_to_wait(self):
+        self.api.side_effect = [TRANSLATED, response(429, headers={"Retry-After": "600"}), TRANSLATED]
+        self.client.post(f"{self.url}approve/")
+        self.kit.run_for("9m")
+        self.assert_shows("1 of 2", billed=0)
+        self.kit.run_for("2m")
+        self.assert_shows("2 of 2", billed=15)
+
+    def test_a_failure_is_shown(self):
+        self.api.return_value = response(500)
+        self.client.post(f"{self.url}approve/")
+        self.kit.run_to_the_end()
+        self.assert_shows("Failed", billed=0)
+        self.kit.assert_dead("jobs.tasks.process_job", says="500")
+
+    def test_text_is_escaped(self):
+        self.client.post(f"{self.url}approve/")
+        self.kit.run_to_the_end()
+        self.assertContains(self.client.get(self.url), "&lt;b&gt;", count=3)
+
+    def test_another_tenant_cannot_see_or_decide(self):
+        self.client.force_login(user_of("globex"))
+        self.assertNotContains(self.client.get("/"), self.url)
+        self.assertEqual(self.client.get(self.url).status_code, 404)
+        self.assertEqual(self.client.post(f"{self.url}approve/").status_code, 404)
+        self.assertNotEqual(self.client.post("/", self.form).url, self.url)
+
+    def test_an_approval_needs_a_login_and_a_post_with_a_csrf_token(self):
+        client = Client(enforce_csrf_checks=True)
+        self.assertRedirects(client.get(self.url), f"/login/?next={self.url}")
+        client.force_login(User.objects.get())
+        self.assertEqual(client.get(f"{self.url}approve/").status_code, 405)
+        self.assertEqual(client.post(f"{self.url}approve/").status_code, 403)
