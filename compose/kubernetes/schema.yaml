@@ -4,8 +4,13 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: outbox-schema
+  labels: {app: outbox-schema}
+  annotations:
+    # A job's pod template cannot be changed, so each version needs its own name. With this annotation, kustomize
+    # appends a hash of the job after all overlays, as it does for a generated ConfigMap.
+    internal.config.kubernetes.io/needsHashSuffix: enabled
 spec:
-  ttlSecondsAfterFinished: 60 # A job cannot be changed, so it must be gone before the next release.
+  ttlSecondsAfterFinished: 60 # Once the job is gone, the next apply runs it again.
   template:
     metadata:
       labels: {app: outbox-schema}
