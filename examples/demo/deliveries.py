@@ -1,6 +1,7 @@
 """Read a file of GitHub deliveries, in the format of `outbox ingest`."""
 
 import json
+import logging
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +18,7 @@ class Delivery(NamedTuple):
 
 def read_deliveries(source: Path) -> list[Delivery]:
     """An in-memory outbox checks each delivery, so that InvalidInputError is raised before any server starts."""
+    logging.getLogger("outbox.drain").setLevel(logging.ERROR)  # It would warn that this outbox has no subscriptions.
     deliveries = []
     location = str(source)
     try:
