@@ -246,7 +246,8 @@ class HeldJobs:
             name, seconds = result.ran
             runtime.meters.count(Count.RUNS, 1, name)
             runtime.meters.count(Count.RUN_SECONDS, seconds, name)
-        results = [result, *(result.others or (Result(result.outcome) for _ in job.others))]
+        others = result.others or [Result(result.outcome, interrupted=result.interrupted) for _ in job.others]
+        results = [result, *others]
         return [
             one for member, own in zip(job.members, results, strict=True) if (one := self._finished_as(member, own))
         ]
@@ -269,6 +270,7 @@ class HeldJobs:
             failed_steps=result.failed_steps,
             path=result.path,
             calls_ordinary=result.calls_ordinary,
+            interrupted=result.interrupted,
             batch_limit=result.batch_limit,
             keep=job.keep,
             ran=job.run_period(result),
@@ -299,6 +301,7 @@ class HeldJobs:
                     self.note_unused(job)
                     self.releases.add([_release_write(job)])
                 elif self._forget(job):
+                    job.result.interrupted = True
                     self.releases.add([_release_write(job)])
 
     def give_up_if_waiting(self, job: Job) -> bool:
@@ -324,7 +327,8 @@ class HeldJobs:
 
     def _store_releases(self, jobs: Sequence[Job], had_conflict: bool) -> None:  # noqa: FBT001 - as the queue calls it
         effect_ids = [job.effect.effect_id for job in _members(jobs)]
-        self.writer.effects_of(jobs).release(jobs[0].claim, effect_ids, had_conflict=had_conflict)
+        effects = self.writer.effects_of(jobs)
+        effects.release(jobs[0].claim, effect_ids, had_conflict=had_conflict, interrupted=jobs[0].result.interrupted)
         with self._lock:
             self.released += len(jobs)
         for tenant_id, queue in dict.fromkeys((job.effect.tenant_id, job.effect.queue) for job in jobs):
@@ -430,7 +434,7 @@ def _never_began(job: Job, result: Result, limits: Limits) -> bool:
 
 
 def _release_write(job: Job) -> Write[Job]:
-    return Write(item=job, work=job.work, shares=job.claim_id, max_count=MAX_COMMAND_ROWS)
+    return Write(item=job, work=job.work, shares=(job.claim_id, job.result.interrupted), max_count=MAX_COMMAND_ROWS)
 
 
 def _members(jobs: Iterable[Job]) -> list[Job]:

@@ -232,6 +232,7 @@ class TransitionValues:
     retry: NewTask | None = None
     placement: Placement | None = None
     calls_ordinary: bool = False
+    interrupted: bool = False
     batch_limit: int = 0
     keep: timedelta | None = None
 
@@ -267,6 +268,7 @@ class Settlement:
     retry: NewTask | None = None
     placement: Placement | None = None
     calls_ordinary: bool = False
+    interrupted: bool = False
     batch_limit: int = 0
     keep: timedelta | None = None
 
@@ -290,6 +292,7 @@ class Settlement:
             retry=self.retry,
             placement=self.placement,
             calls_ordinary=self.calls_ordinary,
+            interrupted=self.interrupted,
             batch_limit=self.batch_limit,
             keep=self.keep,
         )

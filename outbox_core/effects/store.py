@@ -183,10 +183,12 @@ class EffectWriter(Protocol):
         effects wait for their leases too, because a dead worker cannot be told from a slow one.
         """
 
-    def release(self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False) -> int:
-        """Release effects that have not run, keeping their due order and attempts. Return how many were still held.
+    def release(
+        self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False, interrupted: bool = False
+    ) -> int:
+        """Release effects without an outcome, keeping their due order and attempts. Return how many were still held.
 
-        It treats locked effects as `settle_claims` does.
+        With `interrupted`, their runs had started. It treats locked effects as `settle_claims` does.
         """
 
     def settle_claims(self, claims: Claims, *, had_conflict: bool = False) -> Settled:

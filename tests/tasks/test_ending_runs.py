@@ -76,6 +76,7 @@ def test_a_cold_shutdown_ends_every_run_without_using_an_attempt(shop, send, sto
     for result in results:
         started(shop, result, 2)
     assert [shop.row(result)["attempts"] for result in results] == [0, 0, 0]
+    assert all(shop.row(result)["interrupted"] for result in results)
     assert "cleaned up" in shop.notes(results[0])
 
 
@@ -95,6 +96,7 @@ def test_terminate_ends_every_run_and_lets_it_clean_up(shop, how, variables):
     wait_until(lambda: all(shop.row(result).get("outcome") == "revoked" for result in results))
     wait_until(lambda: all(map(has_ended, processes)))
     assert [result.state for result in results] == ["REVOKED"] * 4
+    assert all(shop.row(result)["interrupted"] for result in results)
     assert ["cleaned up" in shop.notes(result) for result in willing] == [True, True]
     assert shop.add.delay(1, 2).get(30) == 3
 

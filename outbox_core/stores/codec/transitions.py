@@ -179,7 +179,7 @@ def _start_mark(edge: Edge) -> dict[str, Any]:
 def _interruption(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     """Mark a run whose process could not report `calls_ordinary`. Unlike the history, this outlasts an erasure."""
     was_killed = values.error_class in (*KILLED, BotOverstayedError.__name__)
-    return {"interrupted": True} if edge is RECLAIM or was_killed else {}
+    return {"interrupted": True} if edge is RECLAIM or was_killed or values.interrupted else {}
 
 
 def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:

@@ -301,7 +301,7 @@ class EffectRequest(OutboxRequest):
             self._settlement = dispatcher.finish(job, value.result)
             self._report(value)
         elif self._revoking and self._started:
-            dispatcher.finish(job, Result(Dropped(DropReason.REVOKED)))
+            dispatcher.finish(job, Result(Dropped(DropReason.REVOKED), interrupted=True))
             self.announce_terminated(self._signum)
             self.on_failure(_exception_info(error or Terminated()))
         elif isinstance(error, TimeLimitExceeded):

@@ -276,9 +276,11 @@ class Claiming(EffectCollections):
             self._dead_letter_malformed([identity], reason, claim_id)
         return effects, len(malformed)
 
-    def release(self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False) -> int:
+    def release(
+        self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False, interrupted: bool = False
+    ) -> int:
         ids = list(effect_ids)
-        write = partial(self._move, states.RELEASE, ids, TransitionValues(), claim.claim_id)
+        write = partial(self._move, states.RELEASE, ids, TransitionValues(interrupted=interrupted), claim.claim_id)
         return self._write_claimed(ids, write, had_conflict=had_conflict)
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
