@@ -29,7 +29,7 @@ def test_the_site_has_every_method_and_finds_its_docstring(tmp_path):
     internal = (ROOT / "CONTRIBUTING.md").read_text("utf-8").partition("## Compatibility")[2].partition("\n## ")[0]
     documented = {*re.findall(r'id="[\w.]+\.Outbox(?:Test)?\.(\w+)"', all_pages), *re.findall(r"`(\w+)", internal)}
     assert {name for name in (*dir(Outbox), *dir(OutboxTest)) if not name.startswith("_")} <= documented
-    assert 'href="./#outbox_core.Outbox.publish"' in page.partition("<table>")[2].partition("</table>")[0]
+    assert 'href="#outbox_core.Outbox.publish"' in page.partition("<table>")[2].partition("</table>")[0]
     assert "Thread-safe and fork-safe" in (tmp_path / "site/search.json").read_text("utf-8")
 
 
