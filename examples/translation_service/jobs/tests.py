@@ -1,5 +1,6 @@
 """`python manage.py test` needs PostgreSQL, but no MongoDB, broker, worker or API."""
 
+import logging
 from unittest import mock
 from uuid import uuid4
 
@@ -27,6 +28,8 @@ def user_of(name):
 
 class JobTests(TestCase):
     def setUp(self):
+        logging.disable(logging.ERROR)  # Some tasks fail on purpose, and no webhook is subscribed.
+        self.addCleanup(logging.disable, logging.NOTSET)
         self.kit = self.enterContext(OutboxTest(app=app))
         self.api = self.enterContext(mock.patch("httpx.post", return_value=TRANSLATED))
         self.client.force_login(user_of("acme"))
