@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -149,7 +150,7 @@ class Retention:
         """Replaces `step` unless `is_used`. MongoDB would expire a call of STORE_CALLS, but not its chunks."""
         now = self._store.maintenance.now()
         rows = self._review_page(now, STORE_CALLS)
-        return 0.0 if rows else SHORTEST_RETENTION.total_seconds()
+        return 0.0 if rows else math.inf
 
     def _review_page(self, now: datetime, built_in: str = "") -> Sequence[StoredEffect]:
         rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS, built_in)
