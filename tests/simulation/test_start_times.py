@@ -70,8 +70,9 @@ def single_calls(**options):
 
 
 @cache
-def random_calls():
-    with running(4, 16) as workers:
+def random_calls(processes=40):
+    """By default, the listener has room for every call. With 16 processes, it passes on a part of some bursts."""
+    with running(4, processes) as workers:
         workers.run_for(SETTLED_S)
         draw = workers.simulation.random.expovariate
         return workers.waits([workers.send(draw(20), then_s=draw(100)) for _ in range(80)])
@@ -138,6 +139,7 @@ CASES = [
     case("idle", single_calls, 2 * R, 2 * R),
     case("steady", random_calls, 2 * R, 2 * R + LONGEST_READ_WAIT),
     case("steady-mean", lambda: [mean(random_calls())], 2 * R, 2 * R + LONGEST_READ_WAIT / 2),
+    case("passed-on", partial(random_calls, 16), 2 * R, 6 * R + LONGEST_READ_WAIT),
     case("backlog-0.1s", lambda: beside_backlog(0.1)[0], 2 * R, 3 * R + 0.12),  # The longest task takes 0.12 s.
     case("backlog-1s", partial(after_free_process, 1, not_before=2 * R, among=1), 0, 0),
     case("backlog-2s", partial(after_free_process, 2, not_before=R, among=2), 2 * R, 4 * R),
