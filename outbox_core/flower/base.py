@@ -111,8 +111,8 @@ class Background:
         self._counts: dict[Hashable, _Count] = {}
         self._lock = threading.Lock()
 
-    def count(self, key: Hashable, read: Callable[[], object], wait_s: float) -> Any:
-        """Return a recent result of `read`, or raise its error. Returns None while the first read is in progress."""
+    def count(self, key: Hashable, read: Callable[[], object], wait_s: float) -> Future[Any] | None:
+        """Return a recently finished call of `read`, or None while the first is in progress."""
         with self._lock:
             now = time.monotonic()
             count = self._counts.pop(key, None)
@@ -123,8 +123,7 @@ class Background:
             self._counts[key] = count
             if len(self._counts) > _MAX_KEPT:
                 del self._counts[next(iter(self._counts))]
-        usable = count.latest if wait([count.latest], wait_s).done else count.previous
-        return None if usable is None else usable.result()
+        return count.latest if wait([count.latest], wait_s).done else count.previous
 
     def scanned(self, key: Hashable) -> str:
         """Return how far a long count has read, or ""."""
@@ -174,6 +173,8 @@ class Page(BaseHandler):
     """Whether the deployment has subscriptions or consumers, and any tenant but the default one."""
     scanned = ""
     """How far a count that the page waits for has read."""
+    _is_incomplete = False
+    """Whether a count is missing. The page then reloads itself, even if it otherwise would not."""
 
     @property
     def outbox(self) -> Outbox:
@@ -194,10 +195,15 @@ class Page(BaseHandler):
 
     def count(self, key: Hashable, read: Callable[[], object]) -> Any:
         """Return a recent result of a slow read, or None if there is none yet and the request cannot wait."""
-        result = self.background.count(key, read, max(0, _WAIT_S - self.request.request_time()))
-        if result is None:
-            self.scanned = self.background.scanned(key) or self.scanned
-        return result
+        return self._count_within(key, read, _WAIT_S - self.request.request_time())
+
+    def _count_within(self, key: Hashable, read: Callable[[], object], wait_s: float) -> Any:
+        finished = self.background.count(key, read, max(0, wait_s))
+        if finished is not None:
+            return finished.result()
+        self._is_incomplete = True
+        self.scanned = self.background.scanned(key) or self.scanned
+        return None
 
     def overview(self) -> Overview | None:
         """Return the deployment's alarms and the figures of its events, or None while they are read."""
@@ -247,7 +253,7 @@ class Page(BaseHandler):
         if "redirect" in variables:
             self.redirect(variables["redirect"])
         else:
-            self.render(f"outbox_{self.template}.html", **variables)
+            self.render(f"outbox_{self.template}.html", is_incomplete=self._is_incomplete, **variables)
 
     def _read(self) -> dict[str, Any]:
         self.find_events()
@@ -259,7 +265,7 @@ class Page(BaseHandler):
         with suppress(OutboxError):  # A page that needs the database reports the error itself.
             # The menu is not refreshed, so it waits for this longer than a page waits for its counts.
             find = partial(uses_events, self.outbox)
-            self.has_events = self.has_events or bool(self.background.count("events", find, _MENU_WAIT_S))
+            self.has_events = self.has_events or bool(self._count_within("events", find, _MENU_WAIT_S))
             others = self.count("tenants", lambda: set(islice(self.outbox.tenants(), 2)) - {DEFAULT_TENANT})
             self.has_tenants = bool(others or self.scope or self.has_events)
 
@@ -313,7 +319,7 @@ class Page(BaseHandler):
         """Add the helpers of the tab's templates. `refresh` is in seconds."""
         helpers = {"link": self.link, "given": self.given, "show": display, "as_text": display.as_text, "refresh": 0}
         helpers |= {"when": display.when, "task_url": self.task_url, "work_url": self.work_url, "tenant": self.scope}
-        return {**super().get_template_namespace(), **helpers}
+        return {**super().get_template_namespace(), **helpers, "is_incomplete": False}
 
     @property
     def is_detail(self) -> bool:

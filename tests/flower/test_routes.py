@@ -15,6 +15,8 @@ from celery import Celery
 from flower.app import Flower
 from flower.options import default_options
 from flower.urls import settings
+from tornado.httpserver import HTTPServer
+from tornado.netutil import bind_sockets
 from tornado.web import create_signed_value
 
 from outbox_core import DefinitiveError, DurableTask, Match, install
@@ -49,20 +51,17 @@ TOKEN = "a" * 32
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
-@pytest.fixture(autouse=True)
-def _generous_page_timeout(monkeypatch):
-    """Keep a slow machine from being reported as an unavailable database."""
-    monkeypatch.setattr("outbox_core.flower.base._TIMEOUT_S", 60)
-
-
 @contextmanager
 def serving(app, **options):
-    (port,), started = free_ports(1), queue.Queue()
+    (listener,) = bind_sockets(0, "127.0.0.1")
+    port = listener.getsockname()[1]
+    started = queue.Queue()
     options = SimpleNamespace(**{**default_options.as_dict(), "address": "127.0.0.1", **options})
 
     async def serve():
         flower = Flower(capp=app, options=options, **settings)
-        server = flower.listen(port, "127.0.0.1")
+        server = HTTPServer(flower)
+        server.add_socket(listener)
         stop = asyncio.Event()
         started.put((asyncio.get_running_loop(), stop))
         await stop.wait()

@@ -20,7 +20,6 @@ from tests.flower.test_routes import (  # noqa: F401 - fixtures
     BASIC,
     EVENT_PAGES,
     MARKUP,
-    _generous_page_timeout,
     app,
     failed_call,
     flower,
@@ -143,6 +142,25 @@ def test_no_page_waits_for_a_slow_count(client, outbox, send, monkeypatch):
         assert listed(client.get("/outbox/tasks", timeout=30).text) == ["a"]
     finally:
         finish.set()
+
+
+@pytest.mark.parametrize(
+    ("page", "read"),
+    [
+        ("tasks?name=charge", "outbox_core.Outbox.task_names"),
+        ("schedules", "outbox_core.flower.schedule_pages.failing_schedules"),
+    ],
+)
+def test_a_page_reloads_until_it_has_its_counts(flower, monkeypatch, page, read):  # noqa: F811
+    client = flower(auto_refresh=False)
+    finish = threading.Event()
+    monkeypatch.setattr(read, lambda _: finish.wait(60) and [])
+    monkeypatch.setattr("outbox_core.flower.base._WAIT_S", 0)
+    try:
+        assert 'data-refresh="1"' in client.get(f"/outbox/{page}").text
+    finally:
+        finish.set()
+    assert 'data-refresh="0"' in loaded(client, f"/outbox/{page}")
 
 
 def test_a_search_finds_arguments_and_ids(client, send):

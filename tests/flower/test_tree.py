@@ -11,7 +11,6 @@ from tests.flower.documents import OPERATOR, Documents
 from tests.flower.test_routes import (  # noqa: F401 - fixtures
     BASIC,
     MARKUP,
-    _generous_page_timeout,
     app,
     flower,
     form_of,

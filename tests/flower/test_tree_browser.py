@@ -11,7 +11,7 @@ from outbox_core.testing import OutboxTest
 from tests.flower.documents import Documents
 from tests.flower.test_browser import CHROMIUM
 from tests.flower.test_questions import confirm, row
-from tests.flower.test_routes import BASIC, _generous_page_timeout, app, flower  # noqa: F401 - fixtures
+from tests.flower.test_routes import BASIC, app, flower  # noqa: F401 - fixtures
 
 pytestmark = [
     pytest.mark.long,

@@ -9,7 +9,6 @@ from outbox_core import DurableTask
 from tests.flower.test_routes import (  # noqa: F401 - fixtures
     BASIC,
     LISTS,
-    _generous_page_timeout,
     app,
     fail,
     failed_call,
