@@ -3,6 +3,9 @@
 A build asks for its collection's lock again at its end. That request waits for every open transaction on the
 collection, and all later writes wait behind it. In MongoDB 6.0 to 8.0 it cannot be withdrawn: `maxTimeMS`, `killOp` and
 `dropIndexes` all abort the build, and the abort needs the same lock. Only the end of the transaction frees the writes.
+
+MongoDB 8.3 instead repeats a request of about 10 ms without a pause. Plain writes pass, but many new transactions are
+refused. The others can overlap, so that the build never gets its lock.
 """
 
 from __future__ import annotations
@@ -39,7 +42,9 @@ QUORUM = "majority"
 """The members that must finish a build. MongoDB's default is all of them, so one that is down would stop it."""
 
 _WAITING = "waiting for its lock or for a majority of the members to finish"
+_LOCK_TIMEOUT = 24
 _NO_SUCH_COLLECTION = 26
+_TRIAL_TRANSACTIONS = 5
 _EXCLUDING_WRITES = frozenset({"S", "X"})
 _SESSION_ID = re.compile(r"lsid: .*?([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})")
 
@@ -101,6 +106,25 @@ def are_writes_stalled(database: Database[dict[str, Any]], collection: str) -> b
         if not error.timeout:
             raise
         return True
+    return False
+
+
+def are_transactions_refused(database: Database[dict[str, Any]], collection: str) -> bool:
+    """Return whether requests for the collection's lock make transactions fail, both now and after STALL_S."""
+    if is_stand_in(database) or not _is_any_transaction_refused(database, collection):
+        return False
+    _clock.sleep(STALL_S)
+    return _is_any_transaction_refused(database, collection)
+
+
+def _is_any_transaction_refused(database: Database[dict[str, Any]], collection: str) -> bool:
+    try:
+        for _ in range(_TRIAL_TRANSACTIONS):
+            with database.client.start_session() as session:  # Its end aborts the transaction.
+                session.start_transaction(read_concern=LOCAL, write_concern=WriteConcern(w=1))
+                database[collection].find_one({"_id": None}, session=session)
+    except PyMongoError as error:  # The caller's other commands report an outage.
+        return isinstance(error, OperationFailure) and error.code == _LOCK_TIMEOUT
     return False
 
 

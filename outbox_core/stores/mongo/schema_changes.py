@@ -144,6 +144,10 @@ class SchemaChanges:
             self.lease.renew()
             if self.free_writes(collection):
                 continue
+            if index_builds.are_transactions_refused(self.database, collection):
+                self._abort_blockers_or_warn(collection)
+                self._insist(collection, self._lock_check(collection), _LOCK_CHECK_RESULTS)
+                continue
             if self.is_report_due("build"):
                 phase = index_builds.read_phase(self.database, collection).text
                 elapsed_s = _clock.monotonic() - started_at
@@ -170,6 +174,10 @@ class SchemaChanges:
         """Abort the transactions that make writes wait behind a build. Returns whether writes were waiting."""
         if not index_builds.are_writes_stalled(self.database, collection):
             return False
+        self._abort_blockers_or_warn(collection)
+        return True
+
+    def _abort_blockers_or_warn(self, collection: str) -> None:
         try:
             self._abort_blockers(collection)
         except OperationFailure as error:
@@ -181,7 +189,6 @@ class SchemaChanges:
                     collection,
                     (error.details or {}).get("codeName", error.code),
                 )
-        return True
 
     def _abort_blockers(self, collection: str) -> None:
         for transaction in index_builds.abort_blockers(self.database, collection):
