@@ -6,6 +6,7 @@ import gc
 import os
 import shutil
 import uuid
+from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,6 +20,7 @@ from pymongo.monitoring import CommandListener
 
 from outbox_core import Outbox
 from outbox_core.common import redaction as secrecy
+from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError
 from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
 from outbox_core.settings import Settings
@@ -180,11 +182,18 @@ def mongo_harness(harness_databases: MongoDatabases) -> MongoHarness:
 
 @pytest.fixture
 def app_settings(request):
-    """A test that runs in the test kit gets no server."""
+    """A test that runs in the test kit gets no server.
+
+    The kit's clock stands still. On MongoDB, long intervals have the same effect: the machine's speed does not decide
+    which tasks a slice runs, or which outcomes it writes together.
+    """
     if not needs_server(request.node):
         return Settings(mongo_url="mongodb://127.0.0.1:1", hints=False)
     database = request.getfixturevalue("mongo_harness").database
-    return Settings(mongo_url=request.getfixturevalue("mongo_server").url, mongo_db=database.name, hints=False)
+    url = request.getfixturevalue("mongo_server").url
+    longest_slice = timedelta(seconds=9)  # Under a third of the default lease.
+    limits = Limits(slice_time=longest_slice, settle_interval=longest_slice)
+    return Settings(mongo_url=url, mongo_db=database.name, hints=False, limits=limits)
 
 
 @pytest.fixture
