@@ -65,7 +65,7 @@ def test_a_worker_whose_connections_to_the_broker_are_killed_during_an_effect_ru
     frail_stack.subscribe("acme", "hold-it")
     frail_stack.subscribe("apex", "note-it")
     frail_stack.append("acme")
-    wait_until(lambda: frail_stack.starts, 15, "the bot started")
+    wait_until(lambda: frail_stack.starts, what="the bot started")
     with redis.Redis.from_url(own_broker.url) as client:
         for round_number in range(1, 4):
             assert client.execute_command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes") > 0
@@ -93,7 +93,7 @@ def test_a_hung_broker_blocks_no_append_and_workers_and_beat_continue_when_it_re
         worker, beat = stack.worker(processes=2), stack.beat()
         stack.subscribe("acme", "note-it")
         stack.append("acme")
-        wait_until(lambda: stack.all_done("acme", 1), 15, "a row before")
+        wait_until(lambda: stack.all_done("acme", 1), what="a row before")
         with stopped(own_broker.pid):
             stack.append("acme", 20)
             assert psutil.Process(own_broker.pid).status() == psutil.STATUS_STOPPED
@@ -144,7 +144,7 @@ def test_a_broker_that_is_unreachable_for_a_while_is_found_again_by_workers_and_
     first, second, beat = frail_stack.worker(processes=1), frail_stack.worker(processes=1), frail_stack.beat()
     frail_stack.subscribe("acme", "note-it", seconds=0.1)
     frail_stack.append("acme", 20)
-    wait_until(lambda: frail_stack.runs, 15, "work is under way")
+    wait_until(lambda: frail_stack.runs, what="work is under way")
     own_broker.kill()
     frail_stack.append("acme", 20)
     time.sleep(AWAY_S)
@@ -180,7 +180,7 @@ def test_children_that_are_replaced_while_mongodb_is_down_live_and_work_once_it_
             beat = stack.beat()
             stack.subscribe("acme", "note-it")
             stack.append("acme")
-            wait_until(lambda: stack.all_done("acme", 1), 15, "a row before")
+            wait_until(lambda: stack.all_done("acme", 1), what="a row before")
             mongo.kill()
             for _ in range(2):
                 former = set(children(worker))

@@ -29,7 +29,7 @@ def test_a_worker_killed_in_the_middle_of_a_bot_gives_its_effect_back_after_one_
     stack.beat()
     stack.subscribe("acme", "hold-it")
     stack.append("acme")
-    wait_until(lambda: stack.starts, 15, "the bot started")
+    wait_until(lambda: stack.starts, what="the bot started")
     doomed.kill()
     killed_at = time.monotonic()
     stack.worker(processes=1)
@@ -51,7 +51,7 @@ def test_a_transactional_bot_whose_process_is_killed_before_its_commit_writes_on
     stack.beat()
     stack.subscribe("acme", "count-it", seconds=0.5)
     stack.append("acme")
-    wait_until(lambda: stack.starts, 15, "the bot started")
+    wait_until(lambda: stack.starts, what="the bot started")
     os.kill(stack.starts[0][2], signal.SIGKILL)
     # Its open transaction can lock the row until the server aborts it.
     bound = (timedelta(seconds=2) + TRANSACTIONAL_MARGIN).total_seconds() + 8
@@ -68,7 +68,7 @@ def test_a_worker_asked_to_stop_finishes_its_effect_and_gives_back_the_rest_with
     beat = stack.beat()
     stack.subscribe("acme", "hold-it")
     stack.append("acme", 5)
-    wait_until(lambda: stack.starts, 15, "a bot started")
+    wait_until(lambda: stack.starts, what="a bot started")
     beat.stop()
     worker.signal(signal.SIGTERM)
     wait_until(lambda: "shutdown" in worker.log.read_text("utf-8").lower(), 10, "the worker heard it")
@@ -123,7 +123,7 @@ def test_a_broker_killed_under_a_busy_worker_and_restarted_empty_ends_no_worker_
     frail_stack.subscribe("acme", "hold-it")
     frail_stack.subscribe("apex", "note-it", seconds=0.01)
     frail_stack.append("acme")
-    wait_until(lambda: frail_stack.starts, 15, "the bot started")
+    wait_until(lambda: frail_stack.starts, what="the bot started")
     frail_stack.append("apex", 30)
     wait_until(lambda: len(frail_stack.starts) > 3, 10, "the queue is in use")
     for _ in range(2):

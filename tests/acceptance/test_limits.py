@@ -53,7 +53,7 @@ def test_a_bot_that_never_returns_is_interrupted_in_its_process_and_is_dead_lett
     stack.subscribe("acme", "overstay-it")
     stack.subscribe("apex", "note-it")
     (event,) = stack.append("acme")
-    wait_until(lambda: stack.starts, 15, "the bot started")
+    wait_until(lambda: stack.starts, what="the bot started")
     stack.append("apex", 3)
     wait_until(lambda: stack.states("acme") == {"failed": 1}, 20, "the row is parked")
     wait_until(lambda: stack.all_done("apex", 3), 10, "others run in the same process")
@@ -77,7 +77,7 @@ def test_the_hard_limit_kills_an_uninterruptible_bot_and_its_retry_uses_one_atte
     stack.subscribe("acme", "block-it")
     stack.subscribe("apex", "note-it")
     stack.append("acme")
-    wait_until(lambda: stack.starts, 15, "the bot started")
+    wait_until(lambda: stack.starts, what="the bot started")
     effect, _, stuck = stack.starts[0]
     stack.append("apex", 3)
     wait_until(lambda: not psutil.pid_exists(stuck), 20, "its process is killed")

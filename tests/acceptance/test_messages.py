@@ -61,7 +61,7 @@ def test_a_pickled_message_is_refused_unread_and_the_worker_works_on(stack: Stac
         content_encoding="binary",
         headers={"task": "outbox.run_slice", "id": "1", "lang": "py"},
     )
-    wait_until(lambda: "ContentDisallowed" in worker.log.read_text("utf-8"), 15, "the refusal in the log")
+    wait_until(lambda: "ContentDisallowed" in worker.log.read_text("utf-8"), what="the refusal in the log")
     stack.subscribe("acme", "note-it")
     stack.append("acme")
     wait_until(lambda: stack.all_done("acme", 1), 15, "a later effect")
@@ -96,7 +96,7 @@ def test_forged_and_doubled_messages_run_nothing_twice_and_end_no_worker(stack: 
     stack.subscribe("acme", "note-it")
     stack.subscribe("apex", "note-it")
     stack.append("acme", 5)
-    wait_until(lambda: stack.all_done("acme", 5), 15, "the rows before")
+    wait_until(lambda: stack.all_done("acme", 5), what="the rows before")
     before = set(children(worker))
     forger = Forger(stack.broker_url)
     for arguments in HOSTILE:

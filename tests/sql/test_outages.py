@@ -13,6 +13,7 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize("has_backend", [False, True])
 @pytest.mark.parametrize("has_mongo", [False, True])
+@pytest.mark.alone
 def test_calls_do_not_wait_for_servers_that_are_down(server, connection, has_mongo, has_backend):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

@@ -71,6 +71,7 @@ def test_one_relay_takes_over_from_another(flows, connection, server, mongo_serv
 
 
 @pytest.mark.usefixtures("admin")
+@pytest.mark.alone
 def test_workers_migrate_and_relay_without_listening(tmp_path, mongo_server, server):
     with (
         pgbouncer(server, "transaction") as (url, log),

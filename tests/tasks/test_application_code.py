@@ -1,7 +1,5 @@
 """Broker messages, threads, computed arguments and beat's own entries, on real workers."""
 
-import time
-
 import pytest
 from celery import Celery
 from celery.exceptions import TimeLimitExceeded
@@ -57,11 +55,12 @@ def noted(shop, kind):
 
 @pytest.mark.parametrize(("pool", "protocol"), [("prefork", 2), ("threads", 1)])
 def test_messages_obey_a_hold_and_keep_their_order(shop, pool, protocol):
-    worker = shop.worker("-P", pool)
+    declaring = shop.worker()
     outbox = shop.app.outbox
     wait_until(outbox.workers)
     outbox.hold_limit("erp", "1h", **OPERATOR)
-    time.sleep(2.5)  # The worker's next poll reads the hold.
+    declaring.stop()
+    worker = shop.worker("-P", pool)  # A new worker reads the hold before its first claim.
     with Celery(broker=shop.redis.url, set_as_current=False) as sender:
         sender.conf.task_protocol = protocol
         sent = [sender.send_task("tasks.sync", (number,), headers={"schema": "acme"}) for number in (*range(20), -1)]

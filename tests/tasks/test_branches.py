@@ -1,6 +1,7 @@
 """What an async task has started, when its run fails."""
 
 import asyncio
+import threading
 import time
 
 import pytest
@@ -19,17 +20,27 @@ async def refuse():
 @pytest.mark.parametrize("start", [lambda branch: branch, asyncio.create_task, asyncio.gather])
 def test_the_other_branches_and_their_threads_end_before_the_run(start):
     ended = []
+    has_started = threading.Event()
+
+    def charge():
+        has_started.set()
+        time.sleep(0.2)
+        ended.append("thread")
+
+    async def refuse_meanwhile():
+        await asyncio.to_thread(has_started.wait, 30)
+        raise OSError
 
     async def pay():
         try:
-            await asyncio.to_thread(lambda: time.sleep(0.2) or ended.append("thread"))
+            await asyncio.to_thread(charge)
             await asyncio.Event().wait()
         finally:
             await asyncio.sleep(0.05)
             ended.append("branch")
 
     async def body():
-        await asyncio.gather(start(pay()), refuse())
+        await asyncio.gather(start(pay()), refuse_meanwhile())
 
     with pytest.raises(OSError, match=r"^$"):
         run_coroutine(body())

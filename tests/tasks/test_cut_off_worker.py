@@ -94,6 +94,7 @@ def ordered(self, key, seconds):
 """
 
 
+@pytest.mark.alone
 def test_its_permits_and_ordering_keys_are_taken_over_within_a_lease(deploy, proxy, record_property):
     shop = prepared(deploy())
     append(shop, f"import time\n{ORDERED}")

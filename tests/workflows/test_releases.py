@@ -1,6 +1,8 @@
 """A resumed run returns to its open wait, and `patched` keeps a call on its path."""
 
 import asyncio
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -12,6 +14,7 @@ import pytest
 from outbox_core import InvalidInputError, OutboxWarning, StepTimeoutError
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import RunCancelledError
+from outbox_core.tasks.steps.checked import CheckedStepLog
 from tests.workflows.releases import Service
 
 pytestmark = [pytest.mark.quick, pytest.mark.promise("T30")]
@@ -263,45 +266,68 @@ def test_a_wait_that_an_earlier_release_may_have_passed_is_ignored(service, upda
 # Branches
 
 
-async def in_gather(service, step):
-    async def later():
-        await asyncio.sleep(0.05)
+class Overlap:
+    """Keeps a step in progress until another branch has reached its wait."""
+
+    def __init__(self, monkeypatch):
+        self._has_started = threading.Event()
+        self._has_waited = threading.Event()
+        suspend = CheckedStepLog.suspend
+
+        def suspend_and_tell(log, step):
+            try:
+                suspend(log, step)
+            finally:
+                self._has_waited.set()
+
+        monkeypatch.setattr(CheckedStepLog, "suspend", suspend_and_tell)
+
+    def work(self):
+        self._has_started.set()
+        assert self._has_waited.wait(30)
+
+    def _follow_the_step(self):
+        assert self._has_started.wait(30)
+        time.sleep(0.05)  # In a resumed run, this lets the step's branch go first.
+
+    def wait_for_review(self, step):
+        self._follow_the_step()
+        step.wait_for("review")
+
+    async def await_review(self, step):
+        await asyncio.to_thread(self._follow_the_step)
         await step.wait_for("review")
 
+
+async def in_gather(service, overlap, step):
     async def working():
-        await step.run("first", asyncio.sleep, 0.2)
+        await step.run("first", overlap.work)
         await service.do(step, "second")
 
-    await asyncio.gather(working(), later())
+    await asyncio.gather(working(), overlap.await_review(step))
 
 
-async def beside_the_body(service, step):
-    async def later():
-        await asyncio.sleep(0.05)
-        await step.wait_for("review")
-
-    waiting = asyncio.create_task(later())
-    await step.run("first", asyncio.sleep, 0.2)
+async def beside_the_body(service, overlap, step):
+    waiting = asyncio.create_task(overlap.await_review(step))
+    await step.run("first", overlap.work)
     await service.do(step, "second")
     await waiting
 
 
-def in_thread(service, step):
+def in_thread(service, overlap, step):
     def working():
-        step.run("first", asyncio.sleep, 0.2)
+        step.run("first", overlap.work)
         service.do(step, "second")
 
     with ThreadPoolExecutor(1) as pool:
-        branch = pool.submit(working)
-        with suppress(TimeoutError):
-            branch.exception(0.05)
-        step.wait_for("review")
+        pool.submit(working)
+        overlap.wait_for_review(step)
 
 
 @pytest.mark.parametrize("code", [in_gather, beside_the_body, in_thread])
-def test_a_branch_that_was_in_progress_may_go_on_before_the_wait(timed, code, cli):
+def test_a_branch_that_was_in_progress_may_go_on_before_the_wait(timed, code, cli, monkeypatch):
     service = Service(timed, is_async=code is not in_thread)
-    service.start(partial(code, service))
+    service.start(partial(code, service, Overlap(monkeypatch)))
     assert (service.state, service.done) == ("suspended", [])
     assert cli("tasks", "check", "--yes", "--json")["departures"] == []
     assert service.done == []

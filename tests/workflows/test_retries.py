@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 from celery import chord, group
 
+from outbox_core.tasks.steps.log import StepLog
 from tests.tasks.test_canvas import OPERATOR
 
 pytestmark = pytest.mark.promise("T16")
@@ -141,11 +142,15 @@ def test_a_run_ends_only_when_its_overlapping_steps_have(flows, cancelling):
     assert (flows.ran("value"), flows.unfinished()) == (["charge"], {})
 
 
-def test_a_run_that_returns_waits_for_the_step_of_another_thread(flows):
+def test_a_run_that_returns_waits_for_the_step_of_another_thread(flows, monkeypatch):
     started = threading.Event()
+    is_ending = threading.Event()
+    close = StepLog.close
+    monkeypatch.setattr(StepLog, "close", lambda log: is_ending.set() or close(log))
 
     def charge():
         started.set()
+        is_ending.wait(30)
         time.sleep(0.1)
         return flows.do("charge")
 
@@ -155,7 +160,9 @@ def test_a_run_that_returns_waits_for_the_step_of_another_thread(flows):
 
     result = flows.flow(fulfil).delay()
     flows.work()
-    assert len(flows.row(result)["steps"]) == 1
+    row = flows.row(result)
+    is_ending.set()
+    assert len(row["steps"]) == 1
 
 
 def test_a_chord_waits_for_a_member_that_is_replayed(timed, kit):
