@@ -137,6 +137,7 @@ def test_no_page_waits_for_a_slow_count(client, outbox, send, monkeypatch):
     for name in ("task_summary", "overview", "tenants"):
         monkeypatch.setattr(type(outbox), name, lambda *_, **__: finish.wait(60))
     monkeypatch.setattr("outbox_core.flower.base._WAIT_S", 0.05)
+    monkeypatch.setattr("outbox_core.flower.base._MENU_WAIT_S", 0.05)
     try:
         assert "Counting…" in client.get("/outbox", timeout=30).text
         assert listed(client.get("/outbox/tasks", timeout=30).text) == ["a"]
