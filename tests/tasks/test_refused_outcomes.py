@@ -121,10 +121,12 @@ def test_no_task_fails_because_of_a_transient_or_unknown_error(flows, refuse, co
 
 
 @pytest.mark.quick
-def test_an_outcome_that_a_validator_refuses_fails_its_task_and_no_other(app, mongo_harness):
+@pytest.mark.parametrize("task_id", ["a-first", "z-last"])
+def test_an_outcome_that_a_validator_refuses_fails_its_task_and_no_other(app, mongo_harness, task_id):
+    """MongoDB writes a group in the order of its ids, and stops at the refused one."""
     flows = Flows(app)
-    result = refused_task(flows).delay()
-    bystanders = [flows.value.delay(number) for number in range(4)]
+    result = refused_task(flows).apply_async(task_id=task_id)
+    bystanders = [flows.value.apply_async((number,), task_id=f"other-{number}") for number in range(4)]
     with mongo_harness.rows_must({"$nor": [{"bot_id": "refused", "state": "done"}]}):
         flows.work()
     assert_failed_once(flows, result, "Document failed validation")
