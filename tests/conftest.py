@@ -72,12 +72,13 @@ def pytest_sessionstart():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Keep the garbage collector from scanning thousands of collected tests again and again."""
+    """Keep the garbage collector from scanning thousands of collected tests again and again, and run it less often."""
     gc.disable()
     try:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)
         gc.enable()
 
 

@@ -15,7 +15,6 @@ from tests.tasks.conftest import app, flows, kit  # noqa: F401 - fixtures
 from tests.tasks.flows import Flows
 
 # ruff: noqa: F811 - the imported fixtures are parameters
-pytestmark = pytest.mark.quick
 
 
 def send_task(flows, name, **options):
@@ -79,6 +78,7 @@ def test_reused_id_fires_as_a_warning(flows, send):
 
 
 @each_kind
+@pytest.mark.quick
 def test_reused_id_fires_with_strict(flows, send):
     send(start(flows, strict=True), "value")
     with pytest.raises(StrictModeError, match="reused-id:total"):

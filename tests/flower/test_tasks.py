@@ -32,7 +32,7 @@ from tests.flower.test_routes import (  # noqa: F401 - fixtures
 )
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("O13")]
+pytestmark = pytest.mark.promise("O13")
 
 
 @pytest.fixture
@@ -96,6 +96,7 @@ def test_cancelling_names_the_call_that_holds_further_members(client, outbox, mo
     assert "outbox.store_calls holds tasks that may match (1)" in page
 
 
+@pytest.mark.quick
 def test_each_count_opens_the_tasks_that_it_counts(client, send):
     send("a")
     send("b", queue="mail")
@@ -164,6 +165,7 @@ def test_a_page_reloads_until_it_has_its_counts(flower, monkeypatch, page, read)
     assert 'data-refresh="0"' in loaded(client, f"/outbox/{page}")
 
 
+@pytest.mark.quick
 def test_a_search_finds_arguments_and_ids(client, send):
     send("17", order=3)
     send("a", order=17)
@@ -188,6 +190,7 @@ def test_a_search_that_stops_early_can_be_continued(client, send, monkeypatch, m
 
 
 @pytest.mark.parametrize("typed", ["shop.chrage", "charge"])
+@pytest.mark.quick
 def test_a_misspelt_name_gets_a_suggestion(client, send, typed):
     send("a")
     assert links(loaded(client, f"/outbox/tasks?name={typed}"), "shop.charge") == ["/outbox/tasks?name=shop.charge"]
@@ -202,6 +205,7 @@ def test_a_tenant_is_shown_and_needed_only_if_there_are_others(client, send):
     assert "<td>acme</td>" in loaded(client, "/outbox/tasks?tenant=acme")
 
 
+@pytest.mark.quick
 def test_arguments_stay_text_without_secrets(client, send):
     send("a", note=f"{MARKUP} \u202egpj.exe \u200f\u2066", password="hunter2", db="redis://u:hunter2@host")  # noqa: S106
     for path in ("tasks", "task?id=a", "action?do=cancel-tasks&id=a"):
@@ -227,6 +231,7 @@ def test_a_bulk_change_covers_only_the_previewed_matches(client, outbox, send, c
 
 
 @pytest.mark.parametrize(("option", "steps"), [({}, 1), ({"from_start": "on"}, 0)])
+@pytest.mark.quick
 def test_a_retry_keeps_steps_unless_it_is_from_the_start(client, outbox, send, mongo_harness, option, steps):
     send("a")
     step = {"name": "pick", "kind": "run", "value": '{"args": [1]}'}

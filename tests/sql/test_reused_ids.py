@@ -6,7 +6,7 @@ from outbox_core import OutboxWarning
 from tests.checks.test_reused_ids import each_kind, failures, start
 from tests.sql.relaying import committed, crash_after_storing
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T15")]
+pytestmark = pytest.mark.promise("T15")
 
 
 @each_kind

@@ -17,9 +17,10 @@ from tests.sql.test_operating import site  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports
 
 # ruff: noqa: F811 - the imported fixture is a parameter
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T15")]
+pytestmark = pytest.mark.promise("T15")
 
 
+@pytest.mark.quick
 def test_a_call_is_waiting_before_it_is_relayed(flows, connection):
     outbox = flows.app.outbox
     with committed(flows, connection):

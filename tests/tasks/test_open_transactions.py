@@ -23,7 +23,7 @@ from tests.tasks.test_canvas import OPERATOR
 from tests.tasks.test_publishing_events import log_of
 from tests.tasks.test_unique import Site
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T27")]
+pytestmark = pytest.mark.promise("T27")
 
 NOW = {"debounce": 0}
 """The last call's arguments win, and nothing waits."""
@@ -106,6 +106,7 @@ def test_fifty_concurrent_transactions_commit_at_once_and_keep_their_order(app, 
 
 
 @pytest.mark.parametrize("options", [NOW, {}, {"unique_until": "finished"}, {"ordering_key": one_key}])
+@pytest.mark.quick
 def test_a_transaction_writes_nothing_but_new_documents(app, site, begin, commands, options):
     task = site.task(**options)
     waiting = task.delay("a", 1)
@@ -122,6 +123,7 @@ def test_a_transaction_writes_nothing_but_new_documents(app, site, begin, comman
 
 
 @pytest.mark.parametrize("options", [NOW, {}, {"unique_key": None, "ordering_key": one_key}])
+@pytest.mark.quick
 def test_a_transaction_that_stays_open_delays_no_work_of_its_key_or_tenant(app, site, begin, committed, options):
     task = site.task(**options)
     task.delay("a", "waiting")
@@ -139,6 +141,7 @@ def test_a_transaction_that_stays_open_delays_no_work_of_its_key_or_tenant(app, 
     assert [value for _, value in site.runs] == ["waiting", "direct", "committed", "open"]
 
 
+@pytest.mark.quick
 def test_a_plain_call_is_one_insert(site, committed, commands):
     task = site.task(unique_key=None)
     committed(task)
@@ -192,6 +195,7 @@ def test_a_call_gets_the_id_of_the_task_that_waits(site, begin, committed, first
     assert site.row(first)["merged_calls"] == 3
 
 
+@pytest.mark.quick
 def test_a_direct_call_follows_a_staged_one(site, committed):
     task = site.task()
     first = committed(task, "a", 1)

@@ -21,7 +21,7 @@ from tests.tasks.flows import Flows
 from tests.tasks.test_canvas import OPERATOR
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T05")]
+pytestmark = pytest.mark.promise("T05")
 
 
 @pytest.fixture
@@ -43,6 +43,7 @@ def begin(mongo_server):
 
 @pytest.mark.parametrize("tenant", ["default", "acme"])
 @pytest.mark.parametrize("kind", ["plain", "chain", "ordered", "unique"])
+@pytest.mark.quick
 def test_a_call_that_is_revoked_before_its_commit_does_not_run(shop, begin, kind, tenant):
     call = shop.value.s("revoked").set(tenant=tenant)
     options = {"ordered": {"ordering_key": "k"}, "unique": {"unique_key": "k"}}.get(kind, {})
@@ -100,6 +101,7 @@ def test_a_result_is_refused_in_place_of_its_id(flows):
         flows.app.outbox.revoke(flows.value.delay("kept"))
 
 
+@pytest.mark.quick
 def test_a_revocation_spares_later_calls_and_other_tenants(shop, begin):
     shop.app.outbox.revoke("one")
     shop.app.outbox.runtime.clock.sleep(0.05)

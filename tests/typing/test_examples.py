@@ -68,7 +68,7 @@ def pyright(folder):
             yield found["file"], found["range"]["start"]["line"] + 1, found["message"]
 
 
-@pytest.fixture(scope="module", params=[mypy, pyright])
+@pytest.fixture(scope="module", params=[mypy, pytest.param(pyright, marks=pytest.mark.long)])
 def errors(request, tmp_path_factory):
     """One checker's messages by page and line. It runs once for all pages, because it is slow to start."""
     folder = tmp_path_factory.mktemp("examples")

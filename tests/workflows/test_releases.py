@@ -17,7 +17,7 @@ from outbox_core.errors import RunCancelledError
 from outbox_core.tasks.steps.checked import CheckedStepLog
 from tests.workflows.releases import Service
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T30")]
+pytestmark = pytest.mark.promise("T30")
 
 ignoring_warnings = pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning")
 
