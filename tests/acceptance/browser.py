@@ -7,12 +7,12 @@ import base64
 import json
 import shutil
 from contextlib import contextmanager
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from tornado.websocket import websocket_connect
 
 from outbox_core.dev import Supervisor
+from tests.acceptance.stack import READY_WITHIN
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from tornado.websocket import WebSocketClientConnection
 
 PROGRAM = "chromium"
-READY_WITHIN = timedelta(seconds=30)
 ANSWER_WITHIN_S = 20.0
 LARGEST_ANSWER = 2**26
 _OPTIONS = (

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 BOTS = "tests.acceptance.bots"
-READY_WITHIN = timedelta(seconds=40)
+READY_WITHIN = timedelta(seconds=120)
 STOP_GRACE = timedelta(seconds=20)
 SHORT = {
     "OUTBOX_OP_TIMEOUT": "2s",

@@ -19,6 +19,7 @@ from pymongo import MongoClient
 from outbox_core.dev import Supervisor
 from outbox_core.outbox import Outbox
 from tests.acceptance import browser
+from tests.acceptance.stack import READY_WITHIN
 from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until
 
@@ -33,7 +34,6 @@ ROOT = Path(__file__).parents[2]
 MISSES = int(os.environ.get("OUTBOX_TEST_MISSES", "30"))
 """How many deletions the killed cache misses; each is a transaction of its own, so that many take their time."""
 
-READY_WITHIN = timedelta(seconds=30)
 SEEN_WITHIN_S = 20.0
 
 

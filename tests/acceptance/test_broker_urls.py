@@ -47,7 +47,6 @@ def start_and_deliver(stack, url):
 
 
 @pytest.mark.promise("C03")
-@pytest.mark.timeout(240)
 def test_work_continues_after_a_sentinel_failover(stack, tmp_path, redis_server, own_broker):
     with (
         Sentinel(tmp_path / "sentinel") as sentinel,

@@ -24,7 +24,6 @@ SECONDS = 17
 
 
 @pytest.mark.promise("C01", "C03", "C04", "C07", "E26", "E31", "E36", "E37", "L01", "L04", "L05", "L06", "L07")
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("app", ["tasks", "install"])
 def test_under_every_kind_of_fault_nothing_is_lost_nothing_doubled_and_no_process_ends_by_itself(
     tmp_path: Path, app: str

@@ -56,7 +56,6 @@ def play_once(folder: Path, **settings: str) -> subprocess.CompletedProcess[str]
     )
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("source", delivery_files(), ids=lambda path: path.parent.name)
 def test_the_demo_settles_every_delivery_and_leaves_nothing(source: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="demo-test-") as name:
@@ -76,7 +75,6 @@ def test_the_demo_settles_every_delivery_and_leaves_nothing(source: Path) -> Non
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("end", ["SIGTERM", pytest.param("broken pipe", marks=pytest.mark.long)])
 def test_a_demo_that_is_cut_short_leaves_no_folder_and_no_process(end: str) -> None:
     with tempfile.TemporaryDirectory(prefix="demo-test-") as name:

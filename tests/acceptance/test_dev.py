@@ -128,7 +128,6 @@ def delivered(environment: dict[str, str], count: int) -> bool:
     return found["undrained"] == 0 and rows == {"done:delivered": count}
 
 
-@pytest.mark.timeout(240)
 def test_the_stack_runs_deliveries_stops_whole_and_finds_its_data_again(tmp_path: Path) -> None:
     folder = tmp_path / "dev"
     with Dev(folder) as first:
@@ -166,7 +165,6 @@ def test_the_stack_runs_deliveries_stops_whole_and_finds_its_data_again(tmp_path
         second.await_nothing_left()
 
 
-@pytest.mark.timeout(240)
 def test_a_part_that_is_killed_is_started_again_and_the_work_goes_on(tmp_path: Path) -> None:
     with Dev(tmp_path / "dev", "--no-flower") as dev:
         found = dev.await_running()
@@ -198,7 +196,6 @@ def sleeper(run, file):
 """
 
 
-@pytest.mark.timeout(240)
 def test_a_second_signal_stops_at_once_and_the_next_start_waits_for_leftover_processes(tmp_path: Path) -> None:
     """The bots lie in the folder of the start: what it prints points another folder at them."""
     place, began = tmp_path / "app", tmp_path / "began"

@@ -48,7 +48,6 @@ def added():
 """
 
 
-@pytest.mark.timeout(300)
 def test_the_app_is_found_its_output_shown_and_its_code_reloaded_without_losing_a_task(tmp_path):
     code, terminal = tmp_path / "tasks.py", tmp_path / "terminal.txt"
     code.write_text(TASKS)

@@ -147,7 +147,6 @@ def test_a_tenant_with_many_due_effects_delays_others_by_no_more_than_a_few_seco
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(300)
 @pytest.mark.promise("E42")
 def test_a_tenant_with_a_hundred_thousand_due_effects_delays_ninety_nine_others_by_no_more_than_a_few_seconds(
     stack: Stack, database: Database[dict[str, Any]]

@@ -55,7 +55,6 @@ def lines(forged: list[Forged]) -> list[tuple[str, str]]:
 
 @pytest.mark.soak
 @pytest.mark.promise("C02")
-@pytest.mark.timeout(240)
 def test_hundreds_of_forged_messages_end_no_worker_run_nothing_again_and_stop_no_valid_work(stack: Stack) -> None:
     worker = stack.worker(processes=2)
     beat = stack.beat()
@@ -82,7 +81,6 @@ def test_hundreds_of_forged_messages_end_no_worker_run_nothing_again_and_stop_no
 
 
 @pytest.mark.promise("C02")
-@pytest.mark.timeout(180)
 def test_a_time_limit_in_a_message_kills_no_bot_and_what_it_links_is_not_published(stack: Stack) -> None:
     """A bot is in hand while messages come that would kill its process after a moment, and publish others."""
     worker = stack.worker(processes=1)

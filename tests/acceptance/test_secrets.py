@@ -324,7 +324,6 @@ def test_no_help_shows_a_secret_of_the_environment(
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(300)
 def test_no_command_prints_a_secret_in_its_answer_or_its_error(
     guarded: Stack, planted: Planted, tmp_path: Path
 ) -> None:

@@ -8,7 +8,7 @@ from benchmarks.targets import ADDED_COMMANDS, EVENT_COMMANDS, IDLE_COMMANDS, TA
 from outbox_core.handlers import registry
 
 # Load from other tests would stretch a run, and so add background commands to each job.
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.soak
 
 INSTALL = pytest.param("durable", id="install")
 READY_MADE = pytest.param("outbox", id="ready-made")

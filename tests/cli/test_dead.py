@@ -236,7 +236,6 @@ ROWS, RATE = 5_000, 1_000
 @pytest.mark.soak
 @pytest.mark.promise("O01")
 @pytest.mark.scenario(19)
-@pytest.mark.timeout(300)
 def test_two_operators_who_replay_the_dead_letters_of_an_outage_replay_each_once(harness: MongoHarness) -> None:
     failed(harness, ROWS, error_class="ConnectionRefusedError")
     names = ("ann", "bob")

@@ -7,7 +7,7 @@ from tests.deploy.test_shards import shards  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - fixtures
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.promise("E63")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("E63")]
 
 LIST = ("outbox", "events", "list", "--type=joined")
 ERASE = ("outbox", "events", "erase", "--subject=ada", "--why=test", "--yes")

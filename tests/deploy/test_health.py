@@ -14,7 +14,7 @@ from tests.deploy.site import HOSTED
 from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.promise("O17")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("O17")]
 
 
 @pytest.fixture

@@ -14,7 +14,6 @@ from tests.deploy.control_plane import MISSING_TAG, PROGRAMS, Cluster, control_p
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.timeout(600),
     pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)}"),
 ]
 GUIDE = (ROOT / "docs/how-to/containers.md").read_text("utf-8").partition("\n## Kubernetes\n")[2]

@@ -15,7 +15,7 @@ from tests.acceptance.stack import ROOT
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.soak
 FOLDER = ROOT / "compose/kubernetes"
 FILES = [FOLDER / name for name in YAML(typ="safe").load(FOLDER / "kustomization.yaml")["resources"]]
 OBJECTS = [one for file in FILES for one in YAML(typ="safe").load_all(file)]

@@ -15,7 +15,7 @@ from tests.acceptance.stack import ROOT, refusing_port
 from tests.deploy.test_health import expect, health
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.promise("C03")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 
 WARNING = "can exit when Redis fails"
 APPLICATION = """

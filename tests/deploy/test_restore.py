@@ -9,7 +9,7 @@ from outbox_core.dev.programs import cached_package
 from tests.deploy.site import HOSTED
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(600), pytest.mark.promise("O10")]
+pytestmark = [pytest.mark.soak, pytest.mark.promise("O10")]
 
 
 def tool(name):

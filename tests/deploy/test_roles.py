@@ -10,7 +10,7 @@ from tests.deploy.site import HOSTED
 from tests.stores.mongo.test_database_access import AuthenticatedMongo
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.promise("O11")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("O11")]
 REFUSED = {
     "monitor": ["insert board_events", "update trigger_effects", "insert pauses", "find orders"],
     "application": [

@@ -12,7 +12,7 @@ from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
 from tests.deploy.site import HOSTED
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 RELEASE = "cca9474"
 TENANTS = ("a", "b", "c")
 BEFORE_DISPATCHER = "ddef714"

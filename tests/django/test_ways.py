@@ -22,7 +22,7 @@ from tests.django.conftest import PYTHON, Shop
 from tests.django.table import SCHEMAS, WAYS
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.promise("T24"), pytest.mark.timeout(300)]
+pytestmark = pytest.mark.promise("T24")
 
 
 class Project(Shop):

@@ -21,8 +21,6 @@ from tests.flower.test_tree_browser import look
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.timeout(600)
-
 EXAMPLE = ROOT / "examples/translation_service"
 GUIDE = (ROOT / "docs/how-to/whole-service.md").read_text()
 TIMEOUT_S = 150

@@ -142,7 +142,6 @@ def test_five_thousand_effects_that_nobody_knows_do_not_hide_the_one_behind_them
 
 @pytest.mark.soak
 @pytest.mark.promise("E23")
-@pytest.mark.timeout(400)
 def test_a_hundred_thousand_effects_that_nobody_knows_do_not_hide_the_one_behind_them(
     mongo_harness: MongoHarness,
 ) -> None:

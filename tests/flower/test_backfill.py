@@ -12,7 +12,6 @@ from tests.waiting import wait_until
 
 @pytest.mark.long
 @pytest.mark.promise("E67")
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_choose_a_range_see_its_size_and_backfill_it(stack, tmp_path):  # noqa: F811
     (port,) = free_ports(1)

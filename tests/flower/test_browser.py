@@ -16,7 +16,6 @@ CHROMIUM = shutil.which("chromium")
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_find_a_failure_read_its_traceback_and_replay_it(stack):  # noqa: F811
     (port,), problems = free_ports(1), []

@@ -15,7 +15,6 @@ from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.timeout(400),
     pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
 ]
 

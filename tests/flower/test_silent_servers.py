@@ -16,7 +16,7 @@ from tests.tasks.conftest import deploy  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.long
 
 ERROR_S = 25
 PAGES = ["", "/tasks", "/task?id=one", "/errors", "/workflows", "/workers", "/schedules", "/limits", "/pauses"]

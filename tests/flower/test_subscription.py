@@ -29,7 +29,6 @@ def site(tmp_path, mongo_server):
 
 @pytest.mark.long
 @pytest.mark.promise("E73")
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_the_page_shows_deliveries_a_pause_and_a_hold_without_secrets(site, tmp_path):
     outbox, endpoints, url = site

@@ -15,7 +15,6 @@ from tests.flower.test_routes import BASIC, app, flower  # noqa: F401 - fixtures
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
     pytest.mark.filterwarnings("ignore::outbox_core.OutboxWarning"),
 ]

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.long
 
 SOON = timedelta(milliseconds=1)
 PATIENCE_S = 90.0

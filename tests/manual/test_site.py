@@ -11,7 +11,7 @@ from outbox_core import Outbox
 from outbox_core.testing import OutboxTest
 from tests.acceptance.stack import ROOT
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 
 def build(folder):

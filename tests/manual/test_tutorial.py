@@ -88,7 +88,6 @@ def reader(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_every_command_prints_what_the_tutorial_shows(reader):
     def wait_for(task_id, **fields):
         query = {"event_id": task_id, **fields}

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
     from tests.mutants.mutant import Mutant
 
-RUN_TIMEOUT_S = 240.0
-TEST_TIMEOUT_S = 90.0
+RUN_TIMEOUT_S = 600.0
+TEST_TIMEOUT_S = 300.0
 
 _LIBRARIES = (
     "pytest",

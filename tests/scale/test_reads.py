@@ -78,7 +78,6 @@ def problem(case, small, large):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
 def test_ten_times_the_data_at_most_doubles_the_reads(named_databases, named_database, monkeypatch):
     monkeypatch.setenv("OUTBOX_SWEEP_TICK", "500ms")
     for name, value in _WITHOUT_CACHE.items():

@@ -15,7 +15,7 @@ from tests.simulation.test_workers import send
 from tests.simulation.workers.simulation import simulated
 from tests.tiers import seeds
 
-pytestmark = [pytest.mark.promise("E57"), pytest.mark.timeout(600)]
+pytestmark = pytest.mark.promise("E57")
 
 OPERATOR = {"by": "ann", "why": "test"}
 OPTIONS = {

@@ -126,7 +126,6 @@ def test_a_fixed_sample_of_crash_points_in_memory(request, twin_stage, play):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("play", each(MEMORY))
 def test_a_crash_or_stall_at_any_call_keeps_every_guarantee_in_memory(
     request: pytest.FixtureRequest, twin_stage: TwinStage, play: Play

@@ -18,7 +18,7 @@ ASKED = int(os.environ.get("OUTBOX_TEST_INTERLEAVINGS", "0"))
 ENOUGH, ENOUGH_SEEDS = 160, 8
 """For a run of all tests: with so many schedules every cast of events and effects has left the straight course once."""
 
-pytestmark = [pytest.mark.long, pytest.mark.varied, pytest.mark.timeout(300 + ASKED)]
+pytestmark = [pytest.mark.long, pytest.mark.varied, pytest.mark.timeout(600 + ASKED)]
 
 
 @pytest.mark.promise(

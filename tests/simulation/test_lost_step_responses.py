@@ -11,7 +11,7 @@ from tests.simulation.crash.step_plays import OF_STEPS
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("store", ["memory", pytest.param("mongo", marks=[pytest.mark.soak, pytest.mark.timeout(600)])])
+@pytest.mark.parametrize("store", ["memory", pytest.param("mongo", marks=[pytest.mark.soak])])
 @pytest.mark.parametrize(
     "play", [pytest.param(play, id=play.name.replace(" ", "-"), marks=play.mark) for play in OF_STEPS]
 )

@@ -18,7 +18,7 @@ from tests.workflows.interpreter import FileLedger, register_with_files
 from tests.workflows.oracle import violations
 from tests.workflows.programs import generate
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(600), pytest.mark.promise("T15", "T16", "T17", "T18")]
+pytestmark = [pytest.mark.soak, pytest.mark.promise("T15", "T16", "T17", "T18")]
 
 SEEDS = range(SEED + 10_000, SEED + 10_060)
 

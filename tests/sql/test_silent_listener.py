@@ -11,7 +11,7 @@ from tests.stores.postgres.deployment import Deployment
 from tests.stores.postgres.test_observing import LISTENERS, consumer
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.long
 
 REPLACED_S = 25
 

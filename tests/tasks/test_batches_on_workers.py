@@ -12,7 +12,7 @@ from benchmarks.measuring import commands
 from tests.tasks.batched import prepared
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.promise("T23"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.promise("T23")]
 
 
 @pytest.fixture

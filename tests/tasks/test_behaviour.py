@@ -12,7 +12,7 @@ from celery.exceptions import TaskRevokedError, TimeLimitExceeded
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T03"), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.quick, pytest.mark.promise("T03")]
 SYSTEMS = {"plain": {"durable": False}, "durable": {}, "rabbitmq": {"rabbit": True}}
 
 

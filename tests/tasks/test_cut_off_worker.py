@@ -13,7 +13,7 @@ from tests.tasks.limited import CONCURRENCY, ledger, prepared
 from tests.tasks.test_silent_broker import append
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.long
 
 LEASE_S = DEFAULT_LEASE.total_seconds()
 

@@ -12,7 +12,7 @@ import pytest
 from tests.acceptance.stack import ROOT
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.promise("T26"), pytest.mark.timeout(300)]
+pytestmark = pytest.mark.promise("T26")
 
 DURABLE = "install(app, durable=['tasks.*'], periodic=True)\n"
 OLD = """

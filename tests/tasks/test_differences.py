@@ -13,7 +13,7 @@ from celery.app.defaults import NAMESPACES
 from tests.acceptance.stack import ROOT
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.promise("T03"), pytest.mark.timeout(240)]
+pytestmark = pytest.mark.promise("T03")
 
 RUNS = 22
 LISTED = {

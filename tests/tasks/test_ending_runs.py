@@ -10,7 +10,7 @@ from tests.tasks.deployment import pids
 from tests.tasks.test_requests import has_ended
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240), pytest.mark.promise("T09")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("T09")]
 
 REMAP = {"REMAP_SIGTERM": "SIGQUIT"}
 

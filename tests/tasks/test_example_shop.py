@@ -11,7 +11,7 @@ from tests.acceptance.stack import ROOT
 from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.promise("T12"), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.promise("T12")]
 
 EXAMPLE = ROOT / "examples/shop"
 STALLING = '''

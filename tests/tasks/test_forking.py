@@ -8,7 +8,7 @@ import pytest
 from tests.tasks.deployment import pids
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240), pytest.mark.promise("T09")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("T09")]
 
 FORK = """
 import functools, logging, os, signal, sys, threading, time

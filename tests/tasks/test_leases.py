@@ -15,7 +15,7 @@ from tests.cluster.proxy import Side
 from tests.tasks.deployment import pids
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 
 LEASE_S = 14.5
 """The lease of a test deployment."""

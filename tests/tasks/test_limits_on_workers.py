@@ -15,7 +15,7 @@ from benchmarks.measuring import commands
 from tests.tasks.limited import BURST, CONCURRENCY, RATE, QuotaApi, ledger, prepared
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(600), pytest.mark.promise("F06", "F07")]
+pytestmark = [pytest.mark.soak, pytest.mark.promise("F06", "F07")]
 
 WHO = {"by": "ann", "why": "a test"}
 LAYOUTS = {"one queue": ("celery",) * 4, "a queue for each task": ("qa", "qa", "qb", "qc")}

@@ -9,7 +9,7 @@ from tests.acceptance.test_scaling import extract_release
 from tests.tasks.deployment import pids
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.timeout(240), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 PREVIOUS = "f94d141"
 

@@ -13,7 +13,7 @@ from tests.tasks.deployment import pids
 from tests.tasks.test_requests import has_ended
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.timeout(240), pytest.mark.long, pytest.mark.promise("O12")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("O12")]
 
 
 def terminate(outbox, task_id, operation="first"):

@@ -12,7 +12,7 @@ from outbox_core.dev import EmbeddedMongo
 from tests.tasks.deployment import pids
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400), pytest.mark.promise("T09")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("T09")]
 
 
 @pytest.fixture

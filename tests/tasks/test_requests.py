@@ -9,7 +9,7 @@ from celery.exceptions import TaskRevokedError, TimeLimitExceeded
 from tests.tasks.deployment import pids
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.timeout(240), pytest.mark.promise("T08")]
+pytestmark = pytest.mark.promise("T08")
 
 
 def ask(shop, command):

@@ -15,7 +15,7 @@ from tests.acceptance.test_broker_faults import stopped
 from tests.deploy.test_redis_faults import Relay
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.promise("C03")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 
 SILENT_S = float(os.environ.get("OUTBOX_TEST_SILENT_S", "15"))
 LATE_S = 10

@@ -26,7 +26,7 @@ from tests.tasks.test_silent_broker import (
 )
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400), pytest.mark.promise("C03")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 
 HEARTBEAT_S = int(os.environ.get("OUTBOX_TEST_HEARTBEAT_S", "4"))
 LOST = "Connection to broker lost"

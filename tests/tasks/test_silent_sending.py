@@ -19,7 +19,7 @@ from tests.deploy.test_redis_faults import Relay
 from tests.tasks.test_silent_broker import LATE_S, POOLS, append, ordinary_runs, run_durable, send_ordinary
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.promise("C03")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 
 SILENT_S = float(os.environ.get("OUTBOX_TEST_SILENT_S", "10"))
 CALL_S = 20

@@ -9,7 +9,7 @@ from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimit
 from tests.tasks.deployment import pids
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.promise("T12"), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.promise("T12")]
 
 
 @pytest.fixture

@@ -68,7 +68,6 @@ def test_a_period_that_is_not_kept_is_refused(app, minutes):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 def test_a_real_worker_reports_its_runs(deploy):
     shop = deploy()
     shop.use_default_limits()

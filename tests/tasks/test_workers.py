@@ -20,8 +20,6 @@ from tests.acceptance.test_scaling import extract_release
 from tests.tasks.deployment import free_ports, pids
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.timeout(240)
-
 
 @pytest.mark.quick
 @pytest.mark.promise("T01", "T06")

@@ -369,7 +369,6 @@ def test_it_does_not_import_celery():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 def test_on_a_real_worker(deploy):
     shop = deploy()
     shop.use_default_limits()

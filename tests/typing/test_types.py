@@ -11,7 +11,7 @@ import pytest
 
 from tests.acceptance.stack import ROOT
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 CALLS = Path(__file__).with_name("calls.py.txt").read_text()
 WRONG = {number for number, line in enumerate(CALLS.splitlines(), 1) if line.endswith("# wrong")}

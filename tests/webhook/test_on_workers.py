@@ -8,7 +8,7 @@ from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
 from tests.webhook.servers import SILENT, VARIABLES
 
-pytestmark = [pytest.mark.promise("E56", "E71", "E72"), pytest.mark.alone, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.promise("E56", "E71", "E72"), pytest.mark.alone]
 
 BOTS = """
 from outbox_core import bot

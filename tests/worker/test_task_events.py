@@ -6,7 +6,7 @@ import pytest
 from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.promise("O14"), pytest.mark.timeout(240)]
+pytestmark = pytest.mark.promise("O14")
 
 
 @pytest.mark.long

@@ -22,7 +22,7 @@ from tests.deploy.test_shards import Member
 from tests.stores.mongo.test_database_access import admin  # noqa: F401 - a fixture
 from tests.tasks.deployment import free_ports
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.promise("E02")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("E02")]
 EVENT = {"type": "order"}
 
 

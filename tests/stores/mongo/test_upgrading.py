@@ -329,7 +329,6 @@ def replicated(replica_set, database_name):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 def test_a_build_needs_only_a_majority_and_says_when_it_waits_for_one(replica_set, replicated, said):
     down, slow = replica_set.secondaries()
     down.kill()
@@ -343,7 +342,6 @@ def test_a_build_needs_only_a_majority_and_says_when_it_waits_for_one(replica_se
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 def test_an_earlier_releases_build_is_finished_without_the_member_that_is_down(replica_set, replicated):
     replica_set.secondaries()[0].kill()
     (retention,) = (step.collections[0].indexes for step in STEPS if step.name == "retention")
