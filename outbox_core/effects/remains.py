@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import effect_label
+from outbox_core.common.ids import TASKS, effect_label
+from outbox_core.effects.model import DEFAULT_TENANT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -57,5 +58,7 @@ def _label(key: str) -> str:
             return f"task {task_id}"
         case [tenant_id, event_id]:
             return f"event {event_id} of tenant {tenant_id}"
+        case [tenant_id, kind, task_id] if kind == TASKS and tenant_id != DEFAULT_TENANT:
+            return f"task {task_id} of tenant {tenant_id}"
         case _:
             return effect_label(key)

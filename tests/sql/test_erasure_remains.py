@@ -50,7 +50,8 @@ def test_related_tasks_are_listed_and_can_be_erased_afterwards(site):
     kept = site.kept()
     for dry_run in (True, False):
         assert ids_in(erase(site, "ada", dry_run=dry_run).remains.tasks) == {"root", "adas"}
-    assert "task adas: echo was called by an erased task" in site.cli("tasks", "erase", "ada", *YES, code=1)
+    printed = site.cli("tasks", "erase", "ada", *YES, code=1)
+    assert "task adas of tenant b: echo was called by an erased task" in printed
     report = json.loads(site.cli("tasks", "erase", "ada", "--with-calls", "--json", *YES))
     assert (report["changed"], ids_in(report["remains"]["tasks"])) == (1, {"root"})
     assert (site.holding(ERASED), site.kept()) == ({}, kept)
