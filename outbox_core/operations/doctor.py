@@ -404,7 +404,7 @@ class Doctor:
         return CheckResult("ok", f"`install` is still needed for {listed}" if listed else "`install` can be removed")
 
     def _alarms(self) -> CheckResult:
-        active = [f"{condition.alarm} ({condition.subject})" for condition in self._overview.conditions]
+        active = [f"{one.alarm} ({one.subject}: {one.text})" for one in self._overview.conditions]
         fix = "see docs/runbook.md; an alarm ends 15 minutes after its cause"
         return _finding(active, "active:", fix, "warning") or CheckResult("ok", "none")
 

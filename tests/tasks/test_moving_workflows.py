@@ -256,3 +256,10 @@ def test_doctor_names_a_task_whose_runs_are_held(service, monkeypatch):
     monkeypatch.setattr(Doctor, "_overview", replace(overview, conditions=[alarm]))
     ((name, result),) = Doctor(service.outbox, "worker", list)._changed_workflows()
     assert (name, result.text.endswith(" process"), "--accept-changes" in result.fix) == ("workflows", True, True)
+
+
+def test_doctor_shows_the_example_of_a_failed_check(service, monkeypatch):
+    text = "task process did not reach step 'ask' (for example in order-17)"
+    alarm = ActiveAlarm(alarm="failed_check", subject="step-not-reached:process", text=text, since=None)
+    monkeypatch.setattr(Doctor, "_overview", replace(service.outbox.overview(), conditions=[alarm]))
+    assert text in Doctor(service.outbox, "worker", list)._alarms().text
