@@ -102,14 +102,17 @@ class Checks:
             self.standing[finding] = None
             self._warn(finding, _place_of(function) or _calling_place())
 
-    def report(self, check: Check, subject: str, detail: str, *, example: str = "") -> None:
-        """Like `fail`, where raising would prevent nothing or would stop other work. It never raises."""
+    def report(self, check: Check, subject: str, detail: str, *, example: str = "", function: object = None) -> None:
+        """Like `fail`, where raising would prevent nothing or would stop other work. It never raises.
+
+        The warning points to `function`, if one is given.
+        """
         if self.allows(check, subject):
             return
         finding = Finding(check, subject, detail, example)
         self.on_failure(finding)
         try:
-            self._warn(finding, _calling_place())
+            self._warn(finding, _place_of(function) or _calling_place())
         except OutboxWarning:  # A filter has turned it into an error.
             logging.getLogger("outbox.run").warning("%s", finding)
 

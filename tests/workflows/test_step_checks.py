@@ -312,8 +312,10 @@ def test_step_not_reached_fires_for_a_renamed_step(service):
     service.start(lambda step: (service.do(step, "charge"), service.do(step, "ship")))
     service.flows.broken.clear()
     service.release(lambda step: (service.do(step, "pay"), service.do(step, "ship")))
-    with pytest.warns(OutboxWarning, match="did not reach step 'charge'"):
+    with pytest.warns(OutboxWarning, match="did not reach step 'charge'") as caught:
         service.change("retry")
+    warning, code = caught.pop(OutboxWarning), service.task.run.__code__
+    assert (warning.filename, warning.lineno) == (code.co_filename, code.co_firstlineno)
     assert [service.row.steps[position].name for position in service.row.unreached_steps] == ["charge"]
 
 

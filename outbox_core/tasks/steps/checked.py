@@ -211,4 +211,4 @@ class CheckedStepLog(StoredStepLog):
 
     def _report(self, check: Check, what: str) -> None:
         name = self.task.name
-        self._checks.report(check, name, f"task {name} {what}", example=self.run.effect.task_id)
+        self._checks.report(check, name, f"task {name} {what}", example=self.run.effect.task_id, function=self.task.run)
