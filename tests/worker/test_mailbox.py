@@ -59,6 +59,19 @@ def test_messages_arrive_again_after_the_broker_has_lost_its_data_and_connection
     assert received.get() == b"after"
 
 
+def test_the_end_of_a_logged_failure_is_logged_once(opened, monkeypatch, caplog):
+    def time_out_once(_mailbox, _connection):
+        monkeypatch.setattr(BrokerMailbox, "_read", read)
+        raise TimeoutError
+
+    read = BrokerMailbox._read
+    monkeypatch.setattr(BrokerMailbox, "_read", time_out_once)
+    mailbox, received = opened("first")
+    wait_until(lambda: mailbox.send("first", b"after") or received.qsize() > 1, 20, "two messages")
+    assert caplog.text.count("cannot reach this one") == 1
+    assert caplog.text.count("can reach this one through the broker again") == 1
+
+
 def test_another_kind_of_broker_is_not_used():
     mailbox = BrokerMailbox(Celery(broker="memory://", set_as_current=False))
     mailbox.open("first", pytest.fail)

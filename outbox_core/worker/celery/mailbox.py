@@ -131,6 +131,8 @@ class BrokerMailbox:
                 is_checking = False
 
     def _deliver(self, message: Any) -> None:
+        if self._failures:
+            _log.warning("other workers can reach this one through the broker again")
         self._failures = 0
         if message.body:
             self._on_message(message.body)
