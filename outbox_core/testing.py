@@ -333,26 +333,34 @@ class OutboxTest:
         """Return the committed events in order, optionally filtered by type.
 
         `tenant` defaults to the kit's. If that is `test`, the events that the code under test has published without a
-        tenant are included.
+        tenant are included, and there is a warning if only other tenants have such events.
         """
         self._sql.collect()
         tenants = {tenant} if tenant else {self.tenant, *self._also_listed}
-        logs = [self._events_of(one) for one in sorted(tenants)]
+        logs = [self._events_of(one, type) for one in sorted(tenants)]
         storage = self.outbox.twin.storage
         with storage.lock:
             stored = storage.documents("board_events").values()
             positions = {(one["tenant_id"], one["seq"]): position for position, one in enumerate(stored)}
-        found = heapq.merge(*logs, key=lambda event: positions[event.tenant_id, event.seq])
-        return [event for event in found if type in {None, event.attributes.type}]
+        found = list(heapq.merge(*logs, key=lambda event: positions[event.tenant_id, event.seq]))
+        if not found and not tenant and self._also_listed:
+            self._warn_of_events_in({tenant_id for tenant_id, _seq in positions}, type)
+        return found
 
-    def _events_of(self, tenant: str) -> list[Event]:
+    def _warn_of_events_in(self, tenants: set[str], event_type: str | None) -> None:
+        """Without this, a test that expects no events would pass although the application has published some."""
+        if others := sorted(one for one in tenants if self._events_of(one, event_type)):
+            message = f"events() has left out the events of other tenants; to get them, pass tenant={others[0]!r}"
+            warnings.warn(message, stacklevel=3)
+
+    def _events_of(self, tenant: str, event_type: str | None) -> list[Event]:
         found: list[Event] = []
         log = self.outbox.tenant(tenant).log
         after = 0
         while entries := log.read_after(after, _PAGE):
             found += [entry for entry in entries if isinstance(entry, Event)]
             after = entries[-1].seq
-        return found
+        return [event for event in found if event_type in {None, event.attributes.type}]
 
     def assert_delivered(self, bot_id: str | NamedTask, times: int = 1) -> None:
         """Assert that exactly `times` calls of the task have succeeded. Otherwise, the error lists all calls."""

@@ -259,3 +259,15 @@ def test_a_model_with_aliases_is_stored_and_read_by_its_field_names(app: Celery)
         kit.run_to_the_end()
         assert kit.events()[0].data == {"order_id": 17}
         kit.assert_delivered("confirm")
+
+
+@pytest.mark.filterwarnings("error")
+def test_events_warns_if_only_other_tenants_have_the_events() -> None:
+    kit = OutboxTest()
+    kit.outbox.publish("reading", tenant="north")
+    with pytest.warns(UserWarning, match="pass tenant='north'") as caught:
+        assert kit.events("reading") == []
+    assert caught[0].filename == __file__
+    assert len(kit.events("reading", tenant="north")) == 1
+    assert kit.events("reading", tenant="default") == []
+    assert kit.events("alert") == []
