@@ -2,6 +2,7 @@
 
 import json
 from datetime import UTC, datetime
+from unittest import mock
 
 import pytest
 from celery import Task, chord, group
@@ -117,6 +118,9 @@ def test_a_search_lists_results_errors_steps_and_signals(site):
     site.work()
     for dry_run in (True, False):
         assert ids_in(search(site, dry_run=dry_run).unsearchable_ids) == {*functions, "large"}
+    with mock.patch("outbox_core.operations.tasks.query.SEARCH_S", 60):
+        after_events = site.outbox.find_events(search=ERASED).erase(**WHO).remains
+    assert ids_in(after_events.unsearchable_ids) == {*functions, "large"}
     erase(site, *functions, "large")
     assert (site.holding(ERASED), bool(search(site))) == ({}, False)
 

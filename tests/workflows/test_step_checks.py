@@ -13,7 +13,7 @@ from outbox_core import OutboxWarning
 from outbox_core.tasks.steps.arguments import by_name, hash_arguments
 from tests.workflows.releases import Service
 
-pytestmark = [pytest.mark.quick, pytest.mark.promise("T29")]
+pytestmark = pytest.mark.promise("T29")
 
 
 @pytest.fixture

@@ -24,10 +24,14 @@ from outbox_core.errors import OutboxError
 from outbox_core.events.staged import relay_tenant
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.erasing.leftovers import Leftovers
+from outbox_core.operations.erasing.searching import CountingSearch
 from outbox_core.operations.erasing.work import TASKS_PER_WRITE, batch_sources, end_abandoned, obstacle_in
 from outbox_core.operations.tasks.data import DataChanger
 from outbox_core.operations.tasks.lookup import by_tenant
+from outbox_core.operations.tasks.query import TaskQuery
 from outbox_core.tasks.display import one_line
+from outbox_core.tasks.scan import KINDS, TaskScan
+from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.stored_meters import FLUSH_S
 
 if TYPE_CHECKING:
@@ -194,12 +198,21 @@ class EventEraser:
 
 
 def note_searched_tasks(outbox: TaskOperatorMethods, leftovers: Leftovers, search: str, tenant_id: str | None) -> None:
-    """List the tasks that still have the data that was searched for, as far as one page finds them.
+    """List the tasks that may still have the data that was searched for, as far as one page finds them.
 
     A task can be stored for longer than its event. A store error becomes a note, so the caller still gets a report.
     """
+    words = CountingSearch(search, leftovers)
     try:
-        page = outbox.find_tasks(search=search, tenant=tenant_id).page()
+        scan = TaskScan(
+            now=outbox.store.maintenance.estimated_now(),
+            states=tuple(TaskState),
+            kinds=KINDS["task"],
+            tenant_id=tenant_id,
+            patterns=words.patterns,
+            with_outputs=True,
+        )
+        page = TaskQuery(outbox.store, outbox.runtime, scan, words, ()).page()
     except OutboxError as error:
         reason = one_line(str(error))
         leftovers.notes.append(f"could not check whether any task still has this data ({reason}); {_ERASE_TASKS}")
