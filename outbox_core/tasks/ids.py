@@ -5,7 +5,9 @@ from __future__ import annotations
 import secrets
 import time
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import UUID
+
+from kombu.utils.uuid import uuid
 
 _VERSION = 0x7 << 76
 _VARIANT = 0b10 << 62
@@ -13,7 +15,7 @@ _VARIANT = 0b10 << 62
 
 def new_task_id(app: Any) -> str:
     """Return the default id of a call."""
-    return ordered_id(app) or str(uuid4())
+    return ordered_id(app) or str(uuid())
 
 
 def ordered_id(app: Any) -> str | None:
