@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.promise("E51"), pytest.mark.timeout(900)]
 
 DISPATCH = "outbox_core.worker.dispatch."
 TIMINGS = "outbox_core.worker.timings."
-MEAN, LONGEST, COMMANDS, ANNOUNCEMENTS, WAKEUPS = Figures._fields
+MEAN, LONGEST, COMMANDS, ANNOUNCEMENTS, WAKEUPS, POLLS = Figures._fields
 LEAST_LOSS = 1.1
 """Without its rule, a figure is at least this multiple of what it is with the rule."""
 
@@ -111,7 +111,7 @@ RULES = {
         MEAN,
     ),
     "poll-gap": Rule(
-        TIMINGS + "MIN_POLL_GAP_S", 0, load(Calls(36, 0.5, per_second=200), workers=18, processes=1, idle_s=3), COMMANDS
+        TIMINGS + "MIN_POLL_GAP_S", 0, load(Calls(60, 0.3, per_second=400), workers=12, processes=2, idle_s=1.2), POLLS
     ),
     "patience": Rule(
         DISPATCH + "poller.Poller.patience_s",
@@ -122,7 +122,7 @@ RULES = {
     "growing-patience": Rule(
         TIMINGS + "PATIENCE_POLLS",
         0,
-        load(Calls(30, per_second=3), workers=6, processes=16, round_trip_ms=150),
+        load(Calls(60, per_second=6), workers=6, processes=16, round_trip_ms=150),
         COMMANDS,
     ),
     "quicker-polls": Rule(
@@ -134,9 +134,7 @@ RULES = {
         load(Calls(200, 25, tenants=200), Calls(1, kind="limited", after_s=20), processes=1, round_trip_ms=200),
         COMMANDS,
     ),
-    "standby": Rule(
-        DISPATCH + "standby.Standby.begin", returning(False), load(Calls(1), workers=6, idle_s=30), COMMANDS
-    ),
+    "standby": Rule(DISPATCH + "standby.Standby.begin", returning(False), load(Calls(1), workers=6, idle_s=30), POLLS),
     "timers": Rule(
         DISPATCH + "distributor.Distributor.expect", returning(), load(Calls(5, per_second=3, kind="delayed")), MEAN
     ),

@@ -9,6 +9,7 @@ from unittest.mock import patch
 from celery import chain, chord
 
 from outbox_core import Batch
+from outbox_core.stores.mongo.polling import Polling
 from outbox_core.worker.dispatch.wakeups import Wakeups
 from tests.simulation.workers.server import Chances, Stream
 from tests.simulation.workers.simulation import simulated
@@ -41,6 +42,8 @@ class Figures(NamedTuple):
     commands: int
     announcements: int
     wakeups: int
+    polls: int
+    """A poll reads several collections, so it costs the server more than most commands."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +69,7 @@ class Load:
             simulated(seed, self.chances) as simulation,
             patch.object(Stream, "try_next", read),
             patch.object(Wakeups, "send", autospec=True, side_effect=Wakeups.send) as send,
+            patch.object(Polling, "poll", autospec=True, side_effect=Polling.poll) as poll,
             # A real process estimates the server's time. With the stand-in, it would send a command each time.
             patch("outbox_core.stores.mongo.client.server_now", lambda _database: simulation.scheduler.now()),
         ):
@@ -74,6 +78,7 @@ class Load:
             simulation.server.distance_s = self.round_trip_ms / 2000
             simulation.start_workers(self.workers, self.processes)
             simulation.server.commands.clear()
+            poll.reset_mock()
             scheduler.run_for(self.idle_s)
             for sender in senders:
                 sender.send_all()
@@ -87,7 +92,12 @@ class Load:
             assert not simulation.errors.lines
             commands = sum(process != "client" for _at, process, *_ in simulation.server.commands)
             return Figures(
-                round(1000 * mean(waits)), round(1000 * max(waits)), commands, sum(map(bool, changes)), send.call_count
+                round(1000 * mean(waits)),
+                round(1000 * max(waits)),
+                commands,
+                sum(map(bool, changes)),
+                send.call_count,
+                poll.call_count,
             )
 
 
