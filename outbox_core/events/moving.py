@@ -42,7 +42,7 @@ def is_untouched(work: StoredEffect) -> bool:
 def has_started(work: StoredEffect) -> bool:
     """Return whether a call, or one that it stands for, shows signs of a run. A killed run may use no attempt."""
     has_ended_run = any(entry.edge not in _EDGES_WITHOUT_RUN for entry in work.history)
-    has_run = work.is_task and (has_ended_run or work.waiting_since or work.run_times)
+    has_run = work.is_task and (has_ended_run or work.waiting_since or work.run_times or work.was_interrupted)
     return bool(has_run or work.trace_entry(RECEIPTS_OF))
 
 

@@ -3,6 +3,8 @@
 import pytest
 
 from outbox_core import Match, RetryLater
+from outbox_core.effects.stored import StoredEffect
+from outbox_core.events.moving import has_started
 from outbox_core.events.retiring import Handover
 from outbox_core.operations.handover import Handovers
 from outbox_core.testing import OutboxTest
@@ -78,3 +80,9 @@ def test_a_started_call_stays_if_two_calls_would_share_its_receipts(shop, names,
 def test_each_successor_of_a_call_that_has_not_started_makes_its_own_write(shop):
     shop.move("pay", "charge", "bill")
     assert sorted(dict(shop.finish()).values()) == [1, 2]
+
+
+def test_a_run_that_a_shutdown_has_ended_counts_as_started():
+    released = {"_id": "test|#task|one", "kind": "task", "claims": 1}
+    assert not has_started(StoredEffect(released))
+    assert has_started(StoredEffect({**released, "interrupted": True}))
