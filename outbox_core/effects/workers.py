@@ -105,7 +105,7 @@ class WorkerReport:
     """The database in its MongoDB URL, or else the one in use. It is "" if OUTBOX_MONGO_DB is set."""
     backends: Sequence[str] | None = ()
     """The digests of its result backends other than "outbox", or None in release 0.5.0."""
-    outlasted: Sequence[str] = ()
+    with_lasting_results: Sequence[str] = ()
     """Some of its tasks whose results in those backends expire later than their calls."""
     postgres: str | None = ""
     """Its `Settings.postgres_location`, or None in release 0.5.0."""

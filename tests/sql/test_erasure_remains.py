@@ -86,7 +86,7 @@ def test_results_that_outlast_their_calls_are_said_to_remain(site, expires, expe
         other.task(name="brief", keep_for="1h", shared=False)(returns)
         other.task(name="usual", shared=False)(returns)
         assert outbox.tasks.with_lasting_results == expected
-    site.outbox.store.workers.record(worker_report("worker", outlasted=expected))
+    site.outbox.store.workers.record(worker_report("worker", with_lasting_results=expected))
     assert bool(TenantErasure(site.outbox, "default").remains()) == bool(expected)
 
 
@@ -158,7 +158,8 @@ def test_what_a_search_cannot_read_is_counted(site):
         report = site.outbox.find_tasks(search=ERASED).change("erase", **WHO, dry_run=dry_run)
         assert ids_in(report.remains.unsearchable_ids) == {result.id for result in unsearchable}
         assert (report.settled, report.remains.unsearchable) == (1, 5)
-    assert ids_in(site.outbox.find_events(search=ERASED).erase(**WHO).remains.unsearchable_ids) == {"hidden"}
+    report = site.outbox.find_events(search=ERASED).erase(**WHO)
+    assert ids_in(report.remains.unsearchable_ids) == {"hidden", *(result.id for result in unsearchable)}
 
 
 def test_a_reason_is_reported_because_it_stays(site):

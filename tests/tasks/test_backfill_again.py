@@ -8,10 +8,10 @@ from click.testing import CliRunner
 from outbox_core import InvalidInputError, Match, Outbox
 from outbox_core.cli import outbox as commands
 from outbox_core.effects.dead_letters import operator_request
-from outbox_core.effects.workers import WorkerReport
 from outbox_core.events.retiring import Handover
 from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.handover import Handovers
+from tests.harness.workers import report as worker_report
 from tests.tasks.test_backfill import add_task, by_subject, publish, seen  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - fixtures
@@ -204,19 +204,7 @@ def test_a_dropped_call_is_replaced_once_and_a_cancelled_one_is_not(kit, seen, d
 
 
 def report_earlier_worker(kit):
-    kit.outbox.store.workers.record(
-        WorkerReport(
-            backends=None,
-            worker_id="w",
-            name="old",
-            queues=[],
-            default_queue="",
-            tasks=[],
-            pool="",
-            concurrency=1,
-            running=0,
-        )
-    )
+    kit.outbox.store.workers.record(worker_report("old", backends=None))
 
 
 def test_nothing_is_repeated_beside_a_worker_of_an_earlier_release(kit, drop):

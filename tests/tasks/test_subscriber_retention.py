@@ -8,7 +8,6 @@ import pytest
 
 from outbox_core import Match, TransientError
 from outbox_core.effects.ending import WRITE_RESULT
-from outbox_core.effects.workers import WorkerReport
 from outbox_core.events import launching
 from outbox_core.events.bots import Bot
 from outbox_core.operations import run_retention
@@ -17,6 +16,7 @@ from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.run_records import MongoRunRecords
 from outbox_core.stores.mongo.store import driver_database
 from outbox_core.testing import OutboxTest
+from tests.harness.workers import report as worker_report
 
 pytestmark = pytest.mark.promise("T25")
 
@@ -124,19 +124,7 @@ def test_a_review_can_be_interrupted_before_each_write(shop, monkeypatch, age, w
 def test_run_records_stay_while_a_worker_of_an_earlier_release_needs_them(shop):
     shop.publish()
     shop.kit.run_for("8d")
-    shop.outbox.store.workers.record(
-        WorkerReport(
-            backends=None,
-            worker_id="w",
-            name="old",
-            queues=[],
-            default_queue="",
-            tasks=[],
-            pool="",
-            concurrency=1,
-            running=0,
-        )
-    )
+    shop.outbox.store.workers.record(worker_report("old", backends=None))
     shop.wait("1s")
     assert shop.database["runs"].count_documents({}) == 1
     shop.wait("1h")

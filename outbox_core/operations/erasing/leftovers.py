@@ -33,7 +33,7 @@ _NO_INDEX = "the events that these tasks have published cannot be listed until `
 def _notes_on_expired_calls(workers: Sequence[Worker]) -> list[str]:
     """Say so if a result backend may have the results of calls that are no longer stored."""
     live = [worker for worker in workers if worker.alive]
-    names = sorted({name for worker in live or workers for name in worker.outlasted})
+    names = sorted({name for worker in live or workers for name in worker.with_lasting_results})
     if not names:
         return []
     note = (

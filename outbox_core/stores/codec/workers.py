@@ -70,7 +70,7 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         bots=_names(document.get("bots")),
         url_database=stored_text(document, "url_database"),
         backends=None if document.get("backends") is None else _names(document["backends"]),
-        outlasted=_names(document.get("outlasted")),
+        with_lasting_results=_names(document.get("with_lasting_results")),
         postgres=None if document.get("postgres") is None else stored_text(document, "postgres"),
         started_at=document["started_at"],
         seen_at=document["seen_at"],

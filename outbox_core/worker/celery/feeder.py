@@ -180,7 +180,7 @@ class PoolFeeder:
             periodic=entries.is_periodic,
             schedules=entries.tokens,
             backends=self._backends,
-            outlasted=self._with_lasting_results,
+            with_lasting_results=self._with_lasting_results,
             postgres=self._installation.outbox.settings.postgres_location,
         )
 
