@@ -118,7 +118,7 @@ def test_many_claims_keep_their_leases_while_mongodb_is_slow_or_one_is_locked(re
 
 @pytest.mark.promise("E43")
 def test_a_claim_that_could_not_be_read_back_is_released_by_its_own_worker(replica_set, shop):
-    first = shop.worker("-nfirst")
+    first = shop.worker("-nfirst", OUTBOX_HINTS="false")  # It would claim an announced call with another command.
     shop.worker("-nsecond", "-Qother")
     primary = replica_set.primary()
     with primary.proxy.cutting("findAndModify", Side.REPLY, times=1_000) as cut:

@@ -12,6 +12,7 @@ from celery import chord, group
 from kombu.exceptions import OperationalError
 
 from outbox_core.errors import UnreachableError
+from outbox_core.tasks.sending.broker import _VERIFIED_S
 from outbox_core.worker.celery.broker import waiting_in
 from tests.acceptance.test_broker_faults import stopped
 from tests.cluster.proxy import Proxy, ProxyThread
@@ -187,6 +188,9 @@ def test_tasks_that_use_the_broker_do_not_fill_the_pool(prepare, rabbit, pool):
 
     send(0)
     wait_until(lambda: len(ordinary_runs(shop)) == 3, 20, "the follow-on tasks run")
+    # A message that is sent just as the broker goes silent can arrive beside its retry.
+    wait_until(lambda: not stored(shop, "outbox.publish", state={"$ne": "done"}), what="the first are published")
+    time.sleep(_VERIFIED_S)
     with frozen_broker(shop):
         for first in (3, 6, 9):
             send(first)
