@@ -31,6 +31,7 @@ _TASK_OPTIONS = (
 )
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
 _ONLY_FOR_CALLS = ("tenant", "session", "countdown", "eta")
+_LIMIT_KEYS = ("concurrency_key", "rate_limit_key", "limit_key")
 _OTHER_NAMES = {
     "max_attempts": "max_retries",
     "max_retry": "max_retries",
@@ -110,6 +111,8 @@ def _wrong_value(cls: Any, name: str) -> str:
         return f"{name} is not a {name.title()} (pass one such as {_EXAMPLES[name]})"
     if name == "burst" and (cls.rate_limit or isinstance(getattr(cls, "limit", None), Limit)):
         return "burst is not an option of a task (pass it to a Limit)"
+    if name in _LIMIT_KEYS and is_passed:
+        return f"{name} is not an option (a limit can be divided only by tenant, with per_tenant=True)"
     if name in _ONLY_FOR_CALLS and is_passed:
         return f"{name} is not an option of a task (pass it to apply_async)"
     if name in _OTHER_NAMES and (is_passed or name in _NAMES_FROM_BOTS):
