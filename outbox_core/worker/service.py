@@ -6,7 +6,6 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.limits import SHORTEST_RETENTION
 from outbox_core.effects.model import DueEffect
 from outbox_core.effects.workers import RECORD_INTERVAL
 from outbox_core.handlers import observers
@@ -32,7 +31,6 @@ from outbox_core.worker.upkeep.ticks import unblock_tenants
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
-    from datetime import timedelta
 
     from outbox_core.effects.controls import Override
     from outbox_core.effects.retention import Pass
@@ -100,8 +98,8 @@ class WorkerService:
                 review = after_step(outbox.store, "retention", retention.step)
                 self._loops.append(Loop("ending the retention of tasks", review))
             elif outbox.tasks.keys():
-                self._add_review("held calls", retention.review_held_calls, SHORTEST_RETENTION)
-            self._add_review("run records", partial(review_runs, outbox.store, outbox.runtime), REVIEW_INTERVAL)
+                self._add_review("wide groups", after_step(outbox.store, "retention", retention.review_wide_groups))
+            self._add_review("run records", partial(review_runs, outbox.store, outbox.runtime))
             self._loops.append(schema_completion_loop(outbox.store))
             if settings.postgres_url:
                 self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
@@ -117,11 +115,11 @@ class WorkerService:
             self._loops += [self._locator, schema_completion_loop(outbox.postgres)]
         self._starter = Loop("preparing the database", self._start_when_ready)
 
-    def _add_review(self, subject: str, review: Callable[[], float], interval: timedelta) -> None:
-        """Start a review at each interval, in a thread that ends with it."""
+    def _add_review(self, subject: str, review: Callable[[], float]) -> None:
+        """Start a review at each REVIEW_INTERVAL, in a thread that ends with it."""
         loop = Loop(f"reviewing {subject}", review, on_demand=True)
         self._loops.append(loop)
-        self.ticker.add(subject, loop.wake, interval)
+        self.ticker.add(subject, loop.wake, REVIEW_INTERVAL)
 
     def start(self) -> None:
         """Start in the background, once the database can be reached and has the schema steps that a worker needs."""

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 from celery import chain, chord
@@ -10,6 +11,7 @@ from outbox_core import Batch
 from outbox_core.common.limits import Limits
 from outbox_core.effects.model import NewTask
 from outbox_core.events.bots import Bot
+from outbox_core.operations.tasks.data import Retention
 from tests.harness.workers import report
 from tests.simulation.test_workers import send
 from tests.simulation.workers.simulation import simulated
@@ -161,6 +163,16 @@ def test_a_burst_of_slow_tasks_after_quick_ones_uses_every_process(seed):
             simulation.scheduler.run_for(0.5)
             assert [len(worker.running) for worker in workers] == [2, 2, 2, 2]
             simulation.scheduler.run_for(6)
+
+
+def test_a_worker_with_the_default_retention_does_not_review_tasks_every_minute():
+    with (
+        simulated() as simulation,
+        patch.object(Retention, "_review_page", autospec=True, side_effect=Retention._review_page) as review,
+    ):
+        simulation.start_workers(1)
+        simulation.scheduler.run_for(130)
+    assert review.call_count == 1
 
 
 def test_a_worker_with_only_plain_tasks_starts_no_thread_for_other_features():

@@ -34,7 +34,7 @@ def count_chunks(site):
     return site.outbox.store.database["chunks"].count_documents({})
 
 
-@pytest.mark.parametrize("review", [None, Retention.step, Retention.review_held_calls])
+@pytest.mark.parametrize("review", [None, Retention.step, Retention.review_wide_groups])
 def test_the_calls_that_waited_in_a_batch_are_erased(site, review):
     start_after_a_task(site)
     site.work()

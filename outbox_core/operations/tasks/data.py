@@ -131,6 +131,7 @@ class Retention:
         self._runtime = runtime
         self._keep_failed = keep_failed
         self._after: TaskPosition | None = None
+        self._groups_due_at = 0.0
 
     @property
     def is_used(self) -> bool:
@@ -146,11 +147,16 @@ class Retention:
             self._discard(now, now - self._keep_failed)
         return 0.0 if rows or self._after else _IDLE_S * self._runtime.entropy.jitter()
 
-    def review_held_calls(self) -> float:
+    def review_wide_groups(self) -> float:
         """Replaces `step` unless `is_used`. MongoDB would expire a call of STORE_CALLS, but not its chunks."""
+        clock = self._runtime.clock
+        if clock.monotonic() < self._groups_due_at:
+            return math.inf
         now = self._store.maintenance.now()
-        rows = self._review_page(now, STORE_CALLS)
-        return 0.0 if rows else math.inf
+        if self._review_page(now, STORE_CALLS):
+            return 0.0
+        self._groups_due_at = clock.monotonic() + SHORTEST_RETENTION.total_seconds()
+        return math.inf
 
     def _review_page(self, now: datetime, built_in: str = "") -> Sequence[StoredEffect]:
         rows = self._store.maintenance.retention.to_review(now, _REVIEWED_ROWS, built_in)
