@@ -140,6 +140,17 @@ def test_a_search_lists_a_body_that_only_its_chord_has(site, plain):
     assert "chords" in site.holding(ERASED)
     (reason,) = search(site).unsearchable_ids.values()
     assert "a chord whose body may have the data" in reason
+    after_events = site.outbox.find_events(search=ERASED).erase(**WHO).remains
+    assert list(after_events.unsearchable_ids.values()) == [reason]
+
+
+def test_a_search_says_that_it_cannot_read_the_workers_result_backend(site):
+    site.outbox.store.workers.record(worker_report("without"))
+    assert not search(site)
+    site.outbox.store.workers.record(worker_report("with", backends=["digest"]))
+    for remains in (search(site), site.outbox.find_events(search=ERASED).erase(**WHO).remains):
+        (note,) = remains.notes
+        assert note.startswith("the result backend was not searched")
 
 
 def test_a_tenants_work_for_other_tenants_is_listed(site):

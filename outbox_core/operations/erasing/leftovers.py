@@ -27,6 +27,10 @@ _PUBLISHED = "it was published by an erased task or subscriber"
 _FOR_OTHER_TENANT = "it comes from a task or subscriber of the erased tenant"
 _RESULTS_STAY = "called ordinary tasks, whose results stay until result_expires has passed"
 _UNLISTED_CHUNKS = "large values of expired or changed calls were not searched; workers delete those within a day"
+_UNSEARCHED_BACKEND = (
+    "the result backend was not searched; if a task has the data only in its result or progress there, "
+    "erase it by id or wait until result_expires has passed"
+)
 _NO_INDEX = "the events that these tasks have published cannot be listed until `outbox schema` has built an index"
 
 
@@ -52,6 +56,7 @@ class Leftovers:
         self.events: dict[str, str] = {}
         workers = store.workers.all()
         self._older_workers = {worker.worker_id for worker in workers if worker.is_0_5_0_or_older}
+        self._has_other_backend = any(worker.backends for worker in workers)
         self.notes = [*notes, *_notes_on_expired_calls(workers)]
         self._unsearchable = 0
         self._unsearchable_ids: dict[str, str] = {}
@@ -103,8 +108,10 @@ class Leftovers:
             return
         self.notes.append(_NO_INDEX)
 
-    def add_unlisted_chunks(self, tenant_id: str | None) -> None:
-        """Note the large values that no task leads to, and that a search therefore cannot count."""
+    def add_unsearched(self, tenant_id: str | None) -> None:
+        """Note what a search cannot count: a backend such as Redis, and the large values that no task leads to."""
+        if self._has_other_backend:
+            self.notes.append(_UNSEARCHED_BACKEND)
         if self._store.events.has_unlisted_chunks(tenant_id):
             self.notes.append(_UNLISTED_CHUNKS)
 

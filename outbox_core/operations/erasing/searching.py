@@ -17,11 +17,9 @@ from outbox_core.tasks.display import BASE64, EMBEDDED, ENCODED, hides_arguments
 from outbox_core.tasks.headers import RESULTS_OF
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.model import Event
-    from outbox_core.events.search import ChordBody
+    from outbox_core.events.search import EventSearch
     from outbox_core.operations.erasing.leftovers import Leftovers
 
 _MAY_BE_UNSEARCHABLE = f"{LARGE}|{ENCODED}|{BASE64}|{RESULTS_OF}|argsrepr|{MAY_HAVE_SECRET}"
@@ -54,9 +52,10 @@ class CountingSearch(ArgumentSearch):
             self._covered.update(task_key(effect.tenant_id, member.chord_id) for member in effect.members)
         return is_match
 
-    def check_chords(self, chords: Iterable[ChordBody]) -> None:
-        """List the chords whose bodies may have the data, unless they are deleted with a task that was found."""
-        for chord in chords:
+    def check_other_copies(self, events: EventSearch, tenant_id: str | None) -> None:
+        """After searching the tasks, list what else may have the data. A found task's chord is deleted with it."""
+        self._leftovers.add_unsearched(tenant_id)
+        for chord in events.chord_bodies(tenant_id):
             if self._covered.isdisjoint([chord.key, *chord.called]) and self._may_be_in(chord.body):
                 self._leftovers.add_unsearchable(chord.key, _IN_CHORD)
 

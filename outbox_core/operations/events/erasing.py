@@ -213,6 +213,7 @@ def note_searched_tasks(outbox: TaskOperatorMethods, leftovers: Leftovers, searc
             with_outputs=True,
         )
         page = TaskQuery(outbox.store, outbox.runtime, scan, words, ()).page()
+        words.check_other_copies(outbox.store.events, tenant_id)
     except OutboxError as error:
         reason = one_line(str(error))
         leftovers.notes.append(f"could not check whether any task still has this data ({reason}); {_ERASE_TASKS}")

@@ -278,8 +278,7 @@ class TaskQuery:
             pages = (page for one in scans for page in reader.pages(one, min(_CHANGED_ROWS, limiter.rate)))
             report = _apply(eraser, pages, limiter, report, progress)
         if search:
-            search.check_chords(self._store.events.chord_bodies(scan.tenant_id))
-            eraser.leftovers.add_unlisted_chunks(scan.tenant_id)
+            search.check_other_copies(self._store.events, scan.tenant_id)
         return eraser.finish(report, partial(selected_among, self._reader, scan))
 
     def _count_changes(self, scan: TaskScan, from_step: str | None) -> SettleReport:
