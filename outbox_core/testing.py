@@ -344,7 +344,7 @@ class OutboxTest:
             positions = {(one["tenant_id"], one["seq"]): position for position, one in enumerate(stored)}
         found = list(heapq.merge(*logs, key=lambda event: positions[event.tenant_id, event.seq]))
         if not found and not tenant and self._also_listed:
-            self._warn_of_events_in({tenant_id for tenant_id, _seq in positions}, type)
+            self._warn_of_events_in({tenant_id for tenant_id, _seq in positions} - tenants, type)
         return found
 
     def _warn_of_events_in(self, tenants: set[str], event_type: str | None) -> None:

@@ -59,7 +59,7 @@ class Result:
     calls_ordinary: bool = False
     """Whether the run has called an ordinary task that stores a result, which an erasure cannot find."""
     interrupted: bool = False
-    """Whether the worker ended the run before it could report that."""
+    """Whether the worker ended the run before it could report `calls_ordinary`."""
     batch_limit: int = 0
     """The size of the largest batch in which a retry may run, or 0 for any."""
     shown: str | None = None

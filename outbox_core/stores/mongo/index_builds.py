@@ -41,8 +41,10 @@ A running command would fail with Interrupted, which `with_transaction` does not
 QUORUM = "majority"
 """The members that must finish a build. MongoDB's default is all of them, so one that is down would stop it."""
 
+LOCK_TIMEOUT = 24
+"""The code of MongoDB's error LockTimeout."""
+
 _WAITING = "waiting for its lock or for a majority of the members to finish"
-_LOCK_TIMEOUT = 24
 _NO_SUCH_COLLECTION = 26
 _TRIAL_TRANSACTIONS = 5
 _EXCLUDING_WRITES = frozenset({"S", "X"})
@@ -124,7 +126,7 @@ def _is_any_transaction_refused(database: Database[dict[str, Any]], collection: 
                 session.start_transaction(read_concern=LOCAL, write_concern=WriteConcern(w=1))
                 database[collection].find_one({"_id": None}, session=session)
     except PyMongoError as error:  # The caller's other commands report an outage.
-        return isinstance(error, OperationFailure) and error.code == _LOCK_TIMEOUT
+        return isinstance(error, OperationFailure) and error.code == LOCK_TIMEOUT
     return False
 
 

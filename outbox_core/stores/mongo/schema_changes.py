@@ -56,7 +56,7 @@ _CLEARING_WAIT_S = 0.5
 
 _NO_SUCH_INDEX = 27
 _NAMESPACE_EXISTS = 48
-_LOCK_ERRORS = frozenset({24, 46})  # LockTimeout and LockBusy.
+_LOCK_ERRORS = frozenset({index_builds.LOCK_TIMEOUT, 46})  # The second is LockBusy.
 _BUILD_IN_PROGRESS = 12587
 _UNUSED_INDEX = "outbox_lock_check"
 _LOCK_CHECK_RESULTS = frozenset({_NO_SUCH_INDEX, _BUILD_IN_PROGRESS, *REFUSALS})
