@@ -146,11 +146,11 @@ def test_a_search_lists_a_body_that_only_its_chord_has(site, plain):
 
 def test_a_search_says_that_it_cannot_read_the_workers_result_backend(site):
     site.outbox.store.workers.record(worker_report("without"))
-    assert not search(site)
+    found = site.outbox.find_tasks(search=ERASED)
+    assert not found.change("erase", **WHO).warnings
     site.outbox.store.workers.record(worker_report("with", backends=["digest"]))
-    for remains in (search(site), site.outbox.find_events(search=ERASED).erase(**WHO).remains):
-        (note,) = remains.notes
-        assert note.startswith("the result backend was not searched")
+    (warning,) = found.change("erase", **WHO).warnings
+    assert warning.startswith("the result backend was not searched")
 
 
 def test_a_tenants_work_for_other_tenants_is_listed(site):

@@ -58,6 +58,7 @@ class Leftovers:
         self._older_workers = {worker.worker_id for worker in workers if worker.is_0_5_0_or_older}
         self._has_other_backend = any(worker.backends for worker in workers)
         self.notes = [*notes, *_notes_on_expired_calls(workers)]
+        self._warnings: list[str] = []
         self._unsearchable = 0
         self._unsearchable_ids: dict[str, str] = {}
 
@@ -110,8 +111,8 @@ class Leftovers:
 
     def add_unsearched(self, tenant_id: str | None) -> None:
         """Note what a search cannot count: a backend such as Redis, and the large values that no task leads to."""
-        if self._has_other_backend:
-            self.notes.append(_UNSEARCHED_BACKEND)
+        if self._has_other_backend:  # As a note, it would keep every search from being complete.
+            self._warnings.append(_UNSEARCHED_BACKEND)
         if self._store.events.has_unlisted_chunks(tenant_id):
             self.notes.append(_UNLISTED_CHUNKS)
 
@@ -125,7 +126,7 @@ class Leftovers:
     def added_to(self, report: SettleReport, results: dict[str, str]) -> SettleReport:
         """Return the report with what remains, and a warning for each kind."""
         remains = self.remains(results)
-        return replace(report, remains=remains, warnings=(*report.warnings, *remains.sections(0)))
+        return replace(report, remains=remains, warnings=(*report.warnings, *self._warnings, *remains.sections(0)))
 
     def remains(self, results: dict[str, str]) -> Remains:
         """Return what has been collected, with the results that are still in another backend."""
