@@ -3,6 +3,7 @@
 import math
 from contextlib import ExitStack, contextmanager
 from functools import cache
+from statistics import mean
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -225,6 +226,8 @@ RULES = {
     "resumed-by-outcome": Rule("outbox_core.effects.combined.resuming_call", returning(), STEPS, MEAN),
 }
 QUICK = {"stream", "claim-by-id", "claim-from-document", "overflow", "stored-as-claimed", "combined-write"}
+SEEDS = {"poll-gap": 6, "sampling": 3}
+"""These figures depend on which worker wins each race, so they are the means of several runs."""
 
 measured = cache(Load.measure)
 
@@ -253,8 +256,9 @@ def test_no_guarantee_depends_on_a_speed_rule(seed):
 )
 def test_rule_helps(name):
     rule = RULES[name]
-    with_rule = getattr(measured(rule.load), rule.figure)
+    run_seeds = range(SEEDS.get(name, 1))
+    with_rule = mean(getattr(measured(rule.load, seed), rule.figure) for seed in run_seeds)
     with switched_off(name):
-        without_rule = getattr(rule.load.measure(), rule.figure)
-    print(f"{name}: {rule.figure} is {without_rule} without it, and {with_rule} with it")  # noqa: T201 - for the docs
+        without_rule = mean(getattr(rule.load.measure(seed), rule.figure) for seed in run_seeds)
+    print(f"{name}: {rule.figure} is {without_rule:.0f} without it, and {with_rule:.0f} with it")  # noqa: T201 - for the docs
     assert without_rule >= LEAST_LOSS * with_rule
