@@ -1,6 +1,7 @@
 """Check the import cycles of the source, and its use of other libraries' internals. `make lint` runs this."""
 
 import ast
+import gc
 import importlib
 import re
 import sys
@@ -15,6 +16,7 @@ LIBRARIES = ("celery", "kombu", "billiard", "pymongo", "bson")
 INTERNALS = ("outbox_core.tasks.internals", "outbox_core.worker.celery.internals", "outbox_core.stores.mongo.internals")
 MAX_CYCLE = 3
 PYTHONS_OWN = {"_replace", "_asdict", "_fields", "_exit", "_bootstrap"}
+_PLAIN_NODES = {ast.Name, ast.Load, ast.Store, ast.Constant, ast.arg, ast.Expr, ast.Subscript, ast.keyword}
 
 
 def cycles(imports):
@@ -54,10 +56,16 @@ def library_names():
     return {name for text in texts for name in re.findall(r"(?:\.|def |class )(_[a-z]\w*)", text)} - PYTHONS_OWN
 
 
+@cache
+def _nodes(tree):
+    """Return a module's nodes, except the most common ones, which no check needs."""
+    return [node for node in ast.walk(tree) if type(node) not in _PLAIN_NODES]
+
+
 def defined_names(tree):
     """Return the names of a module's functions, and of the attributes that its classes set."""
     names = set()
-    for node in ast.walk(tree):
+    for node in _nodes(tree):
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.AnnAssign(target=ast.Name(name)):
                 names.add(name)
@@ -69,14 +77,14 @@ def defined_names(tree):
 def internals_used(tree, own_names):
     """Yield the line and a description of each private name and patch of a library in a module."""
     imported = {}
-    for node in ast.walk(tree):
+    for node in _nodes(tree):
         if isinstance(node, ast.ImportFrom) and node.module.split(".")[0] in {*LIBRARIES, "outbox_core"}:
             imported |= {one.asname or one.name: (node.module, one.name) for one in node.names}
         elif isinstance(node, ast.Import):
             imported |= {name: (name, "") for one in node.names if (name := one.name.split(".")[0]) in LIBRARIES}
     libraries = {name for name, (module, _) in imported.items() if module.split(".")[0] in LIBRARIES}
     foreign = library_names() - own_names
-    for node in ast.walk(tree):
+    for node in _nodes(tree):
         match node:
             case ast.Attribute(attr=name) if name in foreign:
                 yield node.lineno, name
@@ -131,4 +139,5 @@ def internals_faults():
 
 
 if __name__ == "__main__":
+    gc.disable()  # It would scan the syntax trees again and again.
     sys.exit("\n".join([*cycle_faults(source_imports()), *internals_faults()]) or 0)

@@ -27,12 +27,15 @@ _PATTERNS = (Regex, re.Pattern)
 def matching(documents: Iterable[Document], query: Document, variables: Variables) -> list[Document]:
     """Return the documents that match a filter, in their order."""
     found = list(documents)
+    general = []
     for name, condition in query.items():
-        texts = listed_texts(condition) if name[0] != "$" and "." not in name else None
-        if texts is not None:  # This is most of the work, and far faster than the general test.
-            found = [one for one in found if (value := one.get(name)) in texts or _has_any(value, texts)]
-    for name, condition in query.items():
-        if name[0] == "$" or "." in name or listed_texts(condition) is None:
+        texts = listed_texts(condition) if found and name[0] != "$" and "." not in name else None
+        if texts is None:
+            general.append((name, condition))
+        else:
+            found = _with_text(found, name, texts)
+    for name, condition in general:
+        if found:
             found = list(filter(_clause(name, condition, variables), found))
     return found
 
@@ -46,8 +49,13 @@ def listed_texts(condition: Any) -> tuple[str, ...] | None:
     return tuple(values or ()) if is_few and all(type(value) is str for value in values or ()) else None
 
 
-def _has_any(value: object, texts: tuple[str, ...]) -> bool:
-    return type(value) is list and any(text in value for text in texts)
+def _with_text(documents: list[Document], name: str, texts: tuple[str, ...]) -> list[Document]:
+    """This is most of the work, and far faster than the general test."""
+    return [
+        document
+        for document in documents
+        if (value := document.get(name)) in texts or (type(value) is list and any(text in value for text in texts))
+    ]
 
 
 def equalities(query: Document) -> list[tuple[str, Any]]:
