@@ -3,7 +3,7 @@
 import pickle
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 
 import pytest
 from celery import Celery, Task, chord, group, signals
@@ -208,3 +208,21 @@ def test_annotations_may_use_names_that_only_type_checkers_import(plain_app):
         task.delay(1)
         plain_app.outbox.subscribe("acme", "refunds", "refund", types=["return"], vars={"amount": 1})
         assert len(kit.effects()) == 1
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations at once")
+def test_a_lifespan_may_use_names_that_only_type_checkers_import(plain_app):
+    @asynccontextmanager
+    async def lifespan() -> AsyncIterator[str]:  # noqa: F821 - the point of the test
+        yield "client"
+
+    async def fetch(self):
+        seen.append(self.lifespan)
+
+    seen = []
+    install(plain_app, lifespan=lifespan)
+    task = plain_app.task(fetch, name="fetch", base=DurableTask, bind=True, shared=False)
+    with OutboxTest(app=plain_app) as kit:
+        task.delay()
+        kit.run_to_the_end()
+    assert seen == ["client"]

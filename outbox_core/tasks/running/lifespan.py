@@ -14,6 +14,7 @@ from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.process import PerProcess
+from outbox_core.common.user_code import signature_of
 from outbox_core.effects.event_loop import task_loop
 from outbox_core.errors import ConfigurationError, RetryLater
 
@@ -99,7 +100,7 @@ class Lifespan:
             )
         for arguments in ((), (app,)):
             with suppress(TypeError):
-                inspect.signature(factory).bind(*arguments)
+                signature_of(factory).bind(*arguments)
                 self._factory = factory
                 self._arguments = arguments
                 return
