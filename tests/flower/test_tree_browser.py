@@ -2,6 +2,7 @@
 
 import os
 import re
+import threading
 from datetime import UTC, datetime
 
 import pytest
@@ -24,6 +25,16 @@ OFF_SCREEN = """selector => [...document.querySelectorAll(selector)].filter((ele
   const card = (element.closest(".outbox-card") ?? document.documentElement).getBoundingClientRect();
   return !box.width || box.left < 0 || box.right > Math.min(card.right, innerWidth);
 }).map((element) => element.textContent)"""
+MANUAL_RELOADS = """{
+  const realTimeout = setTimeout;
+  let pauses = 0;
+  window.reloads = [];
+  window.setTimeout = (resume, delay) => {
+    if (delay !== 1000) return realTimeout(resume, delay);
+    reloads.push(resume);
+    document.documentElement.dataset.pauses = ++pauses;
+  };
+}"""
 
 
 @pytest.fixture
@@ -83,6 +94,23 @@ def test_the_failed_children_among_300_are_shown_and_the_others_can_be_reached(p
     page.get_by_role("link", name="Next page").click()
     row(page, "Members", "page-77").get_by_role("link").click()
     expect(row(page, "Workflow", "(this one)")).to_contain_text("page=77")
+
+
+def test_a_reload_for_a_slow_count_keeps_the_value_of_a_signal(page, documents, monkeypatch):
+    documents.skip_review()
+    finish = threading.Event()
+    monkeypatch.setattr("outbox_core.flower.base.uses_events", lambda _: finish.wait())
+    monkeypatch.setattr("outbox_core.flower.base._MENU_WAIT_S", 0)
+    page.add_init_script(MANUAL_RELOADS)
+    try:
+        page.goto("/outbox/action?do=signal&id=one&signal=review")
+        page.get_by_label("Value").fill("true")
+        page.get_by_label("Value").blur()
+        page.evaluate("reloads.pop()()")
+        expect(page.locator("html")).to_have_attribute("data-pauses", "2")
+    finally:
+        finish.set()
+    assert page.get_by_label("Value").input_value() == "true"
 
 
 def test_an_operator_accepts_the_changes_of_a_held_task(page, documents):

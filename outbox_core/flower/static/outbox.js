@@ -13,7 +13,7 @@ document.addEventListener("change", ({ target }) => {
     String(getSelection()) ||
     all("input:checked, select:focus").length ||
     all("option").some((option) => option.selected !== option.defaultSelected && option.index) ||
-    all("input:not([type=checkbox])").some((input) => input === document.activeElement || input.value !== input.defaultValue);
+    all("input:not([type=checkbox]), textarea").some((input) => input === document.activeElement || input.value !== input.defaultValue);
 
   while (Number(content().dataset.refresh)) {
     await new Promise((resolve) => setTimeout(resolve, 1000 * content().dataset.refresh));
