@@ -32,6 +32,7 @@ _TASK_OPTIONS = (
 _CALL_OPTIONS = ("tenant", "session", "ordering_key", "durable", *UNIQUE_OPTIONS)
 _ONLY_FOR_CALLS = ("tenant", "session", "countdown", "eta")
 _LIMIT_KEYS = ("concurrency_key", "rate_limit_key", "limit_key")
+_LIMIT_KEY_HINT = "a limit can be divided only by tenant, with per_tenant=True"
 _OTHER_NAMES = {
     "max_attempts": "max_retries",
     "max_retry": "max_retries",
@@ -112,7 +113,7 @@ def _wrong_value(cls: Any, name: str) -> str:
     if name == "burst" and (cls.rate_limit or isinstance(getattr(cls, "limit", None), Limit)):
         return "burst is not an option of a task (pass it to a Limit)"
     if name in _LIMIT_KEYS and is_passed:
-        return f"{name} is not an option (a limit can be divided only by tenant, with per_tenant=True)"
+        return f"{name} is not an option ({_LIMIT_KEY_HINT})"
     if name in _ONLY_FOR_CALLS and is_passed:
         return f"{name} is not an option of a task (pass it to apply_async)"
     if name in _OTHER_NAMES and (is_passed or name in _NAMES_FROM_BOTS):
@@ -142,6 +143,8 @@ def _call_option_problem(name: str, *, is_durable: bool) -> str:
         return ""
     if name in _TASK_OPTIONS or (is_durable and name in _ONLY_FOR_TASKS):
         return f"{name} is an option of a task, not of a call"
+    if is_durable and name in _LIMIT_KEYS:
+        return f"{name} is not an option ({_LIMIT_KEY_HINT})"
     near = _nearest(name, (*_CALL_OPTIONS, *(_CELERY_CALL_OPTIONS if is_durable else ())))
     if is_durable:
         near = _OTHER_CALL_NAMES.get(name, near)
