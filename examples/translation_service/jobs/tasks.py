@@ -32,7 +32,7 @@ def process_job(self, job_id):
 
 def expire(job_id):
     """Return whether the job has expired. A repeated call gives the same answer."""
-    undecided = Job.objects.filter(id=job_id).exclude(status__in=[Status.TRANSLATING, Status.REJECTED])
+    undecided = Job.objects.filter(id=job_id).exclude(status__in=[Status.TRANSLATING, Status.REJECTED, Status.DONE])
     return bool(undecided.update(status=Status.EXPIRED))
 
 
