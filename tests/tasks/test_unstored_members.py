@@ -67,3 +67,15 @@ def test_the_command_fails_until_their_call_is_cancelled(outbox, kit, timed, mon
     assert [result.exit_code, cancel(holder_id).exit_code, cancel("--name=value").exit_code] == [1, 0, 0]
     kit.run_for("2h")
     assert (timed.ran("value"), timed.unfinished()) == ([], {})
+
+
+def test_members_that_are_stored_after_the_count_are_run_but_later_calls_are_not(outbox, kit, timed):
+    query = outbox.find_tasks(name="value")
+    counted = query.change("run", dry_run=True, **OPERATOR)
+    kit.advance(1)
+    timed.value.apply_async([5], countdown=3600)
+    kit.run_for("1m")
+    report = query.change("run", as_of=counted.until, rate=1, **OPERATOR)
+    kit.run_for("1m")
+    assert (report.settled, report.taken, report.failed) == (5, 0, 0)
+    assert sorted(timed.ran("value")) == [0, 1, 2, 3, 4]

@@ -6,6 +6,7 @@ import re
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_text, require_event_id
@@ -46,7 +47,7 @@ from outbox_core.operations.tasks.selecting import (
     without_suspended,
 )
 from outbox_core.operations.tasks.signals import Signaller, operator_signal
-from outbox_core.operations.tasks.unstored import unstored_members
+from outbox_core.operations.tasks.unstored import scheduled_since, unstored_members
 from outbox_core.tasks.scan import WITH_ERRORS, TaskPosition, TaskScan
 from outbox_core.tasks.states import TaskState
 
@@ -223,8 +224,8 @@ class TaskQuery:
             eraser = TaskEraser(self._store, runtime, request, postgres, with_calls=with_calls, dry_run=dry_run)
             eraser.leftovers.notes += unstored_members(self._reader, scan, until).warnings
             return self._erase(eraser, scan, until, limiter, progress)
+        size = min(_CHANGED_ROWS, rate)
         if accept_changes:
-            size = min(_CHANGED_ROWS, rate)
             selected = unfinished_pages(self._reader, replace(scan, delayed=True, or_open_waits=True), until, size)
             if dry_run:
                 return replace(report, settled=sum(map(len, selected)))
@@ -234,8 +235,8 @@ class TaskQuery:
         if wanted is TaskAction.RUN and not self._chooses_states():
             scan, warnings = without_suspended(self._reader, scan)
             report += SettleReport(warnings=warnings)
+        asked = replace(scan, until=self._scan.until)
         if wanted is TaskAction.AGAIN:
-            asked = replace(scan, until=self._scan.until)
             report += SettleReport(warnings=retention_warnings(self._store, runtime, asked, self._retention))
             repeater = Repeater(self._store, runtime, request, new_id)
             report += repeater.select(self._reader.pages(scan, _CHANGED_ROWS))
@@ -246,7 +247,9 @@ class TaskQuery:
         unstored = unstored_members(self._reader, scan, until)
         if dry_run:
             return report + unstored + self._count_changes(scan, from_step)
-        pages = self._reader.pages(scan, min(_CHANGED_ROWS, rate))
+        pages = self._reader.pages(scan, size)
+        if wanted is TaskAction.RUN:
+            pages = chain(pages, scheduled_since(self._reader, asked, until, size))
         return unstored + _apply(changer, pages, limiter, report, progress)
 
     def _postgres(self, *, optional: bool) -> PostgresAccess:

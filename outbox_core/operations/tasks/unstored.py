@@ -1,8 +1,9 @@
-"""Report the members of wide groups that a change by a filter misses, because they wait in calls of STORE_CALLS."""
+"""Report or find the members of wide groups that a change by filter misses while they wait in calls of STORE_CALLS."""
 
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
@@ -16,11 +17,13 @@ from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.operations.replay import with_retries
 from outbox_core.operations.tasks.changes import UNFINISHED_STATES
 from outbox_core.operations.tasks.narrowing import first_tasks
+from outbox_core.operations.tasks.selecting import unfinished_pages
 from outbox_core.tasks.canvas.batches import held_calls
 from outbox_core.tasks.scan import TaskScan
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
     from datetime import datetime
 
     from outbox_core.effects.model import NewTask
@@ -55,6 +58,20 @@ def unstored_members(reader: TaskReader, scan: TaskScan, as_of: datetime) -> Set
         reason = f"this and older calls of {STORE_CALLS} were not read; repeat this when a worker has run them"
         report += SettleReport(failed=1, failures={holders[-1].effect_id: reason})
     return report + SettleReport(warnings=(_WARNING,) if report.failed else ())
+
+
+def scheduled_since(reader: TaskReader, scan: TaskScan, as_of: datetime, size: int) -> Iterator[Sequence[StoredEffect]]:
+    """Yield the scheduled tasks that were called before a time but stored after it, and that have never run.
+
+    The scan of "run" ends at that time, so it misses them.
+    """
+    if reader.ids or TaskState.SCHEDULED not in scan.states:
+        return
+    now = with_retries(reader.runtime, reader.store.maintenance.now)
+    later = replace(scan, now=now, states=(TaskState.SCHEDULED,), since=max(scan.since or as_of, as_of))
+    for rows in unfinished_pages(reader, later, as_of, size):
+        if new := [row for row in rows if row.created_at and row.created_at >= as_of and not row.claims]:
+            yield new
 
 
 def _may_select_new_calls(scan: TaskScan) -> bool:
