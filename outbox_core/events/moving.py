@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.outcomes import CANCELLED
 from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.effects.states import CANCEL, RERUN, RUN_NOW
 from outbox_core.events.bots import event_argument
@@ -11,10 +12,14 @@ from outbox_core.events.subscriptions import mismatch
 from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.effects.stored import StoredEffect
+    from outbox_core.events.deliveries import Delivery
     from outbox_core.events.model import Event
     from outbox_core.events.retiring import Handover
 
+WHY_CANCELLED = "the task no longer subscribes to its event"
 _EDGES_WITHOUT_RUN = {CANCEL.name, RERUN.name, RUN_NOW.name}
 
 
@@ -32,6 +37,27 @@ def can_move(work: StoredEffect, event: Event, handover: Handover) -> bool:
         return _has_only_argument(work, event)
     # A merged call has only one of its events, and each of them may need another successor.
     return not work.merged_calls or len(handover.successors) == 1
+
+
+def can_move_beside(work: StoredEffect, others: Sequence[Delivery]) -> bool:
+    """Return whether work can move, given its event's deliveries to the other tasks that give the event up.
+
+    A successor replaces them all, but can use the receipts of only one. So once any has started, all stay.
+    """
+    for other in others:
+        if other.work and has_started(other.work) and not was_handed_over(other.work):
+            return False
+        if other.is_unfinished and has_started(work):
+            return False
+        if other.may_have_succeeded and not other.is_unfinished:
+            return False
+    return True
+
+
+def was_handed_over(work: StoredEffect) -> bool:
+    """Return whether a handover has cancelled a match or call."""
+    last_reasons = [entry.why for entry in work.history[-1:]]
+    return work.outcome == CANCELLED and last_reasons == [WHY_CANCELLED]
 
 
 def is_untouched(work: StoredEffect) -> bool:

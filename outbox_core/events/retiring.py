@@ -12,7 +12,7 @@ from outbox_core.events.subscriptions import CatchUp, Match, Route, Subscription
 from outbox_core.events.versions import given_up, overlap, reporting, versions_of, without
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
     from datetime import timedelta
 
     from outbox_core.events.model import Event
@@ -39,6 +39,8 @@ class Handover:
     """Whether to cancel the work that a successor gets. It is kept if its task may belong to another service."""
     is_task_gone: bool = False
     """Whether no live worker has the task, so that its retries and merged calls could never run."""
+    also_given_up: Sequence[tuple[str, Match]] = ()
+    """The other tasks of the former code that give up events, each with the terms of those events."""
 
     def stays(self, event: Event) -> bool:
         """Return whether a remaining version matches an event."""
@@ -175,7 +177,25 @@ class Deployment:
             remaining=remaining,
             cancels=cancels,
             is_task_gone=self._tasks.get(sub_id) is None and not self._others_have(sub_id),
+            also_given_up=tuple(self._also_given_up(sub_id, token)),
         )
+
+    def _also_given_up(self, sub_id: str, token: str) -> Iterator[tuple[str, Match]]:
+        former = reporting(self.workers, token)
+        staying = [worker for worker in self.live if worker not in former]
+        former_tasks = {name for worker in former for name in worker.tasks}
+        for other_id in sorted(former_tasks.intersection(self.stored) - {sub_id}):
+            own = self._own.get(other_id)
+            if own and reporting(former, own.version):
+                continue
+            for key, terms in self._known_versions(other_id).items():
+                if reporting(former, key) and not reporting(staying, key) and (dropped := given_up(terms, own)):
+                    yield other_id, dropped
+
+    def _known_versions(self, sub_id: str) -> dict[str, Match]:
+        recorded = self._store.tenant(DEFAULT_TENANT).subscriptions.versions(sub_id)
+        stored = [self.stored[sub_id].subscription] if sub_id in self.stored else []
+        return {key: terms for one in (*recorded, *stored) for key, terms in versions_of(one).items()}
 
     def is_served(self, sub_id: str, token: str) -> bool:
         """Return whether a live worker with a version consumes its task's queue. One that is stopping consumes none."""
@@ -188,9 +208,7 @@ class Deployment:
         former = reporting(self.workers, token)
         if not self.takes_over(own, sub_id, match) or reporting(former, own.version):
             return None
-        recorded = self._store.tenant(DEFAULT_TENANT).subscriptions.versions(own.sub_id)
-        stored = [self.stored[own.sub_id].subscription] if own.sub_id in self.stored else []
-        versions = {key: terms for one in (*recorded, *stored) for key, terms in versions_of(one).items()}
+        versions = self._known_versions(own.sub_id)
         earlier = [replace(own, match=terms) for key, terms in versions.items() if reporting(former, key)]
         gained = without(own.match, earlier)
         gain = None if gained is None else replace(own, match=gained)

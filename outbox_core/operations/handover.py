@@ -10,15 +10,16 @@ from outbox_core.common.ids import task_key
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.matches import call_id_of
-from outbox_core.effects.outcomes import CANCELLED, TransitionValues
+from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.repeats import REPEAT, LaunchName
 from outbox_core.effects.states import State
 from outbox_core.events.backfill import give_events
 from outbox_core.events.backfill_launches import launch_ids_of
+from outbox_core.events.deliveries import Delivery, read_deliveries
 from outbox_core.events.model import Event
-from outbox_core.events.moving import can_move, receipts_to_pass
-from outbox_core.events.subscriptions import mismatch
+from outbox_core.events.moving import WHY_CANCELLED, can_move, can_move_beside, receipts_to_pass, was_handed_over
+from outbox_core.events.subscriptions import failing_term, mismatch
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
 from outbox_core.operations.tasks.query import TaskQuery
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
 
 _PAGE = 200
 _BY = "outbox"
-_WHY_CANCELLED = "the task no longer subscribes to its event"
 _log = logging.getLogger("outbox.subscriptions")
 
 
@@ -87,9 +87,12 @@ class Handovers:
         readable = {event_id: event for event_id, event in stored.items() if isinstance(event, Event)}
         with_event = [row for row in rows if row.origin_event_id in readable]
         movable = [row for row in with_event if can_move(row, readable[row.origin_event_id], handover)]
+        others = _other_deliveries(handover, tenant, readable)
+        movable = [row for row in movable if can_move_beside(row, others[row.origin_event_id])]
         movable_ids = {row.origin_event_id for row in movable}
         events = [event for event in readable.values() if event.event_id in movable_ids]
-        claimed_ids = {row.origin_event_id for row in movable if row.state == State.CLAIMED}
+        other_work = [one.work for event_id in movable_ids for one in others[event_id] if one.work]
+        claimed_ids = {row.origin_event_id for row in (*movable, *other_work) if row.state == State.CLAIMED}
         free = [event for event in events if event.event_id not in claimed_ids]
         taken_ids: set[str] = set()
         backfilled_ids = {row.origin_event_id for row in movable if row.rank == BACKFILL_RANK}
@@ -132,7 +135,7 @@ class Handovers:
         launch_ids = [launch_id for event in events for launch_id in launch_ids_of(event, sub_id)]
         call_ids = [task_key(tenant.tenant_id, call_id_of(launch_id)) for launch_id in launch_ids]
         stored = tenant.effects.stored([*launch_ids, *call_ids])
-        cancelled = {effect_id: work.origin_event_id for effect_id, work in stored.items() if _was_handed_over(work)}
+        cancelled = {effect_id: work.origin_event_id for effect_id, work in stored.items() if was_handed_over(work)}
         if not cancelled:
             return
         inherited = {effect_id: receipts[event_id] for effect_id, event_id in cancelled.items() if event_id in receipts}
@@ -142,7 +145,7 @@ class Handovers:
             transaction.commit()
 
     def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
-        request = operator_request(_BY, _WHY_CANCELLED, self._runtime.entropy.token())
+        request = operator_request(_BY, WHY_CANCELLED, self._runtime.entropy.token())
         changer = TaskChanger(self._store, self._runtime, TaskAction.CANCEL, request)
         return changer.cancel_unless_joined(tenant, rows)
 
@@ -155,6 +158,14 @@ def _receipts_by_event(handover: Handover, rows: Sequence[StoredEffect], events:
     return receipts
 
 
-def _was_handed_over(work: StoredEffect) -> bool:
-    last_reasons = [entry.why for entry in work.history[-1:]]
-    return work.outcome == CANCELLED and last_reasons == [_WHY_CANCELLED]
+def _other_deliveries(
+    handover: Handover, tenant: TenantStore, events: Mapping[str, Event]
+) -> dict[str, list[Delivery]]:
+    """Return each event's deliveries to the other tasks that give it up."""
+    found: dict[str, list[Delivery]] = {event_id: [] for event_id in events}
+    for sub_id, match in handover.also_given_up:
+        if matching := [event for event in events.values() if failing_term(match, event.attributes) is None]:
+            deliveries = read_deliveries(tenant, sub_id, matching, ())
+            for event in matching:
+                found[event.event_id] += deliveries[event.seq]
+    return found

@@ -6,6 +6,7 @@ from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.errors import TransientError
 from outbox_core.operations import handover
 from tests.simulation.workers.services import OPTIONS, simulated_site
+from tests.simulation.workers.threads import Process
 
 pytestmark = [pytest.mark.promise("E54"), pytest.mark.long]
 
@@ -171,6 +172,38 @@ def test_a_killed_call_stays_with_its_task_if_several_take_over_its_event(site):
     site.start({"send": set(), "mail": {"placed"}, "text": {"placed"}})
     site.run_for(150)
     assert site.tasks_of(event_id) == ["send", "send"]
+
+
+def change_pause(site, change, name):
+    if name:
+        site.simulation.scheduler.spawn(Process("operator"), lambda: change(name, by="ann", why="a test"))
+        site.run_for(5)
+
+
+@pytest.mark.parametrize(
+    ("is_killed", "paused", "keeps_tasks"),
+    [(True, None, True), (True, "send", False), (True, "text", True), (False, "send", True), (False, "text", False)],
+)
+def test_an_event_of_several_tasks_moves_only_if_none_has_started_it(site, is_killed, paused, keeps_tasks):
+    site.start({"invoice": {"paid"}}, "billing", "billing")
+    old = site.start({"other": set(), "send": {"placed"}, "text": {"placed"}})
+    change_pause(site, site.outbox.pause_bot, paused)
+    started = site.publish("placed", seconds=3)
+    site.run_for(2 if is_killed else 6)
+    old.kill() if is_killed else site.stop(old)
+    interrupted = site.tasks_of(started) if is_killed else []
+    change_pause(site, site.outbox.resume_bot, paused)
+    waiting = site.publish("placed")
+    site.run_for(20)
+    merged = {"other": set(), "mail": {"placed"}}
+    if not keeps_tasks:
+        worker = site.start(merged)
+        site.run_for(100)
+        site.stop(worker)
+    site.start({**merged, "send": set(), "text": set()})
+    site.run_for(170)
+    assert site.tasks_of(started) == sorted([*interrupted, "send", "text"])
+    assert site.tasks_of(waiting) == ["mail"]
 
 
 def test_the_events_of_a_deleted_task_without_a_successor_wait_for_its_return(site, caplog):
