@@ -18,6 +18,7 @@ from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError, InvariantError
 from outbox_core.operations.audit import ROWS
 from outbox_core.operations.audit.report import UNPROVEN, Fault
+from outbox_core.operations.explain.model import skip_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -25,6 +26,18 @@ if TYPE_CHECKING:
     from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport, Finding
     from outbox_core.outbox import Outbox
+
+_MEANINGS = {
+    "matched": "the event needed at least one effect, such as a subscriber's call",
+    "unmatched": "no subscription matched the event",
+    UNPROVEN: "the subscriptions of that time are not stored, so the event cannot be checked",
+    "standing": "the effect (a task call or other work) is stored and intact, whether or not it has run",
+    "ran": "the effect is no longer stored, and is known to have finished",
+    "left": "the effect is no longer stored, and is old enough to have expired",
+    "settled": "the effect is no longer stored, and an operator has discarded it or replayed its event",
+    "raced": "the effect is valid, but the worker or backfill that stored it did not record that",
+    "rematched": "the effect was stored when an operator replayed a failed event",
+}
 
 
 @click.command(short_help="Check for missing or modified events and effects.")
@@ -69,7 +82,7 @@ def audit(  # noqa: PLR0913 - command options
       "first_seq", "last_seq", "effect_id", "event_id", "entry_id",
       "text", "to_do", "repairable"}], "more": N,
       "repairs": {EFFECT_ID: "made_again" or "there_already" or "key_taken"
-      or "card_gone" or "event_gone"}, "mended": N}]}
+      or "card_gone" or "event_gone" or "receipts_unknown"}, "mended": N}]}
     "unreadable" lists tenants that cannot be audited (damaged cursor).
     "findings" and "repairs" hold the first 1,000 entries. "more" counts the
     remaining findings; "mended" counts all repaired effects.
@@ -131,10 +144,20 @@ def _check_repair_options(*, repair: bool, dry_run: bool, by: str, why: str) -> 
 
 
 def _print_summary(results: _Results, *, repair: bool, dry_run: bool) -> None:
+    _print_meanings(results.reports)
     if repair:
         _print_repair_summary(results.reports, dry_run=dry_run)
     if not results.reports and not results.unreadable:
         say("no tenant has events yet")
+
+
+def _print_meanings(reports: Sequence[AuditReport]) -> None:
+    of_numbers = sorted({name for report in reports for name in report.numbers})
+    of_effects = sorted({name for report in reports for name in report.rows})
+    if of_numbers or of_effects:
+        echo("\nWhat the counts mean:")
+    for name in (*of_numbers, *of_effects):
+        echo(f"  {name}: {_MEANINGS.get(name) or skip_text(name)}")
 
 
 def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:

@@ -245,3 +245,13 @@ def test_a_repair_reads_by_index_as_well(mongo_harness: MongoHarness, caplog: py
     assert not [one for one in operations if "COLLSCAN" in one["planSummary"]]
     assert len(mongo_harness.raw("run_audit")) == 300
     assert mongo_harness.database["trigger_effects"].count_documents({}) == 600
+
+
+@pytest.mark.usefixtures("harness")
+def test_each_count_that_is_printed_is_explained() -> None:
+    (tenant,) = document()["tenants"]
+    _, legend = run().stdout.split("What the counts mean:\n")
+    meanings = dict(line.strip().split(": ", 1) for line in legend.splitlines())
+    assert meanings.keys() == {*tenant["numbers"], *tenant["rows"]}
+    assert "never used" in meanings["void"]
+    assert "is stored" in meanings["standing"]

@@ -4,6 +4,7 @@ import pytest
 
 from outbox_core import Match, RetryLater
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.events.backfill import give_events
 from outbox_core.events.moving import has_started
 from outbox_core.events.retiring import Handover
 from outbox_core.operations.handover import Handovers
@@ -86,3 +87,39 @@ def test_a_run_that_a_shutdown_has_ended_counts_as_started():
     released = {"_id": "test|#task|one", "kind": "task", "claims": 1}
     assert not has_started(StoredEffect(released))
     assert has_started(StoredEffect({**released, "interrupted": True}))
+
+
+def lose_and_repair(shop, *names):
+    outbox = shop.kit.outbox
+    outbox.store.database["trigger_effects"].delete_many({"kind": "launch", "sub_id": {"$in": list(names)}})
+    return list(outbox.repair("test", by="ann", why="a test").repairs.values())
+
+
+@pytest.mark.parametrize("names", [["charge"], ["charge", "bill"]])
+def test_a_repair_restores_the_receipts_of_a_moved_call(shop, names):
+    shop.kit.run_for("1s")
+    for former, name in zip(["pay", *names], names, strict=False):
+        shop.move(former, name)
+    assert lose_and_repair(shop, names[-1]) == ["made_again"]
+    assert shop.finish() == [("pay", 1), (names[-1], 1)]
+
+
+def move_and_backfill(shop):
+    shop.kit.run_for("1s")
+    shop.move("pay", "charge")
+    shop.subscribe("bill")
+    tenant = shop.kit.outbox.tenant("test")
+    (bill,) = [one for one in tenant.subscriptions.enabled() if one.sub_id == "bill"]
+    assert give_events(tenant, shop.kit.outbox.runtime, bill, tenant.log.read_after(0, 1)) == 1
+
+
+def test_a_repair_gives_no_receipts_to_another_subscriber(shop):
+    move_and_backfill(shop)
+    assert lose_and_repair(shop, "bill") == ["made_again"]
+    assert dict(shop.finish()) == {"pay": 1, "charge": 1, "bill": 2}
+
+
+def test_a_repair_is_refused_if_either_of_two_lost_launches_may_have_had_the_receipts(shop):
+    move_and_backfill(shop)
+    assert lose_and_repair(shop, "charge", "bill") == ["receipts_unknown"] * 2
+    assert shop.finish() == [("pay", 1)]

@@ -12,7 +12,7 @@ from outbox_core.common.ids import TASKS, join_key, split_key
 from outbox_core.common.scanning import note_scanned
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, NewEffect
-from outbox_core.effects.repeats import LaunchName
+from outbox_core.effects.repeats import RECEIPTS_OF, LaunchName
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.backfill import restored_trace
@@ -20,6 +20,7 @@ from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.store import Cursor
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.operations.audit.checks import EffectAuditor, LogAuditor, LogRange
+from outbox_core.operations.audit.receipts import lost_receipts
 from outbox_core.operations.audit.report import MAX_FINDINGS, AuditReport, Fault, Finding, Repair
 from outbox_core.operations.replay import with_retries
 
@@ -288,6 +289,7 @@ def _plan(store: TenantStore, missing: Sequence[NewEffect]) -> tuple[list[NewEff
     cards = {item.subject for item in attributes if item.concerns_card and not item.tells_of_deletion}
     live_cards = store.cards.standing(cards) if cards else frozenset()
     subscriptions = store.subscriptions.get({effect.sub_id for effect in missing if effect.kind == LAUNCH})
+    receipts = lost_receipts(store, missing)
     effects: list[NewEffect] = []
     results: dict[str, Repair] = {}
     for effect in missing:
@@ -298,8 +300,10 @@ def _plan(store: TenantStore, missing: Sequence[NewEffect]) -> tuple[list[NewEff
             results[effect.effect_id] = Repair.EVENT_GONE
         elif event.attributes.subject in cards - live_cards and not event.attributes.tells_of_deletion:
             results[effect.effect_id] = Repair.CARD_GONE
+        elif (receipts_of := receipts.get(effect.effect_id, "")) is None:
+            results[effect.effect_id] = Repair.RECEIPTS_UNKNOWN
         else:
-            effects.append(_rebuild(store, effect, event, subscriptions.get(effect.sub_id)))
+            effects.append(_rebuild(store, effect, event, subscriptions.get(effect.sub_id), receipts_of))
     return effects, results
 
 
@@ -309,8 +313,12 @@ def _repair_result(effect_id: str, created: Container[str], existing: Container[
     return Repair.THERE if effect_id in existing else Repair.KEY_TAKEN
 
 
-def _rebuild(store: TenantStore, effect: NewEffect, event: Event, subscription: Subscription | str | None) -> NewEffect:
+def _rebuild(
+    store: TenantStore, effect: NewEffect, event: Event, subscription: Subscription | str | None, receipts_of: str
+) -> NewEffect:
     trace = restored_trace(store, event, LaunchName(effect.sub_id, effect.repeat)) if effect.repeat else effect.trace
+    if receipts_of:
+        trace = {**trace, RECEIPTS_OF: receipts_of}
     return NewEffect(
         tenant_id=effect.tenant_id,
         seq=effect.seq,

@@ -91,6 +91,9 @@ class Repair(StrEnum):
     EVENT_GONE = "event_gone"
     """Not created: the event can no longer be read."""
 
+    RECEIPTS_UNKNOWN = "receipts_unknown"
+    """Not created: it or another missing launch had the `run_once` receipts of a moved call."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditReport:
