@@ -28,6 +28,7 @@ from outbox_core.cli.task_pauses import pause, pause_text, paused, resume, task_
 from outbox_core.common.terminal import say
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.operations.relay import backlog_notice, unknown_task_hint
+from outbox_core.operations.tasks.summary import changed_workflows
 
 if TYPE_CHECKING:
     from outbox_core.outbox import Outbox
@@ -62,6 +63,7 @@ def tasks(ctx: click.Context, /, *, since: str, as_json: bool, **terms: Any) -> 
     with opened() as outbox:
         summary = outbox.task_summary(_minutes(outbox, since), filters.tenant, all_work=filters.kind == "all")
         default_queue = outbox.default_queue()
+        changed = [name for name in changed_workflows(outbox.store.metrics, summary) if filters.name in {None, name}]
         if filters.name is not None or filters.queue is not None:
             by_name = [one for one in summary.by_name if one.key == filters.name]
             by_queue = [one for one in summary.by_queue if (one.key or default_queue) == filters.queue]
@@ -75,6 +77,9 @@ def tasks(ctx: click.Context, /, *, since: str, as_json: bool, **terms: Any) -> 
         print_json({**dataclasses.asdict(summary), **relay_fields(backlog)})
         return
     print_summary(summary, workers, default_queue)
+    for name in changed:
+        echo(f"In the last 15 minutes, calls of {name} were held, or without `strict` skipped a wait.")
+        echo(f"Held calls count as suspended; see `outbox tasks list {options_text(state='suspended', name=name)}`.")
     for one in pauses:
         echo(f"Paused: {pause_text(one)}")
     if backlog is not None:

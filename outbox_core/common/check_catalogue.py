@@ -147,13 +147,11 @@ class Check(Enum):
     WORKFLOW_CHANGED = (
         "workflow-changed",
         Stage.CALL,
-        (
-            "A resumed run has not returned to the wait in which it was suspended, so it would go on without the "
-            "answer. With `strict`, the task does not fail: it is held, and tried again at least once a minute."
-        ),
+        "The resumed task skips its wait, or with `strict` is held.",
         (
             "Roll the release back, keep the old path with `self.step.patched`, or run `outbox tasks run "
-            "--accept-changes`. If a query or a test such as `while not ready():` leads to the wait, put it in a step."
+            "--accept-changes`. If a query or a test such as `while not ready():` leads to the wait, put it in a step. "
+            "A held task does not fail, and is tried again at least once a minute."
         ),
     )
     CALL_OUTSIDE_STEP = (

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.common.ids import TASKS, split_key
 from outbox_core.telemetry.context import log_context
 
 if TYPE_CHECKING:
@@ -120,8 +122,17 @@ class Meters:
     def alarm_of_check(self, finding: Finding) -> None:
         """Raise the alarm of a failed check, or keep it active."""
         example_id = finding.example or log_context().get("event_id")
-        example = f" (for example in {example_id})" if example_id else ""
+        example = f" ({_example_text(example_id)})" if example_id else ""
         self.alarm(Alarm.FAILED_CHECK, finding.key, f"{finding.detail}{example}. {finding.check.consequence}")
 
     def settled(self, effect: Effect, settlement: Settlement, timing: Timing | None = None) -> None:
         """Count a settlement that was written. `timing` is given if a task ran."""
+
+
+def _example_text(example_id: str) -> str:
+    """If the example is the running task, return a command with its tenant, because tenants can share an id."""
+    match split_key(log_context().get("effect_id", "")):
+        case [tenant_id, kind, task_id] if (kind, task_id) == (TASKS, example_id):
+            return f"see `outbox tasks show {shlex.quote(task_id)} --tenant {tenant_id}`"
+        case _:
+            return f"for example in {example_id}"

@@ -214,6 +214,9 @@ class MetricsStore(Protocol):
     def raised(self, conditions: Iterable[Raised]) -> None:
         """Record that these conditions are active now. Repeating the call only refreshes their time."""
 
+    def alarm_subjects(self, alarm: str) -> set[str]:
+        """Return the subjects for which an alarm is active."""
+
     def read(self, top: int, *, backlog: bool = True) -> Overview:
         """Return deployment-wide metrics, with the `top` tenants of each per-tenant metric.
 

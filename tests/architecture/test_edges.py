@@ -211,6 +211,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "total_runs",  # As above.
         "task_counts",  # Names and numbers alone.
         "raised",  # As above, the alarms.
+        "alarm_subjects",  # As above.
         "read",  # Numbers alone.
     }
     assert port_methods(Search) == (  # Reads only.

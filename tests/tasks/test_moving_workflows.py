@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from outbox_core import InvalidInputError
+from outbox_core.effects.model import NewTask
 from outbox_core.operations.doctor import Doctor
 from outbox_core.telemetry.metrics import ActiveAlarm
 from tests.workflows.releases import OPERATOR, Service
@@ -263,3 +264,30 @@ def test_doctor_shows_the_example_of_a_failed_check(service, monkeypatch):
     alarm = ActiveAlarm(alarm="failed_check", subject="step-not-reached:process", text=text, since=None)
     monkeypatch.setattr(Doctor, "_overview", replace(service.outbox.overview(), conditions=[alarm]))
     assert text in Doctor(service.outbox, "worker", list)._alarms().text
+
+
+def hold_with_alarm(service):
+    runtime = service.outbox.runtime
+    runtime.checks.on_failure = runtime.meters.failed_check
+    hold(service)
+    runtime.meters.flush()
+
+
+def test_the_summary_names_a_held_task_while_it_has_suspended_calls(service, cli):
+    hold_with_alarm(service)
+    notice, command, _ = printed(cli, "tasks").rsplit("`", 2)
+    assert "calls of process were held" in notice
+    assert "its run reached step 'pay'" in printed(cli, *command.split()[1:])
+    assert "held" in cli("tasks", "--queue", "celery")
+    assert "held" not in cli("tasks", "--name", "value")
+    service.change("run", accept_changes=True)
+    assert "held" not in cli("tasks")
+
+
+def test_the_alarm_leads_to_a_held_task_whose_id_another_tenant_has(service, cli):
+    hold_with_alarm(service)
+    service.outbox.enqueue_many([NewTask(tenant_id="acme", task_id="one", bot_id="process", message="{}")])
+    (alarm,) = service.outbox.overview().conditions
+    command = alarm.text.split("`")[1]
+    assert "reached step 'pay' before its wait 'review'" in printed(cli, *command.split()[1:])
+    assert len(alarm.text) < 200

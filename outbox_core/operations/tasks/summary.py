@@ -8,12 +8,13 @@ from datetime import timedelta
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
+from outbox_core.common.check_catalogue import Check
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.model import PROJECTION
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.states import TaskState
-from outbox_core.telemetry.meters import REST
+from outbox_core.telemetry.meters import REST, Alarm
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
 from outbox_core.telemetry.task_runs import MAX_SERIES, OF_BOTS, By, Histogram, Runs, Series, TaskMetrics
 
@@ -115,6 +116,13 @@ def task_summary(
         total=_total(stored, recent, minutes, exact=exact),
         exact=exact,
     )
+
+
+def changed_workflows(store: MetricsStore, summary: TaskSummary) -> list[str]:
+    """Return the names whose suspended calls may be held. Workers report a held call at each try, so none is read."""
+    names = [one.key for one in summary.by_name if one.suspended]
+    failed_checks = store.alarm_subjects(Alarm.FAILED_CHECK.value) if names else set()
+    return [name for name in names if f"{Check.WORKFLOW_CHANGED.id}:{name}" in failed_checks]
 
 
 def _runs_by_series(recorded: Mapping[Series, RecentRuns], *, all_work: bool) -> dict[Series, list[RecentRuns]]:

@@ -155,6 +155,11 @@ class MongoMetricsStore:
     def raised(self, conditions: Iterable[Raised]) -> None:
         _write(self._of("alarms"), [_alarm_upsert(one) for one in conditions])
 
+    def alarm_subjects(self, alarm: str) -> set[str]:
+        active = {"alarm": alarm, "$expr": {"$gt": ["$last_at", before_now(ALARM_ACTIVE_FOR)]}}
+        with translated():
+            return {str(one.get("subject")) for one in self._of("alarms").find(active, ["subject"], hint="alarm_ttl")}
+
     def read(self, top: int, *, backlog: bool = True) -> Overview:
         try:
             return self._read(top, backlog=backlog)

@@ -280,6 +280,10 @@ class PostgresMetrics:
         for condition in conditions:
             self._query(statement, **asdict(condition))
 
+    def alarm_subjects(self, alarm: str) -> set[str]:
+        statement = "SELECT subject FROM OUTBOX.alarms WHERE alarm = %(alarm)s AND last_at > now() - %(age)s"
+        return {row["subject"] for row in self._query(statement, alarm=alarm, age=ALARM_ACTIVE_FOR)}
+
     def read(self, top: int, *, backlog: bool = True) -> Overview:  # noqa: ARG002 - it has no such figures
         query = self._query
         now = query("SELECT now()")[0]["now"]
