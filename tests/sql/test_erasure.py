@@ -14,6 +14,7 @@ from outbox_core.effects.running import acting_for
 from outbox_core.lifecycle.consumers import Start
 from outbox_core.operations.erasure import TenantErasure
 from outbox_core.tasks.periodic.firing import Entries, Firing
+from outbox_core.tasks.sql.relay import Relay
 from outbox_core.telemetry.meters import Alarm
 from tests.sql.personal_data import holding
 
@@ -106,6 +107,20 @@ class Site:
 @pytest.fixture
 def site(app, admin):
     return Site(app, admin)
+
+
+def test_a_signal_that_could_not_be_relayed_is_erased_with_its_tenant(site, connection):
+    outbox = site.outbox
+    with connection.transaction():
+        outbox.signal("task-of-erased", "go", "private", tenant="acme", session=connection)
+        outbox.signal("task-of-other", "go", "private", tenant="acme2", session=connection)
+    Relay(outbox.postgres.calls, outbox.store, outbox.runtime).move()
+    for tenant in list(outbox.tenants()):
+        site.work(tenant)
+    assert site.holding("task-of-erased")
+    assert json.loads(site.cli("erase-tenant", "acme", *YES, "--json"))["complete"]
+    assert site.holding("task-of-erased") == {}
+    assert site.holding("task-of-other")
 
 
 @pytest.mark.parametrize("pages", [0, 3, 12])

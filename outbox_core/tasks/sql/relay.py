@@ -167,10 +167,24 @@ def set_aside(store: Store, runtime: Runtime, row: SqlRow, error: Exception, que
     args = [row.age.total_seconds(), packed(row.payload)]
     what = describe_row(row.payload)
     message = json.dumps({"args": args, "kwargs": {}, "argsrepr": f"({what})"})
-    call = NewTask(tenant_id=DEFAULT_TENANT, task_id=task_id, bot_id=RELAY, message=message, queue=queue)
+    call = NewTask(tenant_id=_tenant_of(row), task_id=task_id, bot_id=RELAY, message=message, queue=queue)
     _keep_chunks(store, row)
     enqueue_tasks(store, runtime, [call])
     _log.warning("%s could not be relayed, and is kept in the task %s: %s", what, task_id, _reason(error))
+
+
+def _tenant_of(row: SqlRow) -> str:
+    """Return the tenant whose erasure must delete a row, or the default one if the row has no single tenant."""
+    try:
+        content = decode_row(row.payload, row.age)
+    except DefinitiveError:
+        return DEFAULT_TENANT
+    if isinstance(content, SqlSignal):
+        return content.tenant_id or content.own_tenant
+    if isinstance(content, TenantEvent):
+        return content.tenant_id
+    tenant_ids = {call.tenant_id for call in content}
+    return tenant_ids.pop() if len(tenant_ids) == 1 else DEFAULT_TENANT
 
 
 def _is_conflict(error: Exception) -> bool:
