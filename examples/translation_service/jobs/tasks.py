@@ -15,6 +15,8 @@ translator = Limit("translator", concurrency=2)
 
 @shared_task(bind=True, autoretry_for=(OperationalError,), retry_backoff=5)
 def process_job(self, job_id):
+    if self.step.run("is-done", is_done, job_id):
+        return
     try:
         approved = self.step.wait_for("decision", timeout="3d")
     except StepTimeoutError:
@@ -30,9 +32,13 @@ def process_job(self, job_id):
         outbox.run_once("bill", bill, job_id)
 
 
+def is_done(job_id):
+    return Job.objects.filter(id=job_id, status=Status.DONE).exists()
+
+
 def expire(job_id):
     """Return whether the job has expired. A repeated call gives the same answer."""
-    undecided = Job.objects.filter(id=job_id).exclude(status__in=[Status.TRANSLATING, Status.REJECTED, Status.DONE])
+    undecided = Job.objects.filter(id=job_id).exclude(status__in=[Status.TRANSLATING, Status.REJECTED])
     return bool(undecided.update(status=Status.EXPIRED))
 
 

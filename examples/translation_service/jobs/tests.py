@@ -87,6 +87,15 @@ class JobTests(TestCase):
         self.kit.run_for("4d")
         self.assert_shows("Done", billed=15)
 
+    def test_a_finished_job_is_not_billed_if_its_task_is_called_again(self):
+        self.client.post(f"{self.url}approve/")
+        self.kit.run_to_the_end()
+        outbox.find_tasks(name="jobs.tasks.process_job").change("again", by="ann", why="a mistake")
+        self.kit.run_for("1h")
+        outbox.find_tasks(step="decision").signal("decision", True, by="ann", why="approved by mail")
+        self.kit.run_to_the_end()
+        self.assert_shows("Done", billed=15)
+
     def test_progress_is_shown_while_the_api_asks_to_wait(self):
         self.api.side_effect = [TRANSLATED, response(429, headers={"Retry-After": "600"}), TRANSLATED]
         self.client.post(f"{self.url}approve/")
