@@ -29,14 +29,13 @@ def matching(documents: Iterable[Document], query: Document, variables: Variable
     found = list(documents)
     general = []
     for name, condition in query.items():
-        texts = listed_texts(condition) if found and name[0] != "$" and "." not in name else None
+        texts = listed_texts(condition) if name[0] != "$" and "." not in name else None
         if texts is None:
             general.append((name, condition))
         else:
             found = _with_text(found, name, texts)
-    for name, condition in general:
-        if found:
-            found = list(filter(_clause(name, condition, variables), found))
+    for name, condition in general:  # As in MongoDB, an unknown operator fails even if no document is left.
+        found = list(filter(_clause(name, condition, variables), found))
     return found
 
 
