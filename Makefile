@@ -1,5 +1,6 @@
 # The whole project needs only make and a python3 of 3.11 or newer on PATH.
-PYTHON ?= python3
+# An environment that is built again, after a lock file has changed, keeps its interpreter.
+PYTHON ?= $(or $(realpath .venv/bin/python),python3)
 BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # The first file exists when the demo can run, and the second when the development tools are installed too.
