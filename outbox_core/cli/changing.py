@@ -57,6 +57,14 @@ def remains_document(report: SettleReport) -> dict[str, Any]:
     return {"complete": is_complete, "remains": fields_of(report.remains)}
 
 
+def say_erasure_warnings(report: SettleReport) -> None:
+    """Print an erasure's warnings, except those that `say_remains` prints with their items."""
+    headings = report.remains.sections(0)
+    for warning in report.warnings:
+        if warning not in headings:
+            say(f"warning: {warning}")
+
+
 def say_remains(remains: Remains) -> None:
     """Print what an erasure leaves."""
     for heading, lines in remains.sections(_LISTED).items():

@@ -15,6 +15,7 @@ from outbox_core.cli.changing import (
     confirmation_options,
     remains_document,
     report_document,
+    say_erasure_warnings,
     say_remains,
     say_what_remains,
     without_postgres_option,
@@ -158,6 +159,7 @@ def erase(
             outbox.find_events(*event_ids, **terms).erase, by=by, why=why or "count", without_postgres=without_postgres
         )
         report = counts = run(dry_run=True)
+        say_erasure_warnings(counts)
         if counts.settled and not dry_run:
             if not yes:
                 say_remains(counts.remains)

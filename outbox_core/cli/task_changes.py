@@ -14,6 +14,7 @@ from outbox_core.cli.changing import (
     confirmation_options,
     remains_document,
     report_document,
+    say_erasure_warnings,
     say_remains,
     say_what_remains,
     without_postgres_option,
@@ -155,7 +156,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
             report = counts = query.change(action, **options, dry_run=True)
             if to and not any(worker.alive and worker.consumes(to) for worker in outbox.workers()):
                 say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
-            if not task_ids and not is_erasure:
+            if is_erasure or not task_ids:
                 _report_unselected(outbox, action, filters, counts)
             if not counts.seen:
                 filters.report_unknown(outbox)
@@ -197,6 +198,9 @@ def _confirm(action: TaskAction, count: int, *, accept_changes: bool) -> None:
 
 
 def _report_unselected(outbox: Outbox, action: TaskAction, filters: TaskFilter, counts: SettleReport) -> None:
+    if action is TaskAction.ERASE:
+        say_erasure_warnings(counts)
+        return
     for warning in counts.warnings:
         say(warning)
     if action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:

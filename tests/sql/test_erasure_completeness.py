@@ -151,6 +151,8 @@ def test_a_search_says_that_it_cannot_read_the_workers_result_backend(site):
     site.outbox.store.workers.record(worker_report("with", backends=["digest"]))
     (warning,) = found.change("erase", **WHO).warnings
     assert warning.startswith("the result backend was not searched")
+    for kind in ("tasks", "events"):
+        assert site.cli(kind, "erase", "--search", ERASED, "--dry-run").count(warning) == 1
 
 
 def test_a_tenants_work_for_other_tenants_is_listed(site):
