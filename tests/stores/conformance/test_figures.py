@@ -58,6 +58,7 @@ def test_an_alarm_stays_active_for_a_while_after_it_was_last_raised(harness: Har
     assert figures.read(TOP).alarms == {"dead_event": 1, "x": 1}
     harness.advance(ALARM_ACTIVE_FOR * 0.75)
     assert figures.read(TOP).alarms == {"dead_event": 1}
+    assert (figures.alarm_subjects("dead_event"), figures.alarm_subjects("x")) == ({"acme"}, set())
     (standing,) = figures.read(TOP).conditions
     (condition,) = harness.raw("alarms", alarm="dead_event")
     assert (standing.alarm, standing.subject, standing.text) == ("dead_event", "acme", "$two")

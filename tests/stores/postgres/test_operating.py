@@ -99,6 +99,8 @@ def test_alarms_are_stored(pg):
     pg.outbox.runtime.meters.alarm(Alarm.CONSUMER_STOPPED, "cache", "no reconcile")
     pg.outbox.flush_meters()
     assert [(one.subject, one.text) for one in pg.outbox.overview().conditions] == [("cache", "no reconcile")]
+    assert pg.outbox.postgres.metrics.alarm_subjects(Alarm.CONSUMER_STOPPED.value) == {"cache"}
+    assert pg.outbox.postgres.metrics.alarm_subjects(Alarm.FAILED_CHECK.value) == set()
 
 
 def test_effects_stay_on_mongodb_and_operators_see_both_databases(pg, mongo_server, mongo_harness):
