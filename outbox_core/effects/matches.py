@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING
 from uuid import NAMESPACE_URL, uuid5
 
+from outbox_core.common.ids import task_key
 from outbox_core.effects.repeats import REPEAT, LaunchName
 
 if TYPE_CHECKING:
@@ -19,6 +20,11 @@ _UUID5 = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{
 def call_id_of(launch_id: str) -> str:
     """Return the task id of the call that a launch makes."""
     return str(uuid5(NAMESPACE_URL, launch_id))
+
+
+def call_key_of(tenant_id: str, launch_id: str) -> str:
+    """Return the effect id of the call that a launch makes."""
+    return task_key(tenant_id, call_id_of(launch_id))
 
 
 def launch_id_of(tenant_id: str, origin: Origin, trace: Mapping[str, str]) -> str:

@@ -6,9 +6,8 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import task_key
 from outbox_core.effects.drops import UNSUBSCRIBED
-from outbox_core.effects.matches import call_id_of
+from outbox_core.effects.matches import call_key_of
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, ENQUEUED, DropReason
 from outbox_core.effects.repeats import LaunchName
 from outbox_core.effects.states import State
@@ -89,4 +88,4 @@ def _recorded(event: Event, first: LaunchName, *, is_matched: bool) -> list[Laun
 
 
 def _call_key(event: Event, name: LaunchName) -> str:
-    return task_key(event.tenant_id, call_id_of(name.key(event.tenant_id, event.event_id)))
+    return call_key_of(event.tenant_id, name.key(event.tenant_id, event.event_id))

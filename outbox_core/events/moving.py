@@ -39,8 +39,8 @@ def can_move(work: StoredEffect, event: Event, handover: Handover) -> bool:
     return not work.merged_calls or len(handover.successors) == 1
 
 
-def can_move_beside(work: StoredEffect, others: Sequence[Delivery]) -> bool:
-    """Return whether work can move, given its event's deliveries to the other tasks that give the event up.
+def others_allow_move(work: StoredEffect, others: Sequence[Delivery]) -> bool:
+    """Return whether work can move, given its event's deliveries to the other tasks that no longer subscribe to it.
 
     A successor replaces them all, but can use the receipts of only one. So once any has started, all stay.
     """

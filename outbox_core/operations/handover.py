@@ -6,10 +6,9 @@ import logging
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import task_key
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import BACKFILL_RANK
-from outbox_core.effects.matches import call_id_of
+from outbox_core.effects.matches import call_key_of
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.repeats import REPEAT, LaunchName
@@ -18,7 +17,7 @@ from outbox_core.events.backfill import give_events
 from outbox_core.events.backfill_launches import launch_ids_of
 from outbox_core.events.deliveries import Delivery, read_deliveries
 from outbox_core.events.model import Event
-from outbox_core.events.moving import WHY_CANCELLED, can_move, can_move_beside, receipts_to_pass, was_handed_over
+from outbox_core.events.moving import WHY_CANCELLED, can_move, others_allow_move, receipts_to_pass, was_handed_over
 from outbox_core.events.subscriptions import failing_term, mismatch
 from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.operations.tasks.lookup import by_tenant, rows_by_id
@@ -87,8 +86,9 @@ class Handovers:
         readable = {event_id: event for event_id, event in stored.items() if isinstance(event, Event)}
         with_event = [row for row in rows if row.origin_event_id in readable]
         movable = [row for row in with_event if can_move(row, readable[row.origin_event_id], handover)]
-        others = _other_deliveries(handover, tenant, readable)
-        movable = [row for row in movable if can_move_beside(row, others[row.origin_event_id])]
+        candidates = {row.origin_event_id: readable[row.origin_event_id] for row in movable}
+        others = _other_deliveries(handover, tenant, candidates)
+        movable = [row for row in movable if others_allow_move(row, others[row.origin_event_id])]
         movable_ids = {row.origin_event_id for row in movable}
         events = [event for event in readable.values() if event.event_id in movable_ids]
         other_work = [one.work for event_id in movable_ids for one in others[event_id] if one.work]
@@ -133,7 +133,7 @@ class Handovers:
     ) -> None:
         """After a rollback, events return to a task whose work for them an earlier handover has cancelled."""
         launch_ids = [launch_id for event in events for launch_id in launch_ids_of(event, sub_id)]
-        call_ids = [task_key(tenant.tenant_id, call_id_of(launch_id)) for launch_id in launch_ids]
+        call_ids = [call_key_of(tenant.tenant_id, launch_id) for launch_id in launch_ids]
         stored = tenant.effects.stored([*launch_ids, *call_ids])
         cancelled = {effect_id: work.origin_event_id for effect_id, work in stored.items() if was_handed_over(work)}
         if not cancelled:
@@ -161,7 +161,7 @@ def _receipts_by_event(handover: Handover, rows: Sequence[StoredEffect], events:
 def _other_deliveries(
     handover: Handover, tenant: TenantStore, events: Mapping[str, Event]
 ) -> dict[str, list[Delivery]]:
-    """Return each event's deliveries to the other tasks that give it up."""
+    """Return each event's deliveries to the other tasks that no longer subscribe to it."""
     found: dict[str, list[Delivery]] = {event_id: [] for event_id in events}
     for sub_id, match in handover.also_given_up:
         if matching := [event for event in events.values() if failing_term(match, event.attributes) is None]:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import task_key
-from outbox_core.effects.matches import call_id_of
+from outbox_core.effects.matches import call_key_of
 from outbox_core.effects.model import LAUNCH
 from outbox_core.effects.repeats import RECEIPTS_OF
 from outbox_core.effects.stored import StoredEffect
@@ -27,7 +26,7 @@ def lost_receipts(store: TenantStore, missing: Sequence[NewEffect]) -> dict[str,
     event_ids = {effect.effect_id: effect.event_id for effect in missing if effect.kind == LAUNCH}
     launches = {one.effect_id: one for one in map(StoredEffect, store.effects.history_of(set(event_ids.values())))}
     event_ids |= {launch_id: launch.event_id for launch_id, launch in launches.items()}
-    call_keys = {launch_id: task_key(store.tenant_id, call_id_of(launch_id)) for launch_id in event_ids}
+    call_keys = {launch_id: call_key_of(store.tenant_id, launch_id) for launch_id in event_ids}
     calls = store.effects.stored(list(call_keys.values()))
     stored = defaultdict(list)
     lost_ids = defaultdict(list)

@@ -18,7 +18,7 @@ from outbox_core.effects.dead_letters import (
     AUDIT_TERMINATED,
     REPAIRED,
 )
-from outbox_core.effects.matches import call_id_of
+from outbox_core.effects.matches import call_key_of
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import ENQUEUED
 from outbox_core.effects.repeats import LaunchName
@@ -227,7 +227,7 @@ def _summary_in(event: EventExplanation, effect_id: str) -> EffectSummary | None
     effect = next((item for item in event.rows if item.effect_id == effect_id), None)
     tasks = [item for item in event.rows if item.kind == TASK and item.sub_id == sub_id]
     if sum(item.kind != TASK and item.sub_id == sub_id for item in event.rows) > 1:  # A backfill has repeated it.
-        tasks = [item for item in tasks if item.effect_id == task_key(event.tenant_id, call_id_of(effect_id))]
+        tasks = [item for item in tasks if item.effect_id == call_key_of(event.tenant_id, effect_id)]
     task = next(iter(tasks), None)
     if effect is None or task is None:
         return effect
