@@ -63,7 +63,8 @@ def tasks(ctx: click.Context, /, *, since: str, as_json: bool, **terms: Any) -> 
     with opened() as outbox:
         summary = outbox.task_summary(_minutes(outbox, since), filters.tenant, all_work=filters.kind == "all")
         default_queue = outbox.default_queue()
-        changed = [name for name in changed_workflows(outbox.store.metrics, summary) if filters.name in {None, name}]
+        changed = [] if as_json else changed_workflows(outbox.store.metrics, summary)
+        changed = [name for name in changed if filters.name in {None, name}]
         if filters.name is not None or filters.queue is not None:
             by_name = [one for one in summary.by_name if one.key == filters.name]
             by_queue = [one for one in summary.by_queue if (one.key or default_queue) == filters.queue]
@@ -78,7 +79,8 @@ def tasks(ctx: click.Context, /, *, since: str, as_json: bool, **terms: Any) -> 
         return
     print_summary(summary, workers, default_queue)
     for name in changed:
-        echo(f"In the last 15 minutes, calls of {name} were held, or without `strict` skipped a wait.")
+        echo(f"In the last 15 minutes, calls of {name} were held because their steps have changed.")
+        echo("A worker without `strict` does not hold such a call, and skips its wait instead.")
         echo(f"Held calls count as suspended; see `outbox tasks list {options_text(state='suspended', name=name)}`.")
     for one in pauses:
         echo(f"Paused: {pause_text(one)}")

@@ -45,6 +45,12 @@ class Finding:
         return f"{self.problem} {self.check.fix} [{self.key}]"
 
 
+def subjects_of(check: Check, keys: Iterable[str]) -> set[str]:
+    """Return the subjects of those keys of findings that belong to a check."""
+    parts = (key.partition(":") for key in keys)
+    return {subject for check_id, _, subject in parts if check_id == check.id}
+
+
 class _Place(NamedTuple):
     filename: str
     line: int

@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.common.check_catalogue import Check
-from outbox_core.common.checks import Finding
+from outbox_core.common.checks import Finding, subjects_of
 from outbox_core.common.ids import TASKS
 from outbox_core.effects.stored_queues import broker_queue
 from outbox_core.effects.workers import Service
@@ -356,10 +356,10 @@ class Doctor:
     def _changed_workflows(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield a result only if workers have reported such a run. They report a held task at each try."""
         check = Check.WORKFLOW_CHANGED
-        subjects = (one.subject.partition(":") for one in self._overview.conditions if one.alarm == Alarm.FAILED_CHECK)
-        names = sorted({name for check_id, _, name in subjects if check_id == check.id})
-        text = "in the last 15 minutes, runs were held, or without `strict` skipped a wait, in"
-        fix = f"See `outbox tasks list --state suspended --name NAME`. {check.fix}"
+        keys = (one.subject for one in self._overview.conditions if one.alarm == Alarm.FAILED_CHECK)
+        names = sorted(subjects_of(check, keys))
+        text = "in the last 15 minutes, a resumed run did not return to its wait in"
+        fix = f"{check.consequence} See `outbox tasks list --state suspended --name NAME`. {check.fix}"
         if finding := _finding(names, text, fix, "warning"):
             yield "workflows", finding
 

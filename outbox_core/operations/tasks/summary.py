@@ -9,6 +9,7 @@ from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import subjects_of
 from outbox_core.common.ids import is_built_in
 from outbox_core.effects.model import PROJECTION
 from outbox_core.effects.stored_queues import broker_queue
@@ -122,7 +123,8 @@ def changed_workflows(store: MetricsStore, summary: TaskSummary) -> list[str]:
     """Return the names whose suspended calls may be held. Workers report a held call at each try, so none is read."""
     names = [one.key for one in summary.by_name if one.suspended]
     failed_checks = store.alarm_subjects(Alarm.FAILED_CHECK.value) if names else set()
-    return [name for name in names if f"{Check.WORKFLOW_CHANGED.id}:{name}" in failed_checks]
+    changed = subjects_of(Check.WORKFLOW_CHANGED, failed_checks)
+    return [name for name in names if name in changed]
 
 
 def _runs_by_series(recorded: Mapping[Series, RecentRuns], *, all_work: bool) -> dict[Series, list[RecentRuns]]:
