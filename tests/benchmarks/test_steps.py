@@ -14,7 +14,9 @@ def test_a_step_costs_one_update_and_a_task_without_steps_pays_nothing(tmp_path,
     monkeypatch.setattr(registry, "_handlers", dict(registry._handlers))
     figures = commands(Bench(quick=True, rounds=1, cache=tmp_path, scratch=tmp_path)).figures
     assert figures["extra"] <= 0, figures
-    assert [round(figures["by_name"][kind]["update"]) for kind in ("plain", "steps")] == [1, 1 + STEPS], figures
+    writes = [sent["update"] + sent.get("findAndModify", 0) for sent in figures["by_name"].values()]
+    claim_and_outcome = 2
+    assert list(map(round, writes)) == [claim_and_outcome, claim_and_outcome + STEPS], figures
 
 
 def test_temporal_is_skipped_with_a_reason_if_its_command_is_missing(tmp_path, monkeypatch, capsys):
