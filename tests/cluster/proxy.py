@@ -208,13 +208,22 @@ class Proxy:
         return asyncio.create_task(self._accept())
 
     async def _accept(self) -> None:
-        # asyncio's own server, closed between an accept and its task, loses the connection with a complaint.
+        # asyncio's own server and `sock_accept` both leave a socket open if they are cancelled just after an accept.
         loop, serving = asyncio.get_running_loop(), set[asyncio.Task[None]]()
-        while True:
-            accepted, _ = await loop.sock_accept(self._listener)
-            task = asyncio.create_task(self._serve(accepted))
-            serving.add(task)
-            task.add_done_callback(serving.discard)
+
+        def accept_one() -> None:
+            with contextlib.suppress(BlockingIOError):
+                accepted, _ = self._listener.accept()
+                task = asyncio.create_task(self._serve(accepted))
+                serving.add(task)
+                task.add_done_callback(serving.discard)
+                task.add_done_callback(lambda _: accepted.close())  # It may be cancelled before it starts.
+
+        loop.add_reader(self._listener, accept_one)
+        try:
+            await loop.create_future()
+        finally:
+            loop.remove_reader(self._listener)
 
     async def _serve(self, accepted: socket.socket) -> None:
         from_client, to_client = await asyncio.open_connection(sock=accepted)
