@@ -155,9 +155,9 @@ def _print_meanings(reports: Sequence[AuditReport]) -> None:
     of_numbers = sorted({name for report in reports for name in report.numbers})
     of_effects = sorted({name for report in reports for name in report.rows})
     if of_numbers or of_effects:
+        rows = [(name, _MEANINGS.get(name) or skip_text(name)) for name in (*of_numbers, *of_effects)]
         echo("\nWhat the counts mean:")
-    for name in (*of_numbers, *of_effects):
-        echo(f"  {name}: {_MEANINGS.get(name) or skip_text(name)}")
+        print_table(("count", "meaning"), rows, folds=("meaning",))
 
 
 def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:

@@ -251,7 +251,7 @@ def test_a_repair_reads_by_index_as_well(mongo_harness: MongoHarness, caplog: py
 def test_each_count_that_is_printed_is_explained() -> None:
     (tenant,) = document()["tenants"]
     _, legend = run().stdout.split("What the counts mean:\n")
-    meanings = dict(line.strip().split(": ", 1) for line in legend.splitlines())
+    meanings = dict(line.split(maxsplit=1) for line in legend.splitlines()[1:])
     assert meanings.keys() == {*tenant["numbers"], *tenant["rows"]}
     assert "never used" in meanings["void"]
     assert "is stored" in meanings["standing"]
