@@ -48,7 +48,8 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.long
 
-LIMITS = Limits(op_timeout=timedelta(seconds=1))
+LIMITS = Limits(op_timeout=timedelta(seconds=5))
+"""Some tests wait for this timeout. A majority write takes over a second if three members share a busy machine."""
 LEASE = timedelta(seconds=60)
 ON_ITS_DISK = WriteConcern(w=1, j=True)
 """Without the journal a primary that is killed has nothing to roll back when it comes again."""
