@@ -105,7 +105,8 @@ def test_priority_tenants_and_pauses_apply_across_workers(deploy, new, old):
     occupy(shop, 3, 4)
     low = [shop.sleep.apply_async((0.3,), priority=9) for _ in range(12)]
     high = [shop.sleep.apply_async((0.3,), priority=0) for _ in range(6)]
-    assert {row["event_id"] for row in claimed(shop, low + high)[:6]} == {result.id for result in high}
+    # One claim can take calls of both priorities, which then have the same time.
+    assert claimed(shop, high)[-1]["claimed_at"] <= claimed(shop, low)[0]["claimed_at"]
 
     occupy(shop, 3, 4)
     busy = [shop.sleep.apply_async((0.3,), tenant="busy") for _ in range(30)]
