@@ -67,6 +67,11 @@ def _merged(stored: dict[str, Any], results: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def _was_skipped(case: dict[str, Any]) -> bool:
+    """A case measures nothing if its peer is not installed."""
+    return not case.get("figures") and "failed" not in case
+
+
 def _read(path: Path) -> dict[str, Any]:
     try:
         results = json.loads(path.read_text("utf-8"))
@@ -86,6 +91,7 @@ def main() -> None:
     if given.print:
         print(complete(results))
         return
+    results["cases"] = {name: case for name, case in results["cases"].items() if not _was_skipped(case)}
     shown = SHOWN.intersection(results["cases"])
     if not shown:
         sys.exit(f"{given.results} has no case that the page shows; use --print to see its figures")

@@ -67,6 +67,7 @@ def test_a_partial_run_replaces_only_its_cases_and_is_named(tmp_path: Path, monk
         monkeypatch.setattr(report, name, tmp_path / name)
         (tmp_path / name).write_bytes(original.read_bytes())
     cases = {"chords": chords([1.0], [4.0]) | {"seconds": 120}, "ticks": case({"ratio": 1})}
+    cases["steps-temporal"] = case({})  # It is skipped if Temporal is not installed.
     path = tmp_path / "partial.json"
     path.write_text(json.dumps(stored() | {"began": "2030-01-02 10:00", "rounds": 1, "cases": cases}))
     monkeypatch.setattr("sys.argv", ["report", str(path)])
