@@ -154,9 +154,10 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
                 query = filters.query(outbox, *task_ids)
                 named = query.page().tasks if task_ids else ()
             report = counts = query.change(action, **options, dry_run=True)
-            if to and not any(worker.alive and worker.consumes(to) for worker in outbox.workers()):
-                say(f"warning: no worker consumes the queue {to}; start one with --queues={to}")
-            if is_erasure or not task_ids:
+            _warn_if_not_consumed(outbox, to)
+            if is_erasure:
+                say_erasure_warnings(counts)
+            elif not task_ids:
                 _report_unselected(outbox, action, filters, counts)
             if not counts.seen:
                 filters.report_unknown(outbox)
@@ -197,10 +198,12 @@ def _confirm(action: TaskAction, count: int, *, accept_changes: bool) -> None:
     confirm("repeat" if action is TaskAction.AGAIN else action, counted(count, "task"), _DONE[action])
 
 
+def _warn_if_not_consumed(outbox: Outbox, queue: str | None) -> None:
+    if queue and not any(worker.alive and worker.consumes(queue) for worker in outbox.workers()):
+        say(f"warning: no worker consumes the queue {queue}; start one with --queues={queue}")
+
+
 def _report_unselected(outbox: Outbox, action: TaskAction, filters: TaskFilter, counts: SettleReport) -> None:
-    if action is TaskAction.ERASE:
-        say_erasure_warnings(counts)
-        return
     for warning in counts.warnings:
         say(warning)
     if action in {TaskAction.RETRY, TaskAction.RUN, TaskAction.CANCEL}:
