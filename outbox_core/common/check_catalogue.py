@@ -149,7 +149,7 @@ class Check(Enum):
         Stage.CALL,
         "The resumed task skips its wait, or with `strict` is held.",
         (
-            "Its code now takes another path than when it began to wait. "
+            "The task now takes a different path than before it was suspended. "
             "Roll the release back, keep the old path with `self.step.patched`, or run `outbox tasks run "
             "--accept-changes`. If a query or a test such as `while not ready():` leads to the wait, put it in a step. "
             "A held task does not fail, and is tried again at least once a minute."

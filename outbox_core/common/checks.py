@@ -46,7 +46,7 @@ class Finding:
 
 
 def subjects_of(check: Check, keys: Iterable[str]) -> set[str]:
-    """Return the subjects of those keys of findings that belong to a check."""
+    """Return the subjects that have failed a check. `keys` are values of `Finding.key`, for any checks."""
     parts = (key.partition(":") for key in keys)
     return {subject for check_id, _, subject in parts if check_id == check.id}
 
