@@ -72,7 +72,7 @@ test-guarantees: $(READY)
 # The numbers of pytest processes suit two cores. Tests of real workers spend most of their time waiting.
 TEST_PROCESSES ?= 3
 stage-simulation: TEST_PROCESSES = 2
-stage-processes: TEST_PROCESSES = 5
+stage-processes: TEST_PROCESSES = 4
 stage-alone stage-soak: override TEST_PROCESSES = 0
 
 # Seeds are fixed, and each file runs in order in one process. The report has the commit and each test's duration.
