@@ -52,7 +52,6 @@ NOT_STRUCK = {
     "effects.list": FOR_PEOPLE,
     "effects.page": FOR_PEOPLE,
     "effects.runs": FOR_PEOPLE,
-    "effects.history_of": FOR_PEOPLE,
     "effects.runs_of": FOR_PEOPLE,
     "log.read_before": FOR_PEOPLE,
     "log.of_card": FOR_PEOPLE,
