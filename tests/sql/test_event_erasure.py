@@ -147,13 +147,16 @@ def test_the_calls_of_an_earlier_release_are_found_through_their_workflow(site, 
     assert site.holding(ERASED) == {}
 
 
-def test_the_calls_of_a_batch_are_erased_with_any_of_its_events(site):
+@pytest.mark.parametrize("earlier_release", [False, True])
+def test_the_calls_of_a_batch_are_erased_with_any_of_its_events(site, earlier_release):
     def forward(_task, calls):
         site.echo.delay([call.args for call in calls])
 
     site.subscriber(forward, batch=Batch(size=3, wait=60))
     site.publish(KEPT, ERASED, KEPT)
     site.work()
+    if earlier_release:  # Release 0.5.0 does not record a batch in its events.
+        site.outbox.store.database["board_events"].update_many({}, {"$unset": {"batches": ""}})
     assert len(site.holding(ERASED)["trigger_effects"]) == 3
     site.erase()
     assert (site.holding(ERASED), len(site.holding(KEPT)["trigger_effects"])) == ({}, 4)
