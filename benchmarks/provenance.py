@@ -38,11 +38,10 @@ def run_of(results: dict[str, Any]) -> str:
 
 
 def _describe(subject: str, run: dict[str, Any]) -> str:
-    minutes = round(sum(case.get("seconds", 0) for case in run["cases"].values()) / 60)
-    length = f"{run['rounds']} round{'s' * (run['rounds'] > 1)} and {minutes} minute{'s' * (minutes != 1)}"
+    rounds = f"{run['rounds']} round{'s' * (run['rounds'] > 1)}"
     machine = "; ".join(run["machine"][name] for name in ("processor", "memory", "system", "disk"))
     day = run["began"].split()[0]
-    text = textwrap.fill(f"{subject} come from one run of {length}, on {day}: {machine}.", 120, break_on_hyphens=False)
+    text = textwrap.fill(f"{subject} come from one run of {rounds}, on {day}: {machine}.", 120, break_on_hyphens=False)
     return f"{text}\n\n{_QUICK}" if run["quick"] else text
 
 

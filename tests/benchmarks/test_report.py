@@ -66,7 +66,7 @@ def test_a_partial_run_replaces_only_its_cases_and_is_named(tmp_path: Path, monk
     for name, original in (("PAGE", PAGE), ("STORED", STORED)):
         monkeypatch.setattr(report, name, tmp_path / name)
         (tmp_path / name).write_bytes(original.read_bytes())
-    cases = {"chords": chords([1.0], [4.0]) | {"seconds": 120}, "ticks": case({"ratio": 1})}
+    cases = {"chords": chords([1.0], [4.0]), "ticks": case({"ratio": 1})}
     cases["steps-temporal"] = case({})  # It is skipped if Temporal is not installed.
     path = tmp_path / "partial.json"
     path.write_text(json.dumps(stored() | {"began": "2030-01-02 10:00", "rounds": 1, "cases": cases}))
@@ -75,7 +75,7 @@ def test_a_partial_run_replaces_only_its_cases_and_is_named(tmp_path: Path, monk
 
     page = report.PAGE.read_text("utf-8")
     assert "| Chord of 1,000 tasks, seconds | **1.00** | 4.00 | 0.25 |" in page
-    assert "The figures of `chords` come from one run of 1 round and 2 minutes, on 2030-01-02" in page
+    assert "The figures of `chords` come from one run of 1 round, on 2030-01-02" in page
     published = json.loads(report.STORED.read_text("utf-8"))
     assert published["began"] == stored()["began"]
     assert published["cases"] | {"chords": None} == stored()["cases"] | {"chords": None}
@@ -109,13 +109,11 @@ def test_absolute_figures_are_read_from_a_table_if_the_case_keeps_only_ratios() 
 
 
 @pytest.mark.parametrize("quick", [False, True])
-def test_a_run_is_described_with_its_length_and_machine(*, quick: bool) -> None:
+def test_a_run_is_described_with_its_rounds_and_machine(*, quick: bool) -> None:
     machine = {"processor": "A", "memory": "8 GB", "system": "Linux", "disk": "ext4"}
-    cases = {"chords": case({}, seconds=100), "sender": case({}, seconds=80)}
+    cases = {"chords": case({}), "sender": case({})}
     text = run_of({"began": "2026-01-01 10:00", "machine": machine, "rounds": 2, "quick": quick, "cases": cases})
-    assert text.startswith(
-        "The figures come from one run of 2 rounds and 3 minutes, on 2026-01-01: A; 8 GB; Linux; ext4"
-    )
+    assert text.startswith("The figures come from one run of 2 rounds, on 2026-01-01: A; 8 GB; Linux; ext4")
     assert ("not representative" in text) == quick
 
 
