@@ -1,4 +1,4 @@
-"""Limit the total time that one call in an application waits for the databases, over all its commands and retries.
+"""Limit the total time that one call in an application waits for its servers, over all its commands and retries.
 
 A command that succeeds promptly is not counted, so a call with many commands does not fail on a healthy server.
 """
@@ -23,6 +23,7 @@ _T = TypeVar("_T")
 # Each is a multiple of OP_TIMEOUT. A call ends within twice that, which leaves time for an abort and prompt commands.
 _TOTAL = 1.6
 _ABORT = 0.1
+_BROKER = 0.6
 _PROMPT = 0.05
 
 _LEAST_S = 0.001
@@ -68,6 +69,16 @@ def wait_budget(op_timeout: timedelta) -> Iterator[None]:
         _budget.reset(token)
 
 
+@contextmanager
+def without_budget() -> Iterator[None]:
+    """Exempt the block from the budget of an enclosing one."""
+    token = _budget.set(None)
+    try:
+        yield
+    finally:
+        _budget.reset(token)
+
+
 def queued(function: Callable[[], _T]) -> Callable[[], _T]:
     """Wrap a function that will wait for a thread. That time counts if another call fails meanwhile.
 
@@ -101,6 +112,19 @@ def allowed_wait(usual_s: float, *, is_abort: bool = False) -> float:
         return usual_s
     least_s = _ABORT * budget.op_timeout_s if is_abort else _LEAST_S
     return min(usual_s, max(budget.left_s, least_s))
+
+
+def allowed_broker_wait(silence_s: float) -> float:
+    """Return how much longer the current call may wait for a broker or a result backend. It may be negative.
+
+    Those get only the first part of the budget, because what they do not take must still be stored. That part is at
+    least `silence_s`, the time that it takes to find that a server is silent.
+    """
+    budget = _current()
+    if budget is None:
+        return math.inf
+    spent_s = _TOTAL * budget.op_timeout_s - budget.left_s
+    return max(_BROKER * budget.op_timeout_s, silence_s) - spent_s
 
 
 @contextmanager

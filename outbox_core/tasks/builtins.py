@@ -4,14 +4,14 @@ Operators see them in listings under these names:
 
 - `outbox.chord_check` finds that all members have ended, and `outbox.chord_end` calls the body or its error links.
 - `outbox.fail_canvas` fails the rest of a canvas whose follow-on task has the id of a stored task.
-- `outbox.publish` publishes an ordinary task after a commit, and retries while the broker is down.
+- `outbox.publish` publishes an ordinary task after a commit, or one that the broker did not take.
 - `outbox.signal` delivers a signal that was sent in a transaction.
 - `outbox.revoke` revokes the tasks that a revoked or cancelled one was waiting for.
 - `outbox.end_replaced` ends a task that a chain has replaced, if that chain stops before its last task, and
   `outbox.close_replaced` if an expected exception ends it.
 - `outbox.store_result`, `outbox.store_revoked` and `outbox.copy_result` store the results of a task that will not run,
   of cancelled tasks, and of relayed calls that were merged.
-- `outbox.write_result` writes a result that a Redis result backend did not take in time.
+- `outbox.write_result` writes a result that a Redis result backend did not take.
 - `outbox.forget_results` removes the results of erased tasks from a backend such as Redis.
 - `outbox.relay` holds a row of a SQL transaction that the relay could not store, or that was too large for a row.
 - `outbox.store_calls` stores further members of a very wide group.
@@ -23,7 +23,7 @@ Operators see them in listings under these names:
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
@@ -80,8 +80,8 @@ from outbox_core.tasks.own_tasks import own_class
 from outbox_core.tasks.redis_results import FIRST_RETRY_S, RedisResults
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.claimed import UNKNOWN
-from outbox_core.tasks.sending.broker import SENT_HEADERS, bounded_producer
 from outbox_core.tasks.sending.calls import ChordResults
+from outbox_core.tasks.sending.producer import SENT_HEADERS, UNANSWERED, bounded_producer, with_producer
 from outbox_core.tasks.sending.reused import reused_task_ids
 from outbox_core.tasks.sending.selection import can_run_stored
 from outbox_core.tasks.serialization import decode_message
@@ -93,9 +93,11 @@ from outbox_core.tasks.steps.errors import decode_error
 from outbox_core.tasks.steps.signalling import deliver_signal
 from outbox_core.tasks.steps.values import decode_value
 from outbox_core.tasks.task import DurableTask, mapped_task, outbox_of
+from outbox_core.tasks.waits import NotTakenError
+from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from outbox_core.effects.chords import Chord, ChordHead, Part, Shape
     from outbox_core.store import TenantStore
@@ -106,6 +108,7 @@ _logger = logging.getLogger("outbox.run")
 _PUBLISH_ERRORS = (OperationalError, OSError, TransientError)
 _FIRST_CHECK_S = 0.1
 _LONGEST_CHECK_S = 10.0
+_LASTING_FAILURE = timedelta(minutes=1)
 _NEVER_RAN = {DropReason.REVOKED, DropReason.EXPIRED, CANCELLED}
 
 
@@ -375,21 +378,52 @@ def _decoded(app: Any, text: str) -> Any:
 
 
 def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[str, Any]) -> None:
-    """Publish an ordinary task, now that the write that it had to wait for is committed."""
+    """Publish an ordinary task. This is retried until the broker takes it, or has twice given no answer."""
     if first_durable(self.app, options.get("chain")) is None:
         ids = [one["options"].get("task_id") for one in walk({"options": options})]
         close_replaced(self.attempt.run.store, list(filter(None, ids)))
     producer = bounded_producer(self.app, verify=True)
-    options = {**options, "producer": producer}
-    sent_headers = options.pop(SENT_HEADERS, {})
+    sent_options = with_producer(options, producer)
+    sent_headers = sent_options.pop(SENT_HEADERS, {})
+    was_unanswered = sent_options.pop(UNANSWERED, False)
     if producer is not None:
         producer.fixed_headers = sent_headers
-    request = self.request
-    request.called_directly = True  # Otherwise Celery records this task as the parent.
+        producer.was_unanswered = was_unanswered
     try:
-        publisher(self.app)(name, args, kwargs, **options)  # Overrides of `send_task` have seen the call.
+        with _alarm_if_lasting(self, "broker"), _without_parent(self.request):
+            publisher(self.app)(name, args, kwargs, **sent_options)  # Overrides of `send_task` have seen the call.
+    except NotTakenError as error:
+        if not error.may_have_arrived:
+            raise
+        if was_unanswered:
+            advice = "it may have run, so retry this call only if it has not"
+            raise DefinitiveError(f"{name} was sent twice, and the broker gave no answer; {advice}") from error
+        stored = {**options, **producer.stored_options(error)}
+        raise self.retry(kwargs={**self.request.kwargs, "options": stored}, exc=error, countdown=1) from error
+
+
+@contextmanager
+def _without_parent(request: Any) -> Iterator[None]:
+    """Keep Celery from recording the running task as the parent of the block's calls."""
+    request.called_directly = True
+    try:
+        yield
     finally:
         request.called_directly = False
+
+
+@contextmanager
+def _alarm_if_lasting(task: _OwnTask, server: str) -> Iterator[None]:
+    """Raise an alarm if the block fails, and the running call has been retried for over a minute."""
+    run = task.attempt.run
+    try:
+        yield
+    except Exception:
+        if task.request.retries and run.now() - run.effect.created_at > _LASTING_FAILURE:
+            command = f"outbox tasks list --name {task.name}"
+            text = f"the {server} has not taken what tasks have sent for over a minute; `{command}` shows why"
+            run.runtime.meters.alarm(Alarm.UNDELIVERED, server, text)
+        raise
 
 
 def _store_result(self: _OwnTask, task_id: str, text: str) -> None:
@@ -398,10 +432,11 @@ def _store_result(self: _OwnTask, task_id: str, text: str) -> None:
 
 
 def _write_result(self: _OwnTask, *fields: Any) -> None:
-    """Write a result that a Redis result backend did not take in time."""
+    """Write a result that a Redis result backend did not take."""
     if not isinstance(self.app.backend, RedisResults):
         raise Reject("the result backend is no longer Redis", requeue=False)
-    self.app.backend.write_late(*fields)
+    with _alarm_if_lasting(self, "result backend"):
+        self.app.backend.write_late(*fields)
 
 
 def _forget_results(self: _OwnTask, backend: str, *task_ids: str) -> None:

@@ -28,6 +28,7 @@ from kombu.utils import json
 from outbox_core.effects.running import assigned
 from outbox_core.errors import ConfigurationError, StrictModeError
 from outbox_core.tasks.current import current_inline_call
+from outbox_core.tasks.waits import WatchedSocket
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -346,7 +347,9 @@ def using_backend(app: Any, backend: Any) -> AbstractContextManager[Any]:
 
 def redis_client(backend: Any, params: Mapping[str, Any]) -> Any:
     """Return a new client for a Redis backend, which connects on first use. This also serves Sentinel."""
-    return backend._create_client(**params)
+    client = backend._create_client(**params)
+    watch_redis_pool(client.connection_pool)
+    return client
 
 
 def has_own_redis_commands(backend: Any) -> bool:
@@ -444,3 +447,76 @@ class KeyValueHooks(KeyValueStoreBackend):
 
     def _get_result_meta(self, *args: Any, **options: Any) -> Any:
         return self.result_fields(*args, **options)
+
+
+# Watched sockets
+
+
+def watch_connection(connection: Any) -> None:
+    """Make an unopened kombu connection to Redis or RabbitMQ use a `WatchedSocket` for each of its sockets."""
+    connection.create_transport = partial(_watched_transport, connection.create_transport)
+
+
+def _watched_transport(create: Callable[[], Any]) -> Any:
+    transport = create()
+    if transport.driver_type == "redis":
+        transport.Channel = _mixed(_WatchedRedisChannel, transport.Channel)
+    elif transport.driver_name == "py-amqp":
+        transport.Connection = _mixed(_WatchedAMQP, transport.Connection)
+    return transport
+
+
+def _mixed(mixin: type, base: type) -> type:
+    return type(base.__name__, (mixin, base), {})
+
+
+def watch_redis_pool(pool: Any) -> None:
+    """Make a pool of redis-py that has no connections yet use watched sockets, also for its Sentinels.
+
+    A Sentinel that fails is not tried again, because the next one can answer. Redis-py 8 would try it ten times.
+    """
+    pool.connection_class = _mixed(_WatchedRedis, pool.connection_class)
+    manager = getattr(pool, "sentinel_manager", None)
+    if manager is None:
+        return
+    for sentinel in manager.sentinels:
+        watch_redis_pool(sentinel.connection_pool)
+        options = sentinel.connection_pool.connection_kwargs
+        for name in {"socket_timeout", "socket_connect_timeout"} - manager.sentinel_kwargs.keys():
+            options[name] = pool.connection_kwargs.get(name)
+        if "retry" not in manager.sentinel_kwargs:
+            options["retry"] = None
+
+
+class _WatchedRedisChannel:
+    """Mixed into kombu's Redis channel."""
+
+    def _get_pool(self, *args: Any, **options: Any) -> Any:
+        pool = super()._get_pool(*args, **options)  # type: ignore[misc]
+        watch_redis_pool(pool)
+        return pool
+
+
+class _WatchedRedis:
+    """Mixed into redis-py's connection."""
+
+    def _connect(self) -> WatchedSocket:
+        return WatchedSocket(super()._connect())  # type: ignore[misc]
+
+
+class _WatchedAMQP:
+    """Mixed into py-amqp's connection."""
+
+    watched_socket: WatchedSocket
+
+    def Transport(self, *args: Any, **options: Any) -> Any:  # noqa: N802 - py-amqp's name
+        """Return a transport that reads and writes through `watched_socket` once it has connected."""
+        transport = super().Transport(*args, **options)  # type: ignore[misc]
+        transport._setup_transport = partial(self._set_up_watched, transport, transport._setup_transport)
+        return transport
+
+    def _set_up_watched(self, transport: Any, set_up: Callable[[], None]) -> None:
+        set_up()
+        self.watched_socket = WatchedSocket(transport.sock)
+        transport._write = self.watched_socket.sendall
+        transport._quick_recv = self.watched_socket.recv

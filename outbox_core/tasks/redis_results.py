@@ -24,16 +24,19 @@ from outbox_core.effects.ending import WRITE_RESULT
 from outbox_core.effects.running import assigned, current_tenant
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.deadlines import Deadline, NoAnswerError, deadline_s, transfer_s
+from outbox_core.tasks.deadlines import Deadline, call_unwatched, deadline_s
 from outbox_core.tasks.internals import has_own_redis_commands, redis_client
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import RANK, build_call
 from outbox_core.tasks.sending.postponed import may_postpone, own_queue, store_postponed
+from outbox_core.tasks.waits import NoAnswerError, NotTakenError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from celery.backends.base import Backend
+
+    from outbox_core.tasks.waits import Wait
 else:
     Backend = object
 
@@ -66,6 +69,8 @@ class _Server:
         for name in params.keys() & {"socket_timeout", "socket_connect_timeout"}:
             params[name] = 2 * seconds  # It only ends a thread that nothing waits for any more.
         self._connect = partial(redis_client, backend, params)
+        self._refusal = backend.redis.ResponseError
+        self._connection_errors = backend.connection_errors
         self.client = self._connect()
         self.deadline = Deadline("the result backend", seconds, self._probe)
         broker = broker_of(backend.app)
@@ -77,11 +82,24 @@ class _Server:
         self.deadline.close()
         self.client.connection_pool.disconnect(inuse_connections=False)
 
+    def ping(self) -> None:
+        """Wait for an answer, which may be a refusal. Raises OperationalError.
+
+        This uses PUBLISH, which Celery needs too. Redis still answers PING while it pauses writes for a failover.
+        """
+        try:
+            with suppress(self._refusal):
+                self.client.publish("outbox.probe", "")
+        except self._connection_errors as error:
+            raise OperationalError(str(error)) from error
+
     def _probe(self) -> None:
-        """Replace the client, whose connections may never answer again."""
-        client = self._connect()
-        client.ping()
-        self.client = client
+        """Wait for an answer. A client that gets none is replaced, because its other connections may be dead too."""
+        try:
+            self.ping()
+        except OperationalError:
+            self.client = self._connect()
+            raise
 
 
 class RedisResults(Backend):
@@ -93,16 +111,7 @@ class RedisResults(Backend):
         Redis must answer first, because Celery's own retries would keep those connections long after the deadline.
         """
         server = self._outbox_server()
-
-        def call(require_caller: Callable[[], None]) -> _T:
-            try:
-                server.client.ping()
-            except self.connection_errors as error:
-                raise OperationalError(str(error)) from error
-            require_caller()
-            return function()
-
-        return server.deadline.call(call)
+        return server.deadline.call(lambda wait: call_unwatched(wait, server.ping, function))
 
     def store_result(self, task_id: str, result: Any, state: str, *args: Any, **options: Any) -> Any:
         """Tell `get`, `encode` and `set`, which Celery calls next, that their write may be deferred."""
@@ -142,12 +151,12 @@ class RedisResults(Backend):
         if not _is_failing_chain.get() or current_attempt.get() is None or not self._is_apps_own():
             return super().get(key)
         server = self._outbox_server()
-        with suppress(NoAnswerError):
-            return server.deadline.call(lambda _require_caller: server.client.get(key))
+        with suppress(NotTakenError):
+            return server.deadline.call(lambda _wait: server.client.get(key))
         return None
 
     def set(self, key: Any, value: Any, *args: Any, **options: Any) -> Any:
-        """Store a value. A result is deferred if Redis does not take it in time."""
+        """Store a value. A result is deferred if Redis is silent or refuses it."""
         write = _current_write.get()
         if write is None:
             return super().set(key, value, *args, **options)
@@ -157,11 +166,9 @@ class RedisResults(Backend):
             attempt.unwritten_states.pop(key, None)
         try:
             self._write(key, value, expires, _is_success)
-        except self.redis.AuthenticationError:  # Waiting would not correct a password.
-            raise
-        except (NoAnswerError, OSError, self.redis.RedisError) as error:
+        except (NotTakenError, OSError, self.redis.RedisError) as error:
             if not isinstance(error, NoAnswerError):  # The silence has been logged once.
-                _logger.warning("the result %r will be written later, because Redis has failed: %r", key, error)
+                _logger.warning("the result %r will be written later, because Redis has failed: %s", key, error)
             defer = partial(self._defer, key, value, expires, write, partial(super().set, key, value, *args, **options))
             if attempt is None or write.state in states.READY_STATES:
                 defer()
@@ -183,31 +190,33 @@ class RedisResults(Backend):
         pipe = server.client.pipeline(transaction=False)
         for task_id in task_ids:
             pipe.delete(self.get_key_for_task(task_id))
-        server.deadline.call(lambda _require_caller: pipe.execute())
+        server.deadline.call(lambda _wait: pipe.execute())
 
     def _write(self, key: Any, value: Any, expires: int | None, must_stay: Callable[[Any], bool]) -> None:
         """WATCH makes Redis refuse a write that has timed out, if it arrives after a later one."""
         server = self._outbox_server()
 
-        def write(require_caller: Callable[[], None], reader: Any, pipe: Any) -> None:
+        def write(wait: Wait, reader: Any, pipe: Any) -> None:
             stored = reader.get(key)
-            require_caller()
-            if stored and must_stay(self.decode(stored)):
+            if (stored and must_stay(self.decode(stored))) or not wait.begin_sending():
                 return
             pipe.multi()
-            pipe.set(key, value, ex=expires or None)
+            command = ("SETEX", key, expires, value) if expires else ("SET", key, value)  # Celery uses the same ones.
+            pipe.execute_command(*command)
             pipe.publish(key, value)
 
-        def transact(require_caller: Callable[[], None]) -> None:
+        def transact(wait: Wait) -> None:
             client = server.client
             try:
-                client.transaction(lambda pipe: write(require_caller, pipe, pipe), key)
-            except self.redis.exceptions.NoPermissionError:  # Celery itself needs no WATCH.
-                with client.pipeline() as pipe:
-                    write(require_caller, client, pipe)
+                client.transaction(lambda pipe: write(wait, pipe, pipe), key)
+            except self.redis.ResponseError:
+                if wait.is_sending:
+                    raise
+                with client.pipeline() as pipe:  # Redis may have refused WATCH, which Celery does not need.
+                    write(wait, client, pipe)
                     pipe.execute()
 
-        server.deadline.call(transact, transfer_s(len(value)))
+        server.deadline.call(transact)
 
     def _defer(self, key: Any, value: Any, expires: int | None, write: _Write, wait: Callable[[], object]) -> None:
         """Store the write outside any transaction, and before the run's outcome. If that is impossible, call `wait`."""

@@ -43,10 +43,10 @@ from outbox_core.tasks.internals import (
     raise_strict_error,
     thread_request,
 )
-from outbox_core.tasks.sending.broker import bounded_producer
 from outbox_core.tasks.sending.deferring import watch_for_deferral
 from outbox_core.tasks.sending.definition import check_definition
 from outbox_core.tasks.sending.notices import send_run_event
+from outbox_core.tasks.sending.producer import bounded_producer
 from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, UniqueOptions
 from outbox_core.tasks.sql.uses import failing_if_refused, uses_of
 from outbox_core.tasks.threads import call_as_run, value_in_run

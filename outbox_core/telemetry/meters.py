@@ -95,6 +95,9 @@ class Alarm(StrEnum):
     UNCONSUMED_QUEUE = "unconsumed_queue"
     """A named queue has due effects and no worker."""
 
+    UNDELIVERED = "undelivered"
+    """The broker or a Redis result backend has not taken a stored call or result for over a minute."""
+
     LONG_EVENT_CHAIN = "long_event_chain"
     """More than MAX_DEPTH events have each caused the next, so subscribers may be in a loop."""
 

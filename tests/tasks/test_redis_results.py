@@ -8,8 +8,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import redis
 
-from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.redis_results import STORED_AT
+from outbox_core.tasks.waits import NoAnswerError
 from tests.waiting import wait_until
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)

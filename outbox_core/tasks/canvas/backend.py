@@ -34,12 +34,14 @@ from outbox_core.tasks.canvas.signatures import (
     walk,
 )
 from outbox_core.tasks.current import NewChord, current_attempt
+from outbox_core.tasks.deadlines import call_unwatched
 from outbox_core.tasks.headers import context_headers, inherited_headers, short_headers
 from outbox_core.tasks.internals import FailureHooks, change_class, is_awaited
 from outbox_core.tasks.redis_results import RedisResults, is_redis_backend
 from outbox_core.tasks.sending.block import current_batch
-from outbox_core.tasks.sending.broker import BoundedProducer, broker_of
+from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import check_follow_ons
+from outbox_core.tasks.sending.producer import BoundedProducer
 from outbox_core.tasks.sending.uncommitted import require_committed
 from outbox_core.tasks.serialization import encode_call, encode_message, require_shallow, without_object_ids
 from outbox_core.tasks.steps.errors import encode_error
@@ -107,7 +109,7 @@ class DurableBackend(FailureHooks):
         if broker is None:
             return function()
         self._choose_reply_queue()
-        return broker.deadline.call(lambda _require_caller: function())
+        return broker.call(lambda connection, wait: call_unwatched(wait, partial(broker.ping, connection), function))
 
     def _choose_reply_queue(self) -> None:
         """Celery names the queue after the first thread that asks for it, which must be the caller's."""
@@ -125,7 +127,7 @@ class DurableBackend(FailureHooks):
         if task_join_will_block():  # Celery then declares no queue.
             return None
         self._choose_reply_queue()
-        return producer.broker.call(lambda connection: prepare(connection.Producer(auto_declare=False), task_id))
+        return producer.broker.call(lambda connection, _: prepare(connection.Producer(auto_declare=False), task_id))
 
     def iter_native(self, result: Any, *args: Any, **options: Any) -> Any:
         """Wait for a group's results, which its canvas may not have subscribed to."""

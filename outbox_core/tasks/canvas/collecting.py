@@ -24,17 +24,18 @@ from outbox_core.tasks.canvas.placing import place_of_message, without_members_p
 from outbox_core.tasks.canvas.signatures import first_durable, task_of
 from outbox_core.tasks.canvas.width import require_calls_fit, require_headers_fit
 from outbox_core.tasks.current import Canvas, Message, current_attempt, current_canvas
-from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.internals import default_options, unproxied, wrap_canvas
-from outbox_core.tasks.sending.broker import bounded_producer
 from outbox_core.tasks.sending.calls import build_call
 from outbox_core.tasks.sending.joining import transaction_of
+from outbox_core.tasks.sending.postponed import limited_waits
+from outbox_core.tasks.sending.producer import bounded_producer, with_producer
 from outbox_core.tasks.sending.publish_errors import failing_as_publish
 from outbox_core.tasks.sending.routing import expected_route
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.sql.rows import is_sql_transaction
 from outbox_core.tasks.steps.outside import should_send
 from outbox_core.tasks.task import is_durable, remote_task
+from outbox_core.tasks.waits import NotTakenError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -81,7 +82,7 @@ def _call_each(functions: Sequence[Callable[[], object]]) -> None:
 
 
 def _publish(canvas: Canvas) -> None:
-    """Once some calls are stored, those that the broker does not take in time are left to `outbox.publish`."""
+    """Once some calls are stored, those that the broker does not take are left to `outbox.publish`."""
     if not canvas.messages:
         return
     is_bounded = canvas.calls or current_attempt.get()
@@ -89,9 +90,9 @@ def _publish(canvas: Canvas) -> None:
     unpublished = []
     for message in canvas.messages:
         try:
-            message.publish(message.name, message.args, message.kwargs, producer=producer, **message.options)
-        except NoAnswerError:
-            unpublished.append(replace(message, options={**message.options, **producer.stored_options()}))
+            message.publish(message.name, message.args, message.kwargs, **with_producer(message.options, producer))
+        except NotTakenError as error:
+            unpublished.append(replace(message, options={**message.options, **producer.stored_options(error)}))
     if unpublished:
         store_calls(canvas.app, [relayed(canvas, message) for message in unpublished])
 
@@ -157,9 +158,10 @@ def collected(app: Any, queue: str, session: object = None, *, follows: bool = F
     canvas = Canvas(app, queue, subscribes=not follows and not is_sql_transaction(transaction_of(session, app.outbox)))
     if outer := canvas_of(app):
         canvas.headers = outer.headers
-    with assigned(current_canvas, canvas):
-        yield canvas
-    send_canvas(canvas, session, follows=follows)
+    with limited_waits(app):
+        with assigned(current_canvas, canvas):
+            yield canvas
+        send_canvas(canvas, session, follows=follows)
 
 
 @cache

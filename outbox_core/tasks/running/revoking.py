@@ -13,23 +13,26 @@ from celery.app.control import Control
 from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
+from outbox_core.common.wait_budget import without_budget
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.replaying import is_replaying
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.current import current_attempt
-from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.internals import change_class
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.notices import announce_revoked
+from outbox_core.tasks.sending.postponed import limited_waits
 from outbox_core.tasks.steps.outside import should_send
 from outbox_core.tasks.task import is_in_memory
+from outbox_core.tasks.waits import NotTakenError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from outbox_core.effects.model import Revoked
+    from outbox_core.tasks.waits import Wait
 
 
 class DurableControl(Control):
@@ -48,33 +51,32 @@ class DurableControl(Control):
         task_ids = list(maybe_list(task_id) or ())
         outbox = self.app.outbox
         revoked: list[Revoked] = []
-        try:
-            # The broadcast tells running workers of a call that is not stored yet, and those store the revocation.
-            if outbox._has_store:  # noqa: SLF001 - the same package
-                valid = valid_task_ids(task_ids)
-                revoked += revoke_tasks(outbox.store, outbox.runtime, valid, None, terminate=ends_run)
-        finally:
-            if merged := {task.task_id for task in revoked} - set(map(str, task_ids)):
-                task_id = [*task_ids, *merged]  # Workers know a merged call by the id of its task.
-            ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked}
-            terminates = terminate and any(task.claimed for task in revoked)
-            needs_broker = ordinary or kwargs.get("reply") or (terminates and not ends_run)
-            broadcast = needs_broker or terminates
+        with limited_waits(self.app):
             try:
-                replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None
-            except NoAnswerError:
-                if needs_broker:
-                    raise
-                replies = None  # The worker reads the stored termination.
-        self._store_results([task for task in revoked if not task.claimed])
-        if revoked and not broadcast:
-            announce_revoked(self.app, [task.task_id for task in revoked], destination)
+                # The broadcast tells running workers of a call that is not stored yet, and those store the revocation.
+                if outbox._has_store:  # noqa: SLF001 - the same package
+                    valid = valid_task_ids(task_ids)
+                    revoked += revoke_tasks(outbox.store, outbox.runtime, valid, None, terminate=ends_run)
+            finally:
+                if merged := {task.task_id for task in revoked} - set(map(str, task_ids)):
+                    task_id = [*task_ids, *merged]  # Workers know a merged call by the id of its task.
+                ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked}
+                terminates = terminate and any(task.claimed for task in revoked)
+                needs_broker = ordinary or kwargs.get("reply") or (terminates and not ends_run)
+                broadcast = needs_broker or terminates
+                replies = None
+                # As in Celery, a slow broker is waited for. If it is not needed, a worker reads the stored termination.
+                with without_budget() if needs_broker else suppress(NotTakenError):
+                    replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None
+            self._store_results([task for task in revoked if not task.claimed])
+            if revoked and not broadcast:
+                announce_revoked(self.app, [task.task_id for task in revoked], destination)
         return replies
 
     def broadcast(self, command: str, *args: Any, **options: Any) -> Any:
         """Send a command to the workers, unless `outbox tasks check` is replaying the caller.
 
-        A revocation, and any command of a durable run, raises OperationalError if the broker does not answer in time.
+        A revocation, and any command of a durable run, raises OperationalError if the broker is silent or refuses it.
         """
         if is_replaying():
             return None
@@ -86,9 +88,12 @@ class DurableControl(Control):
         control.mailbox.producer_pool = None  # It then publishes on the connection that it is given.
         send = super(DurableControl, control).broadcast
         reply_s = (options.get("timeout", 1.0) or math.inf) if options.get("reply") else 0.0
-        return broker.call(
-            lambda connection: send(command, **{**options, "connection": connection}), verify=True, extra_s=reply_s
-        )
+
+        def call(connection: Any, wait: Wait) -> Any:
+            wait.allow_quiet(reply_s)
+            return send(command, **{**options, "connection": connection}) if wait.begin_sending() else None
+
+        return broker.call(call, verify=True)
 
     def purge(self, *args: Any, **options: Any) -> Any:
         """Discard the broker's messages, and warn of the stored calls that remain."""

@@ -5,74 +5,92 @@ The app's pool has no timeouts by default, and its ordinary calls may hold all o
 
 from __future__ import annotations
 
+import math
+import threading
 import time
 from collections import deque
-from contextlib import suppress
-from functools import partial
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from amqp.exceptions import FrameSyntaxError
 from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
-from kombu.serialization import dumps
 
-from outbox_core.tasks.deadlines import Deadline, NoAnswerError, deadline_s, transfer_s
-from outbox_core.tasks.internals import is_pooled_producer
+from outbox_core.common.wait_budget import allowed_broker_wait, counted_wait
+from outbox_core.tasks.deadlines import Deadline, deadline_s
+from outbox_core.tasks.internals import watch_connection
+from outbox_core.tasks.waits import NoAnswerError, NotTakenError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator
+
+    from outbox_core.tasks.waits import Wait
 
 _T = TypeVar("_T")
-
-SENT_HEADERS = "outbox_sent_headers"
-"""The option of a stored message that holds the headers of its first attempt, including its ETA and expiry."""
 
 _DRIVERS = frozenset({"redis", "amqp"})
 _SOCKET_TIMEOUTS = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
 _RECONNECT = {"interval_start": 0.2, "interval_step": 0.2}
-_SHOWN_ARGUMENTS = ("argsrepr", "kwargsrepr")
-_MAX_IDLE = 10
+_RECONNECT_ROUNDS = 4
+"""The attempts are counted, because a broker that refuses a password is never silent."""
+
+_PROBE = "outbox.probe"
 _VERIFIED_S = 0.1
 """An answer counts for this long, so that a loop of calls does not wait for one before each."""
 
 
+class InterruptedCallError(OperationalError):
+    """A call without `retry` has failed on an open connection, such as one that the broker closed while it was idle."""
+
+
 class Broker:
-    """One process's connections to an app's broker."""
+    """One process's connections to an app's broker. It uses at most `broker_pool_limit` at a time."""
 
     def __init__(self, app: Any) -> None:
         given = app.conf.broker_transport_options or {}
         seconds = deadline_s(app.outbox.settings.limits.op_timeout, given.get("socket_timeout"))
         # These only end a thread that nothing waits for any more. Shorter ones would make every call wait.
-        timeouts = dict.fromkeys(_SOCKET_TIMEOUTS, 2 * seconds)
+        timeouts = {name: max(2 * seconds, given.get(name) or 0) for name in _SOCKET_TIMEOUTS}
+        connect_timeout = max(2 * seconds, app.conf.broker_connection_timeout or 0)
+        limit = app.conf.broker_pool_limit
         self.connection = app.connection_for_write()
         """The app's settings for the broker. The outbox never opens it."""
         self.driver = self.connection.get_transport_cls().driver_type
         self.deadline = Deadline("the broker", seconds, self._probe)
-        self._template = app.connection_for_write(connect_timeout=2 * seconds, transport_options=timeouts)
+        self._template = app.connection_for_write(connect_timeout=connect_timeout, transport_options=timeouts)
+        self._turns = threading.Semaphore(limit) if limit else None
+        self._max_idle = limit or 1
         self._idle: deque[Any] = deque()
 
-    def call(
-        self, function: Callable[[Any], _T], *, verify: bool = False, retry: bool = True, extra_s: float = 0.0
-    ) -> _T:
+    def call(self, function: Callable[[Any, Wait], _T], *, verify: bool = False, retry: bool = True) -> _T:
         """Call a function with an open connection, in another thread. Raises its error, or OperationalError.
 
         With `verify`, the broker must first answer on that connection, so that a message is rarely left in a silent
-        one, from which it could be lost or arrive beside its retry. With `retry`, a refused connection is tried again.
+        one, from which it could be lost or arrive beside its retry. With `retry`, a refused connection is tried again,
+        and every failure of the broker raises NotTakenError.
         """
 
-        def run(require_caller: Callable[[], None]) -> _T:
-            connection = self._open(require_caller, verify=verify, retry=retry)
+        def run(wait: Wait) -> _T:
             try:
-                _ = connection.default_channel  # Opening it may wait.
-                require_caller()
-                result = function(connection)
-                require_caller()
-            except BaseException:
-                connection.collect()
+                connection = self._idle_connection(verify=verify) or self._open(_RECONNECT_ROUNDS if retry else 0)
+            except self._errors as error:
+                raise (NoAnswerError if retry else OperationalError)(str(error)) from error
+            try:
+                with _closed_on_error(connection):
+                    result = function(connection, wait)
+            except (NotTakenError, FrameSyntaxError):  # Py-amqp raises the second for a header that it cannot encode.
                 raise
+            except self._errors as error:
+                if not retry:
+                    raise InterruptedCallError(str(error)) from error
+                raise (NotTakenError if wait.is_answered else NoAnswerError)(str(error)) from error
+            if wait.is_answered:
+                connection.outbox_answered_at = time.monotonic()
             self._keep(connection)
             return result
 
-        return self.deadline.call(run, extra_s)
+        with self._turn():
+            return self.deadline.call(run)
 
     def is_at(self, host: object, port: object) -> bool:
         """Return whether the broker has this address."""
@@ -86,23 +104,65 @@ class Broker:
         self.deadline.close()
         self._close_idle()
 
-    def _close_idle(self) -> None:
-        while (connection := self._take()) is not None:
-            connection.collect()
+    def ping(self, connection: Any) -> None:
+        """Wait for an answer on the socket that publishes."""
+        if self.driver == "redis":
+            ping_redis(connection.default_channel)
+        else:
+            connection.default_channel.basic_qos(0, 0, a_global=False)  # It has an answer, and changes nothing.
+        connection.outbox_answered_at = time.monotonic()
 
-    def _open(self, require_caller: Callable[[], None], *, verify: bool, retry: bool) -> Any:
-        while (connection := self._take()) is not None:
+    def wait_out_alarm(self, connection: Any) -> None:
+        """Wait until RabbitMQ has no resource alarm, by publishing a message that no queue receives.
+
+        During an alarm, RabbitMQ answers on a connection until that publishes.
+        """
+        if self.driver == "amqp":
+            with suppress(*connection.channel_errors), connection.channel() as channel:
+                Producer(channel, auto_declare=False).publish("", routing_key=_PROBE)  # type: ignore[no-untyped-call]
+
+    @property
+    def _errors(self) -> tuple[type[Exception], ...]:
+        known = self.connection
+        return (OperationalError, *known.connection_errors, *known.channel_errors, *known.recoverable_connection_errors)
+
+    @contextmanager
+    def _turn(self) -> Iterator[None]:
+        """Wait until fewer calls than the limit are in progress. A silence ends those, and so this wait too."""
+        if self._turns is None:
+            yield
+            return
+        allowed_s = max(allowed_broker_wait(self.deadline.seconds), 0)
+        with counted_wait():
+            has_turn = self._turns.acquire(timeout=None if allowed_s == math.inf else allowed_s)
+        if not has_turn:
+            raise NotTakenError("all connections to the broker are in use")
+        try:
+            yield
+        finally:
+            self._turns.release()
+
+    def _idle_connection(self, *, verify: bool) -> Any:
+        """Return the connection that was used last, or None. If it fails, the older ones are closed too."""
+        connection = self._take()
+        if connection is not None and verify and time.monotonic() - connection.outbox_answered_at > _VERIFIED_S:
             try:
-                if verify and time.monotonic() - getattr(connection, "outbox_answered_at", 0) > _VERIFIED_S:
-                    self.ping(connection)
-            except connection.connection_errors + connection.channel_errors:
+                self.ping(connection)
+            except self._errors:
                 connection.collect()
-                require_caller()
-            else:
-                return connection
+                self._close_idle()
+                return None
+        return connection
+
+    def _open(self, rounds: int) -> Any:
+        """Return a new connection on which the broker has answered. Each of the further `rounds` tries every URL."""
         connection = self._template.clone()
-        max_retries = None if retry else 0
-        return connection.ensure_connection(lambda *_: require_caller(), max_retries=max_retries, **_RECONNECT)
+        watch_connection(connection)
+        with _closed_on_error(connection):
+            connection.ensure_connection(max_retries=rounds * max(len(connection.alt), 1), **_RECONNECT)
+            self.ping(connection)
+        self._template = connection.clone()  # It begins with the URL that has answered.
+        return connection
 
     def _take(self) -> Any:
         with suppress(IndexError):
@@ -110,93 +170,39 @@ class Broker:
         return None
 
     def _keep(self, connection: Any) -> None:
-        if len(self._idle) < _MAX_IDLE:
+        if len(self._idle) < self._max_idle:
             self._idle.append(connection)
         else:
             connection.collect()
 
-    def ping(self, connection: Any) -> None:
-        """Wait for an answer on a connection."""
-        if self.driver == "redis":
-            connection.default_channel.client.ping()
-        else:
-            connection.default_channel.basic_qos(0, 0, a_global=False)  # It has an answer, and changes nothing.
-        connection.outbox_answered_at = time.monotonic()
+    def _close_idle(self) -> None:
+        while (connection := self._take()) is not None:
+            connection.collect()
 
     def _probe(self) -> None:
-        """Replace the idle connections, which may never answer again. With several URLs, try each."""
-        self._close_idle()
-        connection = self._template.clone()
-        connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
-        if self.driver == "amqp":
-            self._require_no_alarm(connection)
-        self._template = connection.clone()
+        """Wait until the broker takes messages. An idle connection is tried first, because opening one may be slow."""
+        connection = self._idle_connection(verify=True) or self._open(rounds=1)
+        with _closed_on_error(connection):
+            self.wait_out_alarm(connection)
         self._keep(connection)
 
-    def _require_no_alarm(self, connection: Any) -> None:
-        """During a resource alarm, RabbitMQ answers on a connection until that publishes. This message has no queue."""
-        try:
-            with suppress(*connection.channel_errors), connection.channel() as channel:
-                Producer(channel, auto_declare=False).publish("", routing_key="outbox.probe")  # type: ignore[no-untyped-call]
-        except BaseException:
-            connection.collect()
-            raise
+
+@contextmanager
+def _closed_on_error(connection: Any) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        connection.collect()
+        raise
 
 
-class BoundedProducer(Producer):
-    """Publishes through `Broker.call`. Celery's signals and the serializer still run in the caller's thread.
+def ping_redis(channel: Any) -> None:
+    """Wait for Redis to answer a write that changes nothing. A refusal is an answer too.
 
-    RabbitMQ does not answer a message, so its connection is always verified, except for notices, which have no `retry`.
-    With `verify`, a message also counts as published only once RabbitMQ has read it.
+    Redis still answers PING while it pauses writes for a failover, and `channel.client` has a socket of its own.
     """
-
-    def __init__(self, broker: Broker, *, verify: bool = False, retry: bool = True) -> None:
-        super().__init__(broker.connection, auto_declare=False)  # type: ignore[no-untyped-call]
-        self.broker = broker
-        self._verify = verify or (retry and broker.driver == "amqp")
-        self._retry = retry
-        self._confirms = verify and broker.driver == "amqp"
-        self.headers: dict[str, Any] = {}
-        """The headers of its message, once the publish signal's receivers have run."""
-        self.fixed_headers: Mapping[str, Any] = {}
-        """The headers of an earlier attempt, which replace those that the receivers set this time."""
-
-    def stored_options(self) -> dict[str, Any]:
-        """Return the options with which `outbox.publish` repeats the last message's headers, including its eta."""
-        return {SENT_HEADERS: {name: value for name, value in self.headers.items() if name not in _SHOWN_ARGUMENTS}}
-
-    def publish(self, body: Any, **options: Any) -> Any:  # type: ignore[override]
-        """Publish a message. Raises OperationalError, which is a NoAnswerError after the deadline."""
-        if not options.get("content_type"):
-            serialized = dumps(body, options.pop("serializer", None))  # type: ignore[no-untyped-call]
-            options["content_type"], options["content_encoding"], body = serialized
-        may_retry = options.pop("retry", False)
-        self.headers = options["headers"] = {**(options.get("headers") or {}), **self.fixed_headers}
-
-        def send(connection: Any) -> Any:
-            try:
-                sent = connection.Producer(auto_declare=False).publish(body, **options)
-                if self._confirms:
-                    self.broker.ping(connection)  # RabbitMQ answers only after it has read the message.
-            except TimeoutError as error:
-                raise NoAnswerError(str(error)) from error
-            except connection.recoverable_connection_errors + connection.recoverable_channel_errors as error:
-                raise _InterruptedError(str(error)) from error
-            return sent
-
-        # Kombu's own retries would continue after the deadline, and publish a message that was reported as failed.
-        call = partial(self.broker.call, send, retry=self._retry, extra_s=transfer_s(len(body)))
-        try:
-            if may_retry:
-                with suppress(_InterruptedError):
-                    return call(verify=self._verify)
-            return call(verify=self._verify or may_retry)
-        except _InterruptedError as error:
-            raise OperationalError(str(error)) from error.__cause__
-
-
-class _InterruptedError(OperationalError):
-    """An open connection has failed, as one does that the broker closed while it was idle."""
+    with suppress(channel.ResponseError), channel.conn_or_acquire() as client:
+        client.zrem(channel.unacked_index_key, _PROBE)
 
 
 def broker_of(app: Any) -> Broker | None:
@@ -205,13 +211,3 @@ def broker_of(app: Any) -> Broker | None:
         return None
     broker: Broker = app.outbox_broker.get()
     return broker if broker.driver in _DRIVERS else None
-
-
-def bounded_producer(app: Any, given: Any = None, *, verify: bool = False, retry: bool = True) -> Any:
-    """Return a producer with a deadline in place of `given`, unless that has one, or is the caller's own."""
-    broker = broker_of(app)
-    if broker is None or isinstance(given, BoundedProducer):
-        return given
-    if given is not None and not is_pooled_producer(app, given):
-        return given
-    return BoundedProducer(broker, verify=verify, retry=retry)

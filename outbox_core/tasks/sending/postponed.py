@@ -1,4 +1,4 @@
-"""Store, as a built-in task, a write of a running task that the broker or Redis has not taken in time."""
+"""Store, as a built-in task, a write of a running task that the broker or Redis has not taken."""
 
 from __future__ import annotations
 
@@ -12,12 +12,20 @@ from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.sending.storing import enqueue_tasks
 
 if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
     from outbox_core.effects.model import NewTask
 
 
 def may_postpone(app: Any) -> bool:
     """Return whether this is a worker of durable tasks. An ordinary task that waits holds a process too."""
     return current_attempt.get() is not None or (app.outbox_installation.in_worker and app.outbox.settings.uses_mongo)
+
+
+def limited_waits(app: Any) -> AbstractContextManager[None]:
+    """Return a context that limits the total wait of an application's durable call, for the broker and MongoDB."""
+    limit: AbstractContextManager[None] = app.outbox._limited_waits()  # noqa: SLF001 - it is not for applications
+    return limit
 
 
 def own_queue(app: Any) -> str:

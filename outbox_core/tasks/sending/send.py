@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -26,7 +26,6 @@ from outbox_core.tasks.canvas.backend import extend_backend
 from outbox_core.tasks.canvas.collecting import canvas_of, extend_canvas, relayed, store_calls
 from outbox_core.tasks.canvas.signatures import FOLLOW_ON_OPTIONS, chord_members, require_mappable, with_tenant
 from outbox_core.tasks.current import Canvas, Message, current_attempt
-from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.ids import new_task_id, ordered_id
 from outbox_core.tasks.internals import (
     add_async_methods,
@@ -39,13 +38,14 @@ from outbox_core.tasks.internals import (
     wrap_backends,
 )
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.sending.broker import BoundedProducer, Broker, bounded_producer
+from outbox_core.tasks.sending.broker import Broker
 from outbox_core.tasks.sending.calls import build_call, check_follow_ons
 from outbox_core.tasks.sending.deferring import note_call
 from outbox_core.tasks.sending.joining import is_in_transaction
 from outbox_core.tasks.sending.misspelt import check_call_options
 from outbox_core.tasks.sending.notices import send_sent_event
-from outbox_core.tasks.sending.postponed import may_postpone, own_queue, store_postponed
+from outbox_core.tasks.sending.postponed import limited_waits, may_postpone, own_queue, store_postponed
+from outbox_core.tasks.sending.producer import BoundedProducer, bounded_producer, with_producer
 from outbox_core.tasks.sending.publishing import Publication
 from outbox_core.tasks.sending.routing import SeveralQueuesError
 from outbox_core.tasks.sending.selection import is_selected
@@ -53,6 +53,7 @@ from outbox_core.tasks.sending.unique import UNIQUE_OPTIONS, check_merging, expe
 from outbox_core.tasks.steps.api import StepAttribute
 from outbox_core.tasks.steps.outside import should_send
 from outbox_core.tasks.task import calling_task, coroutine_task, is_durable, is_in_memory, outbox_of, remote_task
+from outbox_core.tasks.waits import NotTakenError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -145,7 +146,7 @@ def send_task(
 
 
 def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
-    """Publish an ordinary call. A running task does not wait for a silent broker, but leaves it to `outbox.publish`."""
+    """Publish an ordinary call. In a running task, one that the broker does not take is stored for `outbox.publish`."""
     publish = partial(message.publish, message.name, message.args, message.kwargs)
     is_in_task = current_attempt.get() is not None or calling_task(app) is not None
     if len(positional) > len(_POSITIONAL) or not is_in_task or not may_postpone(app):
@@ -153,10 +154,11 @@ def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
     options = _with_id(new_task_id(app), positional, message.options)
     retry = app.conf.task_publish_retry if options.get("retry") is None else options["retry"]
     producer = bounded_producer(app, options.get("producer") or options.get("publisher"), verify=True, retry=retry)
-    with suppress(NoAnswerError):
-        return publish(**{**options, "producer": producer})
+    try:
+        return publish(**with_producer(options, producer))
+    except NotTakenError as error:
+        stored_options = {**options, "producer": producer, "publisher": None, **producer.stored_options(error)}
     canvas = Canvas(app, own_queue(app))
-    stored_options = {**options, "producer": producer, "publisher": None, **producer.stored_options()}
     try:
         result = _defer(canvas, replace(message, options=stored_options))
         store_postponed(app, relayed(canvas, canvas.messages[0]))
@@ -265,18 +267,20 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
         expect_merge(result)
         caller = attempt.run.effect.task_id if attempt else ""
         call = replace(call, unique=replace(call.unique, copies_result=copies_results(task, options), caller=caller))
-    if needs_reply:
-        _declare_reply_queue(app, task.backend, call.task_id, options.get("producer"))
-    duplicates = store_calls(app, [call], session)
-    note_call()
-    publication.send_after()
-    _register(app, result, options)
-    if call.may_exist and isinstance(task.backend, OutboxBackend):  # Another tenant may have chosen the same id.
-        result.backend = task.backend.for_tenant(call.tenant_id)
-    if not call.unique:
-        result.duplicate = _is_duplicate(call, duplicates)
-    if app.conf.task_send_sent_event and not result.duplicate and not task.name.startswith("outbox."):
-        send_sent_event(task, call, args, kwargs, options)
+    sends_event = app.conf.task_send_sent_event and not task.name.startswith("outbox.")
+    with limited_waits(app) if needs_reply or sends_event else nullcontext():
+        if needs_reply:
+            _declare_reply_queue(app, task.backend, call.task_id, options.get("producer"))
+        duplicates = store_calls(app, [call], session)
+        note_call()
+        publication.send_after()
+        _register(app, result, options)
+        if call.may_exist and isinstance(task.backend, OutboxBackend):  # Another tenant may have chosen the same id.
+            result.backend = task.backend.for_tenant(call.tenant_id)
+        if not call.unique:
+            result.duplicate = _is_duplicate(call, duplicates)
+        if sends_event and not result.duplicate:
+            send_sent_event(task, call, args, kwargs, options)
     return result
 
 

@@ -16,10 +16,10 @@ from kombu.entity import Exchange, Queue
 
 from outbox_core.common.ids import is_id
 from outbox_core.errors import OutboxError
-from outbox_core.tasks.deadlines import NoAnswerError
 from outbox_core.tasks.own_tasks import own_class
-from outbox_core.tasks.sending.broker import BoundedProducer
+from outbox_core.tasks.sending.producer import BoundedProducer
 from outbox_core.tasks.sending.routing import own_router
+from outbox_core.tasks.waits import NoAnswerError
 from outbox_core.worker.celery.broker import waiting_in
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ class TickGate:
 def _waiting_in(producer: Any, queue: str) -> int:
     if not isinstance(producer, BoundedProducer):
         return waiting_in(producer, queue)
-    return producer.broker.call(lambda connection: waiting_in(connection.Producer(auto_declare=False), queue))
+    return producer.broker.call(lambda connection, _: waiting_in(connection.Producer(auto_declare=False), queue))
 
 
 class MessageTask(Task):

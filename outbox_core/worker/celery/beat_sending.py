@@ -12,8 +12,8 @@ from celery.beat import SchedulingError
 from outbox_core.common.ids import is_built_in
 from outbox_core.errors import TransientError
 from outbox_core.tasks.canvas.collecting import collected
-from outbox_core.tasks.deadlines import NoAnswerError
-from outbox_core.tasks.sending.broker import BoundedProducer
+from outbox_core.tasks.sending.producer import BoundedProducer
+from outbox_core.tasks.waits import NoAnswerError, NotTakenError
 from outbox_core.worker.celery.internals import wrap_sending
 
 if TYPE_CHECKING:
@@ -30,7 +30,8 @@ class BeatSending:
 
     Celery would wait, and then send each overdue entry once. So for an entry of an ordinary task, the first call in
     each silence is stored for `outbox.publish`, and further calls are skipped. Ticks are skipped, because workers run
-    overdue ones. If MongoDB is unavailable too, beat tries both until one takes the call.
+    overdue ones. Each call that the broker refuses is stored. If MongoDB is unavailable too, beat tries both until one
+    takes the call.
     """
 
     def __init__(self, app: Any, broker: Broker) -> None:
@@ -56,21 +57,24 @@ class BeatSending:
             try:
                 return original(entry, producer=producer, advance=advance, **options)
             except SchedulingError as error:
-                if not isinstance(error.__context__, NoAnswerError):
+                failure = error.__context__
+                if not isinstance(failure, NotTakenError):
                     raise
             advance = False
+            send = partial(original, entry, producer=producer, advance=False, **options)
             try:
-                return self._store(entry, partial(original, entry, producer=producer, advance=False, **options))
+                return self._store(entry, send, failure)
             except TransientError as error:
                 _logger.warning("neither the broker nor MongoDB takes the entry %s: %s", entry.name, error)
                 time.sleep(_RETRY_S)
 
-    def _store(self, entry: Any, send: Callable[[], Any]) -> Any:
+    def _store(self, entry: Any, send: Callable[[], Any], failure: NotTakenError) -> Any:
         silence = self._broker.deadline.silences
-        if is_built_in(entry.task) or self._stored_in.get(entry.name) == silence:
+        is_overdue = isinstance(failure, NoAnswerError) and self._stored_in.get(entry.name) == silence
+        if is_built_in(entry.task) or is_overdue:
             return self._app.AsyncResult("skipped")  # Beat only logs the id.
         with collected(self._app, self._app.conf.task_default_queue, follows=True):
             result = send()
         self._stored_in[entry.name] = silence
-        _logger.warning("the broker does not answer, so a worker will publish the entry %s", entry.name)
+        _logger.warning("a worker will publish the entry %s, because that has failed: %s", entry.name, failure)
         return result

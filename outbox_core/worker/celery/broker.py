@@ -89,6 +89,16 @@ def keep_reconnecting(app: Any) -> None:
     app.conf.update({name: RETRY_SETTINGS[name] for name in _unconfigured(app, names)})
 
 
+def retries_refusals(consumer: Any) -> bool:
+    """Return whether a worker reconnects when RabbitMQ refuses it access, although Celery would exit.
+
+    It does once it has been ready, unless the app has set `broker_channel_error_retry`. Before that, a refusal shows a
+    mistake in the configuration.
+    """
+    was_ready = consumer.init_callback is None  # Celery removes the callback when it has called it.
+    return was_ready and bool(_unconfigured(consumer.app, ["broker_channel_error_retry"]))
+
+
 def missing_settings(app: Any) -> list[str]:
     """Return the settings, as assignments, that an app has changed so that its workers can exit when Redis fails."""
     if not is_redis(app.connection_for_read()):

@@ -7,7 +7,8 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.worker.celery.broker import is_pyamqp, is_redis
+from outbox_core.tasks.internals import watch_connection
+from outbox_core.worker.celery.broker import is_pyamqp, is_redis, retries_refusals
 from outbox_core.worker.celery.internals import (
     guard_amqp_connection,
     guard_amqp_steps,
@@ -45,11 +46,14 @@ class BrokerGuard:
             guard_amqp_steps(consumer, Publisher)
 
     def _connect(self, connect: Callable[[Any], Any], connection: Any) -> Any:
+        watch_connection(connection)
         if is_redis(connection):
             silence_of = partial(self._silence_of, connection)
             guard_redis_connection(connection, silence_of, partial(self._fail_over_if_due, connection))
         elif is_pyamqp(connection):
             guard_amqp_connection(connection, partial(self._reply_limit_s, connection))
+            if retries_refusals(self._consumer):  # Kombu gives up at once if RabbitMQ refuses the password.
+                connection.recoverable_connection_errors += connection.connection_errors + connection.channel_errors
         with may_wait():
             return connect(connection)
 

@@ -25,20 +25,28 @@ from celery.worker.consumer.delayed_delivery import DelayedDelivery
 from celery.worker.control import Panel
 from celery.worker.request import Request
 from kombu.exceptions import OperationalError
-from kombu.transport import TRANSPORT_ALIASES
+from kombu.transport import TRANSPORT_ALIASES, virtual
+
+from outbox_core.tasks.sending.broker import ping_redis
+from outbox_core.worker.celery.broker import retries_refusals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from outbox_core.tasks.waits import WatchedSocket
     from outbox_core.worker.celery.publishing import Publisher
+    from outbox_core.worker.celery.unacked import UnackedWrites
 
 _logger = logging.getLogger("outbox.dispatcher")
 
+_ACCESS_REFUSED = 403
 _NOT_FOUND = 404
 _RESOURCE_LOCKED = 405
 _LISTEN_RETRY_S = 5
 _REDIS_TIMEOUT_S = 3
 _REPLY_CHECK_S = 0.5
+_STALLED_REPLIES_S = 60
+"""The first reply to remote control opens a connection, which takes many round trips on a slow broker."""
 _BASIC_QOS = (60, 10)
 _BROKER_STEPS = (Connection, Events, Mingle, Gossip, Tasks, Control, Heart, DelayedDelivery)
 _RESULT_GAP_S = 0.5
@@ -310,12 +318,12 @@ def wrap_consumer_start(consumer: Any, start_step: Callable[..., None], run_loop
     for step in consumer.steps:
         if isinstance(step, (Mingle, Gossip)):
             step.start = partial(_reconnect_if_expired, step.start)
-        if isinstance(step, (Mingle, Tasks)):
+        if isinstance(step, _BROKER_STEPS) and not isinstance(step, Connection):
             step.start = partial(_start_or_reconnect, step.start)
         if isinstance(step, _BROKER_STEPS):
-            step.start = partial(start_step, step.start)
+            step.start = partial(start_step, partial(_reconnect_if_refused, step.start))
     consumer.connect = lambda: consumer.connection_for_read(heartbeat=consumer.amqheartbeat)
-    consumer.loop = partial(run_loop, partial(_register_and_loop, consumer.loop))
+    consumer.loop = partial(run_loop, partial(_reconnect_if_refused, partial(_register_and_loop, consumer.loop)))
 
 
 def _reconnect_if_expired(start: Callable[[Any], None], consumer: Any) -> None:
@@ -328,12 +336,23 @@ def _reconnect_if_expired(start: Callable[[Any], None], consumer: Any) -> None:
         raise
 
 
+def _reconnect_if_refused(call: Callable[..., None], consumer: Any, *args: Any) -> None:
+    """Report a lost connection if RabbitMQ refuses a permission, or a queue whose node is down. Celery would exit."""
+    try:
+        call(consumer, *args)
+    except consumer.channel_errors as error:
+        may_pass = _has_code(error, _ACCESS_REFUSED) or _has_code(error, _NOT_FOUND)
+        if may_pass and retries_refusals(consumer):
+            raise ConnectionAbortedError(str(error)) from error
+        raise
+
+
 def _start_or_reconnect(start: Callable[[Any], None], consumer: Any) -> None:
     """Kombu wraps the error of a connection that it opens on demand, and Celery would exit for the wrapper."""
     try:
         start(consumer)
     except OperationalError as error:
-        if isinstance(error.__cause__, consumer.connection_errors):
+        if isinstance(error.__cause__, consumer.connection_errors + consumer.channel_errors):
             raise error.__cause__ from None
         raise
 
@@ -484,7 +503,10 @@ def django_fixup(app: Any) -> Any:
 
 
 def guard_amqp_connection(connection: Any, limit_s: Callable[[], float]) -> None:
-    """Make an unopened connection count as lost when a reply takes longer than `limit_s`, which may change."""
+    """Make an unopened connection count as lost if it awaits a reply, and no byte moves for `limit_s`.
+
+    That limit may change. The connection must also be given to `watch_connection`.
+    """
     connection.create_transport = partial(_guarded_amqp_transport, connection.create_transport, limit_s)
 
 
@@ -501,6 +523,7 @@ class _GuardedAMQP:
     """Mixed into py-amqp's connection."""
 
     limit_s: Callable[[], float]
+    watched_socket: WatchedSocket
     _transport: Any
 
     def Transport(self, *args: Any, **options: Any) -> Any:  # noqa: N802 - py-amqp's name
@@ -516,7 +539,7 @@ class _GuardedAMQP:
         if timeout is not None:
             return drain(timeout)
         started_at = time.monotonic()
-        while time.monotonic() - started_at < self.limit_s():
+        while time.monotonic() - max(started_at, self.watched_socket.moved_at) < self.limit_s():
             with suppress(TimeoutError):
                 return drain(_REPLY_CHECK_S)
         with suppress(AttributeError, OSError):  # It may be closed already.
@@ -530,7 +553,7 @@ class _GuardedAMQP:
         super().collect()  # type: ignore[misc]
 
 
-def guard_amqp_steps(consumer: Any, create_publisher: Callable[[str], Publisher]) -> None:
+def guard_amqp_steps(consumer: Any, create_publisher: Callable[..., Publisher]) -> None:
     """Keep events, replies to remote control and changes of the prefetch count from waiting for RabbitMQ."""
     for step in consumer.steps:
         if isinstance(step, Events):
@@ -574,13 +597,14 @@ def _close_events(close: Callable[[Any], Any], consumer: Any) -> Any:
 
 def _start_replies(
     start: Callable[[Any], None],
-    create_publisher: Callable[[str], Publisher],
+    create_publisher: Callable[..., Publisher],
     node: Any,
     reply: Callable[..., None],
     consumer: Any,
 ) -> None:
     """Each connection gets a new publisher, because the previous one may wait for a dead socket."""
-    node.reply = partial(create_publisher("replies to remote control").submit, reply)
+    publisher = create_publisher("replies to remote control", stalled_s=_STALLED_REPLIES_S)
+    node.reply = partial(publisher.submit, reply)
     start(consumer)
 
 
@@ -609,8 +633,8 @@ class Silence(Protocol):
     def call_or_skip(self, call: Callable[..., object], *args: Any, **options: Any) -> bool:
         """Make a call unless the broker is silent."""
 
-    def call_or_defer(self, call: Callable[[], object]) -> None:
-        """Make a call now, or when the broker answers again."""
+    def unacked_writes(self) -> UnackedWrites:
+        """Return a new channel's writes to the record of unacknowledged messages."""
 
 
 def redis_error(errors: Sequence[type[Exception]], name: str) -> type[Exception]:
@@ -678,16 +702,26 @@ class _PolledChannels(set[Any]):
 class _GuardedQoS:
     """Mixed into kombu's record of unacknowledged messages, which it keeps in Redis."""
 
-    channel: Any
+    def __init__(self, channel: Any, *args: Any, **options: Any) -> None:
+        super().__init__(channel, *args, **options)  # type: ignore[call-arg]
+        self._writes: UnackedWrites = channel.silence.unacked_writes()
 
-    def append(self, *args: Any, **options: Any) -> None:
-        self.channel.silence.call_or_defer(partial(super().append, *args, **options))  # type: ignore[misc]
+    def can_consume(self) -> bool:
+        return not self._writes.has_refused_message() and super().can_consume()  # type: ignore[misc]
 
-    def ack(self, *args: Any, **options: Any) -> None:
-        self.channel.silence.call_or_defer(partial(super().ack, *args, **options))  # type: ignore[misc]
+    def append(self, message: Any, delivery_tag: str) -> None:
+        self._writes.add(delivery_tag, partial(super().append, message, delivery_tag))  # type: ignore[misc]
 
-    def reject(self, *args: Any, **options: Any) -> None:
-        self.channel.silence.call_or_defer(partial(super().reject, *args, **options))  # type: ignore[misc]
+    def ack(self, delivery_tag: str) -> None:
+        """The message is forgotten at once, so that closing the channel does not put it back into its queue."""
+        virtual.QoS.ack(self, delivery_tag)  # type: ignore[no-untyped-call, arg-type]
+        self._writes.remove(delivery_tag, partial(super().ack, delivery_tag))  # type: ignore[misc]
+
+    def reject(self, delivery_tag: str, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 - kombu's signature
+        if requeue:
+            self._writes.requeue(delivery_tag, partial(super().reject, delivery_tag, requeue))  # type: ignore[misc]
+        else:
+            self.ack(delivery_tag)
 
 
 class _GuardedChannel:
@@ -696,17 +730,22 @@ class _GuardedChannel:
     silence: Silence
     connection: Any
     connection_errors: Sequence[type[Exception]]
-    _create_client: Callable[[], Any]
-    _last_params: dict[str, Any]
+    _last_pool: Any
 
     def _put_fanout(self, *args: Any, **options: Any) -> None:
         """Drop an event during a silence. Celery would keep every event that fails in memory."""
         self.silence.call_or_skip(super()._put_fanout, *args, **options)  # type: ignore[misc]
 
+    def _get_pool(self, asynchronous: bool = False) -> Any:  # noqa: FBT001, FBT002 - kombu's signature
+        """Return a pool of connections. A closed channel reuses its last one, for the tasks that are still running."""
+        if asynchronous:
+            return super()._get_pool(asynchronous)  # type: ignore[misc]
+        if self.connection is not None and self.connection.client is not None:
+            self._last_pool = super()._get_pool()  # type: ignore[misc]
+        return self._last_pool
+
     def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002 - kombu's signature
         """Return the options of redis-py's connections. Those that are `asynchronous` wait for messages."""
-        if self.connection is None and not asynchronous:  # Deferred acknowledgements outlive the channel.
-            return self._last_params
         params: dict[str, Any] = super()._connparams(asynchronous)  # type: ignore[misc]
         held_s = getattr(self, "brpop_timeout", 1) if asynchronous else 0  # Redis holds a request for a message.
         defaults = {"socket_timeout": _REDIS_TIMEOUT_S + (held_s or 0), "socket_connect_timeout": _REDIS_TIMEOUT_S}
@@ -718,12 +757,7 @@ class _GuardedChannel:
         base = params["connection_class"]
         members = {"guarded_channel": self, "is_polled": asynchronous}
         params["connection_class"] = type(base.__name__, (_GuardedSocket, base), members)
-        if not asynchronous:
-            self._last_params = params
         return params
-
-    def ping(self) -> None:
-        self._create_client().ping()
 
 
 class _GuardedSocket:
@@ -756,7 +790,7 @@ class _GuardedSocket:
         return self._watch(partial(super().read_response, *args, **options))  # type: ignore[misc]
 
     def _watch(self, call: Callable[[], Any]) -> Any:
-        return self.guarded_channel.silence.watch(call, self.guarded_channel.ping)
+        return self.guarded_channel.silence.watch(call, partial(ping_redis, self.guarded_channel))
 
     def _refuse_if_silent(self) -> None:
         """An open polled socket is exempt, because kombu records a request on it before it sends that."""

@@ -6,6 +6,7 @@ Celery runs no event loop meanwhile, and so neither reads the prefork pool's res
 from __future__ import annotations
 
 import logging
+import math
 import time
 from concurrent.futures import wait
 from functools import partial
@@ -28,6 +29,9 @@ _CHECK_S = 0.1
 _USUAL_START_S = 3.0
 """Celery's steps usually take about a second, which Mingle spends waiting for other workers."""
 
+_RECONNECT_GAP_S = 2.0
+"""The least time between two connections. A broker that accepts them and then refuses a write ends each at once."""
+
 
 class ConsumerStart:
     """Starts Celery's own steps in a thread, with their own retries and errors, while this one runs the event loop.
@@ -41,6 +45,8 @@ class ConsumerStart:
         self._start_dispatcher = start_dispatcher
         self._dispatch_at = time.monotonic() + _USUAL_START_S
         self._is_looping = False
+        self._restart_count = -1
+        self._connecting_at = -math.inf
         self._repeating: list[Any] = []
         if self._consumer.hub is not None or self._consumer.pool.is_green:
             wrap_consumer_start(self._consumer, self._start_step, self._run_loop)
@@ -49,7 +55,7 @@ class ConsumerStart:
         if self._is_looping:  # Remote control is started again by a timer.
             start(consumer)
             return
-        started = in_background("connecting to the broker", partial(start, consumer))
+        started = in_background("connecting to the broker", partial(self._start_in_turn, start))
         self._is_looping = True
         try:
             self._wait_for(started)
@@ -58,6 +64,14 @@ class ConsumerStart:
             self._keep_timers()
         started.result()
         state.maybe_shutdown()
+
+    def _start_in_turn(self, start: Callable[[Any], None]) -> None:
+        """Start a step. The first step of a connection waits for the gap, while the event loop runs."""
+        if self._restart_count != self._consumer.restart_count:
+            self._restart_count = self._consumer.restart_count
+            time.sleep(max(self._connecting_at + _RECONNECT_GAP_S - time.monotonic(), 0))
+            self._connecting_at = time.monotonic()
+        start(self._consumer)
 
     def _wait_for(self, started: Future[None]) -> None:
         """A shutdown lets a step finish unless it is slow, because both would use the same connection."""
@@ -81,7 +95,8 @@ class ConsumerStart:
                 hub.call_repeatedly(_CHECK_S, lambda: None)  # It ends the loop's wait.
         try:
             next(hub.create_loop(), None)
-        except self._consumer.connection_errors as error:  # Callbacks of the lost connection may remain.
+        except (*self._consumer.connection_errors, *self._consumer.channel_errors) as error:
+            # Callbacks of the lost connection may remain.
             _logger.debug("the event loop continues after %r", error)
 
     def _run_loop(self, loop: Callable[..., None], *args: Any) -> None:

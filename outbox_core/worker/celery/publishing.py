@@ -25,8 +25,9 @@ _MAX_QUEUED = 10_000
 class Publisher:
     """Makes calls in order, in a thread that exists only while there are some. Any thread may call it."""
 
-    def __init__(self, what: str) -> None:
+    def __init__(self, what: str, stalled_s: float = _STALLED_S) -> None:
         self._what = what
+        self._stalled_s = stalled_s
         self._queued: deque[Callable[[], object]] = deque(maxlen=_MAX_QUEUED)
         self._running: Future[None] | None = None
         self._called_at = 0.0
@@ -34,8 +35,8 @@ class Publisher:
         self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
 
     def submit(self, call: Callable[..., object], *args: Any, **options: Any) -> None:
-        """Queue a call, or drop it if an earlier one has been waiting for the broker for several seconds."""
-        is_stalled = self._running is not None and time.monotonic() - self._called_at > _STALLED_S
+        """Queue a call, or drop it if an earlier one has been waiting for the broker for `stalled_s`."""
+        is_stalled = self._running is not None and time.monotonic() - self._called_at > self._stalled_s
         if is_stalled and not self._is_dropping:
             _logger.warning("the broker does not answer; durable tasks continue, and %s are dropped", self._what)
         self._is_dropping = is_stalled

@@ -9,11 +9,11 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections import deque
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.worker.celery.internals import redis_error
+from outbox_core.worker.celery.unacked import UnackedWrites
 from outbox_core.worker.loop import IDLE, Loop
 
 if TYPE_CHECKING:
@@ -25,8 +25,6 @@ _SLOW_S = 2.0
 """A connection error after this long counts as a timeout. Sentinel's client reports its timeouts in that way."""
 
 _PROBE_S = 0.5
-_ATTEMPTS = 3
-"""A call can fail with any error when another thread closes its channel. The next attempt opens a new socket."""
 
 
 class _ThreadState(threading.local):
@@ -60,7 +58,6 @@ class BrokerSilence:
         self._errors = (redis_error(errors, "ConnectionError"), self._timeout)
         self._ping: Callable[[], object] = lambda: None
         self._began_at = 0.0
-        self._unsent: deque[Callable[[], object]] = deque()
         self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
         self._prober = Loop("probing the broker", self._probe, on_demand=True)
         self._prober.start()
@@ -97,13 +94,9 @@ class BrokerSilence:
             return False
         return True
 
-    def call_or_defer(self, call: Callable[[], object]) -> None:
-        """Make a call now or, in the same order, when the broker answers again. It must be safe to repeat."""
-        while not self.call_or_skip(call):
-            with self._lock:
-                if self.is_silent:
-                    self._unsent.append(call)
-                    return
+    def unacked_writes(self) -> UnackedWrites:
+        """Return a new channel's writes to the record of unacknowledged messages."""
+        return UnackedWrites(self.call_or_skip)
 
     def _begin(self, ping: Callable[[], object]) -> None:
         with self._lock:
@@ -122,31 +115,10 @@ class BrokerSilence:
         time.sleep(max(_PROBE_S - self.duration_s(), 0))  # The event loop gets this long, even if Redis is only slow.
         _thread.may_wait = True
         try:
-            self._ask(self._ping)
-            while not self._end():
-                self._ask(self._unsent[0])
-                self._unsent.popleft()
+            self._ping()
         except self._errors as error:
             _logger.debug("the broker still does not answer: %r", error)
             return _PROBE_S
+        self.is_silent = False
         _logger.warning("the broker answers again")
         return IDLE
-
-    def _ask(self, call: Callable[[], object]) -> None:
-        """Raises only if the broker is unreachable. Celery does not repeat a refused acknowledgement either."""
-        for attempt in range(1, _ATTEMPTS + 1):
-            try:
-                call()
-            except self._errors:
-                raise
-            except Exception as error:  # noqa: BLE001 - the silence must end
-                if attempt == _ATTEMPTS:
-                    _logger.warning("a call to the broker failed after its silence: %r", error)
-            else:
-                return
-
-    def _end(self) -> bool:
-        """End the silence, unless calls are still deferred."""
-        with self._lock:
-            self.is_silent = bool(self._unsent)
-            return not self.is_silent

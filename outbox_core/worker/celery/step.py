@@ -47,6 +47,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         self._mailbox = BrokerMailbox(consumer.app)
         self._service: WorkerService | None = None
         self._trimmer = Loop("trimming the hint queues of earlier releases", self._trim, on_demand=True)
+        keep_reconnecting(consumer.app)  # The consumer reads these settings before it starts any step.
         consumer.outbox_service = None
         consumer.outbox_intake = Intake(consumer, self._feeder)
         consumer.blueprint.on_start = self._prepare
@@ -55,7 +56,6 @@ class DispatcherStep(bootsteps.StartStopStep):
         """Adapt the consumer's other steps, which all exist now, before the first of them starts."""
         consumer = self._feeder.consumer
         consumer.blueprint.on_start = None
-        keep_reconnecting(consumer.app)
         survive_outages(consumer, self._feeder.flush_pool)
         BrokerGuard(self._feeder)
         ConsumerStart(self._feeder, self._start_without_broker)
