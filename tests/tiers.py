@@ -18,7 +18,7 @@ SEED = int(os.environ.get("OUTBOX_TEST_SOAK_SEED", "0"))
 RELEASE_STAGES = ("quick", "stores", "simulation", "processes", "alone")
 
 _SIMULATION_FOLDERS = {"simulation", "fuzz"}
-_PROCESS_FOLDERS = {"acceptance", "benchmarks", "deploy", "dev", "django"}
+_PROCESS_FOLDERS = {"acceptance", "benchmarks", "deploy", "dev", "django", "parity"}
 _PROCESS_FIXTURES = {"deploy", "redis_server", "replica_set"}
 _SERVER_FIXTURES = {"mongo_server", "server", *_PROCESS_FIXTURES}
 

@@ -2,8 +2,11 @@
 
 import os
 import re
+import select
 import socket
 import threading
+import time
+from collections import deque
 from contextlib import closing, contextmanager, suppress
 
 import pytest
@@ -17,6 +20,7 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 
+CHUNK_BYTES = 65_536
 WARNING = "can exit when Redis fails"
 APPLICATION = """
 import os
@@ -46,6 +50,8 @@ class Relay:
         self._open = threading.Event()
         self._open.set()
         self._allowance = 0
+        self._reply_delay_s = 0
+        self._bytes_per_s = None
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.url = f"redis://{self.address}/0"
         threading.Thread(target=self._accept, daemon=True).start()
@@ -55,12 +61,39 @@ class Relay:
             while True:
                 pair = (self._listener.accept()[0], socket.create_connection(("127.0.0.1", self._port)))
                 self._sockets += pair
-                for ends in (pair, pair[::-1]):
-                    threading.Thread(target=self._copy, args=ends, daemon=True).start()
+                client, server = pair
+                threading.Thread(target=self._copy, args=(client, server, self._requests(client)), daemon=True).start()
+                threading.Thread(target=self._copy, args=(server, client, self._replies(server)), daemon=True).start()
 
-    def _copy(self, source, target):
-        with suppress(OSError):
-            while (data := source.recv(65536)) and source not in self._silent:
+    def _requests(self, client):
+        while data := client.recv(CHUNK_BYTES):
+            if self._bytes_per_s:  # A large buffer would take a whole message at once, which a narrow link does not.
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * CHUNK_BYTES)
+            yield data
+
+    def _replies(self, server):
+        """Yield each reply when it is due. Reading continues meanwhile, so that the delays do not add up."""
+        delayed = deque()
+        while True:
+            while delayed:
+                due_at, data = delayed[0]
+                remaining_s = due_at - time.monotonic()
+                if remaining_s > 0 and select.select([server], [], [], remaining_s)[0]:
+                    break
+                delayed.popleft()
+                yield data
+            if not (data := server.recv(CHUNK_BYTES)):
+                break
+            delayed.append((time.monotonic() + self._reply_delay_s, data))
+        yield from (data for _, data in delayed)
+
+    def _copy(self, source, target, chunks):
+        with suppress(OSError, ValueError):  # `select` raises ValueError for a closed socket.
+            for data in chunks:
+                if source in self._silent:
+                    break
+                if bytes_per_s := self._bytes_per_s:
+                    time.sleep(len(data) / bytes_per_s)
                 target.sendall(self._hold(data, target))
             self._open.wait()
             if source not in self._silent:
@@ -86,6 +119,17 @@ class Relay:
             yield
         finally:
             self._open.set()
+
+    @contextmanager
+    def slowed(self, *, reply_delay_s=0, bytes_per_s=None):
+        """Delay everything that the server sends, or limit each connection's rate in both directions."""
+        self._reply_delay_s = reply_delay_s
+        self._bytes_per_s = bytes_per_s
+        try:
+            yield
+        finally:
+            self._reply_delay_s = 0
+            self._bytes_per_s = None
 
     def silence(self, ports=None):
         """`ports` selects connections by the client port that the server sees."""

@@ -1,0 +1,1 @@
+"""Compares a worker that has `install` with a plain Celery worker while their broker fails."""
