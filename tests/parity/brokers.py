@@ -94,6 +94,7 @@ def _client(port, **options):
 class Redis(Broker):
     """One server is both the broker and the result backend."""
 
+    name = "redis"
     options = ()
 
     def __init__(self, stack, folder):
@@ -175,6 +176,8 @@ class RedisWithoutCommands(Redis):
 class Sentinels(Redis):
     """A primary, its replica and three Sentinels."""
 
+    name = "sentinel"
+
     def __init__(self, stack, folder):
         super().__init__(stack, folder)
         self._replica = stack.enter_context(EmbeddedRedis(folder / "replica"))
@@ -240,6 +243,8 @@ class Sentinels(Redis):
 
 class RabbitMQ(Broker):
     """New virtual hosts and a new user on a running server. The results go to a Redis that stays healthy."""
+
+    name = "rabbitmq"
 
     def __init__(self, stack, folder, owner):
         super().__init__(stack, urlsplit(owner.app.conf.broker_url).port)

@@ -11,8 +11,9 @@ from tests.tasks.deployment import Deployment
 from tests.tasks.test_silent_broker import append
 from tests.waiting import wait_until
 
-POOL_PROCESSES = 7
-"""One more than the tasks that wait for the gate."""
+ORDINARY_CALLS_IN_A_ROUND = 5
+POOL_PROCESSES = ORDINARY_CALLS_IN_A_ROUND + 2
+"""One process runs the round's durable task, and one stays free while the others wait for the gate."""
 
 DURABLE = "durable"
 LATE_ACK = "acks_late"
@@ -88,10 +89,10 @@ class Side:
 
     def wait_at_gate(self):
         """Wait until every task is at the gate, and all that was sent has been acknowledged or is running."""
-        waiting = 6 if self._is_installed else 5
-        early = [call for call in self.calls if call.endswith("call.first")]
+        waiting = ORDINARY_CALLS_IN_A_ROUND + self._is_installed
+        early = {call for call in self.calls if call.endswith("call.first")}
         wait_until(lambda: self._shop.notes().count(WAITING) == waiting, 60, f"the {self.name} tasks start")
-        wait_until(lambda: not self.undelivered(early), 60, f"the first calls of the {self.name} tasks")
+        wait_until(lambda: early <= self.runs().keys(), 60, f"the first calls of the {self.name} tasks")
         wait_until(lambda: self._shop.app.control.ping(timeout=5, limit=1), 60, f"the {self.name} worker's ping")
 
     def open_gate(self):

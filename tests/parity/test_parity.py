@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.long, pytest.mark.promise("C03")]
 OUTAGE_S = 10
 """The shortest outage. It outlasts the outbox's deadline, and Celery's first attempts to publish and to reconnect."""
 
+PING_WITHIN_S = 60
 PLAIN_WITHIN_S = 150
 INSTALLED_WITHIN_S = 60
 """How long the installed worker may still take when the plain one has finished."""
@@ -42,7 +43,7 @@ class Case:
     """The bytes in a received message, in a task's call and in a result."""
 
     def __str__(self):
-        return f"{self.broker.__name__}-{self.fault}".lower()
+        return f"{self.broker.name}-{self.fault}"
 
 
 CASES = [
@@ -86,9 +87,9 @@ def test_install_makes_nothing_worse(case, request, tmp_path, mongo_server):
             comparison.work_during_fault()
         comparison.work_after_fault()
         report = comparison.report()
-    print(report)  # noqa: T201 - `pytest -s` also shows what plain Celery does in the cases that pass
     if comparison.problems:
         pytest.fail(report, pytrace=False)
+    print(report)  # noqa: T201 - `pytest -s` shows what plain Celery does in the cases that pass
 
 
 def _overdue(side):
@@ -125,7 +126,7 @@ class Comparison:
             return
         for side in self._sides:
             side.send("echo", "during.sent", "x" * self._case.size)
-        self._use_remote_control("during", reply_within_s=60)
+        self._use_remote_control("during", reply_within_s=PING_WITHIN_S)
         self._expect("the control did not work during the fault", partial(_overdue, self._plain), PLAIN_WITHIN_S)
         self._expect("not delivered during the fault", partial(_overdue, self._installed), INSTALLED_WITHIN_S)
         if self._plain.has_logged_an_error():
@@ -150,22 +151,21 @@ class Comparison:
     def _expect(self, problem, missing, timeout):
         """Wait until nothing is missing, or else record the problem. A test that has already failed waits less."""
         try:
-            wait_until(lambda: not missing() or time.sleep(0.2), min(timeout, 10) if self.problems else timeout)
+            wait_until(lambda: not missing(), min(timeout, 10) if self.problems else timeout)
         except AssertionError:
             self.problems.append(f"{problem}: {', '.join(missing())}")
 
     def _use_remote_control(self, phase, reply_within_s):
+        """Ask both workers at once, because an answer can take long."""
+
         def use(side):
-            def is_unanswered():
+            deadline = time.monotonic() + PING_WITHIN_S
+            while time.monotonic() < deadline:
                 if phase != "during":
                     side.replace_exited_worker()
-                return [] if side.revoke_and_ping(phase, reply_within_s) else [side.name]
-
-            deadline = time.monotonic() + 60
-            while is_unanswered():
-                if time.monotonic() > deadline:
-                    self.problems.append(f"the {side.name} worker did not answer the ping {phase!r}")
+                if side.revoke_and_ping(phase, reply_within_s):
                     return
+            self.problems.append(f"the {side.name} worker did not answer the ping {phase!r}")
 
         with ThreadPoolExecutor() as threads:
             list(threads.map(use, self._sides))
