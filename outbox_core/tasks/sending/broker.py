@@ -39,10 +39,6 @@ _VERIFIED_S = 0.1
 """An answer counts for this long, so that a loop of calls does not wait for one before each."""
 
 
-class InterruptedCallError(OperationalError):
-    """A call without `retry` has failed on an open connection, such as one that the broker closed while it was idle."""
-
-
 class Broker:
     """One process's connections to an app's broker. It uses at most `broker_pool_limit` at a time."""
 
@@ -82,7 +78,7 @@ class Broker:
                 raise
             except self._errors as error:
                 if not retry:
-                    raise InterruptedCallError(str(error)) from error
+                    raise OperationalError(str(error)) from error
                 raise (NotTakenError if wait.is_answered else NoAnswerError)(str(error)) from error
             if wait.is_answered:
                 connection.outbox_answered_at = time.monotonic()

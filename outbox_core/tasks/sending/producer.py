@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 from kombu.serialization import dumps
 
 from outbox_core.tasks.internals import is_pooled_producer
-from outbox_core.tasks.sending.broker import InterruptedCallError, broker_of
+from outbox_core.tasks.sending.broker import broker_of
+from outbox_core.tasks.waits import NotTakenError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.tasks.sending.broker import Broker
-    from outbox_core.tasks.waits import NotTakenError, Wait
+    from outbox_core.tasks.waits import Wait
 
 SENT_HEADERS = "outbox_sent_headers"
 """The option of a stored message that holds the headers of its first attempt, including its ETA and expiry."""
@@ -73,8 +74,12 @@ class BoundedProducer(Producer):
             return sent
 
         if may_retry and not self._verify:
-            with suppress(InterruptedCallError):
+            try:
                 return self.broker.call(send, retry=self._retry)
+            except NotTakenError:
+                raise
+            except OperationalError:
+                pass  # The broker may have closed the connection while it was idle.
         return self.broker.call(send, verify=self._verify or may_retry, retry=self._retry)
 
 

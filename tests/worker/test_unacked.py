@@ -1,0 +1,81 @@
+"""Writes to the record of unacknowledged messages are repeated until Redis takes them."""
+
+import threading
+
+import pytest
+
+from outbox_core.worker.celery import unacked
+from outbox_core.worker.celery.unacked import UnackedWrites
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.promise("C03")
+
+
+class Server:
+    def __init__(self):
+        self.is_silent = False
+        self.refused = set()
+        self.written = []
+
+    def call_or_skip(self, call):
+        if self.is_silent:
+            return False
+        call()
+        return True
+
+    def write(self, name):
+        def call():
+            if name in self.refused:
+                raise ValueError("OOM")
+            self.written.append(name)
+
+        return call
+
+
+@pytest.fixture
+def server(monkeypatch):
+    monkeypatch.setattr(unacked, "_RETRY_S", 0.01)
+    monkeypatch.setattr("outbox_core.worker.loop.POLL_S", 0.01)
+    yield Server()
+    wait_until(lambda: not any("acknowledgements" in thread.name for thread in threading.enumerate()))
+
+
+def test_the_writes_of_a_message_keep_their_order_through_a_silence(server):
+    writes = UnackedWrites(server.call_or_skip)
+    server.is_silent = True
+    writes.add("a", server.write("add"))
+    writes.requeue("a", server.write("requeue"))
+    assert not writes.has_refused_message()
+    server.is_silent = False
+    wait_until(lambda: server.written == ["add", "requeue"])
+
+
+def test_a_refused_message_stops_the_intake_until_it_is_recorded(server):
+    writes = UnackedWrites(server.call_or_skip)
+    server.refused.add("add")
+    writes.add("a", server.write("add"))
+    assert writes.has_refused_message()
+    server.refused.clear()
+    wait_until(lambda: not writes.has_refused_message())
+    assert server.written == ["add"]
+
+
+def test_a_message_that_is_acknowledged_is_no_longer_recorded(server):
+    writes = UnackedWrites(server.call_or_skip)
+    server.refused.add("add")
+    writes.add("a", server.write("add"))
+    writes.remove("a", server.write("remove"))
+    wait_until(lambda: not writes.has_refused_message())
+    assert server.written == ["remove"]
+
+
+def test_a_write_that_keeps_failing_is_kept_and_delays_no_other(server):
+    writes = UnackedWrites(server.call_or_skip)
+    server.is_silent = True
+    server.refused.add("first")
+    writes.requeue("a", server.write("first"))
+    writes.remove("b", server.write("second"))
+    server.is_silent = False
+    wait_until(lambda: server.written == ["second"])
+    server.refused.clear()
+    wait_until(lambda: server.written == ["second", "first"])
