@@ -48,6 +48,9 @@ class Pipeline:
                 return [evaluate(operand, one, variables) for one in documents]
             case "$documents":
                 return list(evaluate(operand, {}, variables))
+            case "$unwind":
+                path = operand.removeprefix("$")
+                return [with_values(one, [(path, item)]) for one in documents for item in value_at(one, path)]
             case "$group":
                 return self._group(operand, documents)
             case "$sortByCount":

@@ -11,6 +11,7 @@ from pymongo.errors import OperationFailure
 from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET, is_stand_in
 from outbox_core.stores.mongo.errors import REFUSALS, translated
+from outbox_core.stores.mongo.joins import aggregate_given
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,10 +30,9 @@ _NO_DATABASE = 26
 
 _VERSIONS = "schema_versions"
 _STAGES: list[dict[str, Any]] = [
-    {"$documents": [{"now": "$$NOW"}]},
+    {"$unionWith": {"pipeline": [{"$documents": [{"now": "$$NOW"}]}]}},
     {"$lookup": {"from": _VERSIONS, "localField": "now", "foreignField": "_id", "pipeline": [], "as": "found"}},
     {"$unionWith": {"coll": _VERSIONS, "pipeline": [{"$limit": 1}]}},
-    {"$facet": {"all": [{"$limit": 1}]}},
 ]
 
 
@@ -78,7 +78,7 @@ def require_fit(database: Database[dict[str, Any]]) -> None:
         if is_stand_in(database):
             return
         try:
-            database.aggregate(_STAGES).close()
+            aggregate_given(database, [{"now": "$$NOW"}], _STAGES).close()
             database[_VERSIONS].update_one({"_id": {"$in": []}}, [{"$set": {"now": "$$NOW"}}])  # It matches nothing.
         except OperationFailure as error:
             if error.code not in {*REFUSALS, _NO_DATABASE}:  # Privileges are checked separately.

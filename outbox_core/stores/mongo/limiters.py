@@ -21,6 +21,7 @@ from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now, serv
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
 from outbox_core.stores.mongo.inserts import upserted
+from outbox_core.stores.mongo.joins import aggregate_given
 from outbox_core.stores.mongo.locks import claimable, locked_ids
 from outbox_core.stores.mongo.maintenance import distinct_values
 from outbox_core.stores.mongo.polling import Polling
@@ -144,12 +145,9 @@ class MongoLimiters:
             {"$project": {**_WAITING_FIELDS, "unique_key": 1}},
         ]
         join = {"from": self._effects.name, "localField": "tenant_id", "foreignField": "tenant_id", "as": "rows"}
-        stages: list[dict[str, Any]] = [
-            {"$documents": [{"tenant_id": one} for one in tenant_ids]},
-            {"$lookup": {**join, "pipeline": first}},
-        ]
+        tenants = [{"tenant_id": one} for one in tenant_ids]
         with translated():
-            found = self._effects.database.aggregate(stages)
+            found = aggregate_given(self._effects.database, tenants, [{"$lookup": {**join, "pipeline": first}}])
             return [row for one in found for row in one["rows"] if row["tenant_id"] == one["tenant_id"]]
 
     def grant(self, requests: Mapping[str, PermitRequest]) -> Mapping[str, Limiter]:

@@ -41,6 +41,7 @@ from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.features import lacks_index
 from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
+from outbox_core.stores.mongo.joins import aggregate_given
 from outbox_core.stores.mongo.lifecycle.documents import before_now
 from outbox_core.stores.mongo.limiters import MongoLimiters
 from outbox_core.stores.mongo.maintenance import distinct_values
@@ -357,12 +358,8 @@ class MongoMetricsStore:
                 {"at": at, "tenant": {"$literal": positions[key][0]}, "after": positions[key][1]}
                 for at, key in enumerate(batch)
             ]
-            pipeline: list[dict[str, Any]] = [
-                {"$documents": wanted},
-                {"$lookup": lookup},
-                {"$match": {"first": {"$ne": []}}},
-            ]
-            for one in database.aggregate(pipeline, batchSize=_POSITIONS_PER_READ + 1):
+            pipeline: list[dict[str, Any]] = [{"$lookup": lookup}, {"$match": {"first": {"$ne": []}}}]
+            for one in aggregate_given(database, wanted, pipeline, batchSize=_POSITIONS_PER_READ + 1):
                 if (age := age_of(one["first"][0], time)) is not None:
                     ages[batch[one["at"]]] = age
         return ages

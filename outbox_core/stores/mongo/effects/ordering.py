@@ -34,6 +34,7 @@ from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections, first_of_tenant
 from outbox_core.stores.mongo.errors import has_timed_out, translated
 from outbox_core.stores.mongo.inserts import upserted, write_unless_duplicate
+from outbox_core.stores.mongo.joins import aggregate_given
 from outbox_core.stores.mongo.locks import LOCK_WAIT_S, locked_among, time_limit
 from outbox_core.stores.mongo.transactions import blocked_as_contention, session_of, take_snapshot
 
@@ -147,9 +148,8 @@ class Ordering(EffectCollections):
         if not keys:
             return []
         joined = ("ordering_key", "ordering_key")
-        stages: list[dict[str, Any]] = [
-            {"$documents": {"$literal": [{"tenant_id": one, "ordering_key": key} for one, key in keys]}}
-        ]
+        given = {"$literal": [{"tenant_id": one, "ordering_key": key} for one, key in keys]}
+        stages: list[dict[str, Any]] = []
         if any(one.get("state") != State.DONE for one in changed):  # Far cheaper than the duplicate key errors.
             stages.append(
                 first_of_tenant(EFFECTS, "holder", joined, [{"$match": {"key_held": True}}], ["rank", "state"])
@@ -157,9 +157,8 @@ class Ordering(EffectCollections):
             stages.append({"$match": {"$or": [{"holder": []}, {"holder.rank": BACKFILL_RANK}]}})
         in_order: list[dict[str, Any]] = [{"$match": {"state": State.BLOCKED.value}}, {"$sort": dict(_IN_ORDER)}]
         stages.append(first_of_tenant(EFFECTS, "next", joined, in_order, ["queue", "unique_key", "state", "rank"]))
-        found = self._database.with_options(codec_options=TOLERANT).aggregate(
-            stages, session=session, batchSize=len(keys) + 1
-        )
+        database = self._database.with_options(codec_options=TOLERANT)
+        found = aggregate_given(database, given, stages, session=session, batchSize=len(keys) + 1)
         return [{**one, **head} for one in found for head in one["next"]]
 
     def _clear_flags(self, changed: Sequence[Mapping[str, Any]], still_blocked: Sequence[Mapping[str, Any]]) -> None:

@@ -24,6 +24,7 @@ from outbox_core.stores.mongo.audit import audited, fresh_key, write_audit
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.stores.mongo.documents import raw, whole_number
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.joins import aggregate_given
 from outbox_core.stores.mongo.lifecycle.documents import (
     BY_ID,
     POLLABLE,
@@ -105,13 +106,12 @@ class ConsumerCommands:
         """Reads the consumer before the head, so an advancing cursor never appears beyond the head."""
         replaying = {"tenant_id": self._tenant_id, "state": LetterState.REPLAYING.value}
         pipeline: list[dict[str, Any]] = [
-            {"$documents": [{"now": NOW}]},
             _join_one(CURSORS, "rows", self._filter(consumer_id, {})),
             _join_one(SEQUENCES, "heads", {"_id": self._tenant_id}),
             _join_one(LETTERS, "replays", {**replaying, "_id": _keys_under(self._key(consumer_id))}),
         ]
         with translated():
-            (found,) = self._database.with_options(codec_options=_RAW).aggregate(pipeline)
+            (found,) = aggregate_given(self._database.with_options(codec_options=_RAW), [{"now": NOW}], pipeline)
             consumers = [decode_consumer(document) for document in found["rows"]]
             return ConsumerSnapshot(
                 consumer=consumers[0] if consumers else None,
