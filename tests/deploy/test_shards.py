@@ -1,7 +1,8 @@
 """Events and tasks through mongos on two shards."""
 
+import os
 import re
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -10,7 +11,7 @@ from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 
 from outbox_core.dev import EmbeddedMongo
-from outbox_core.dev.programs import find_mongod
+from outbox_core.dev.programs import MONGODB_BUILDS, cached_package, find_mongod
 from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo.abandoned import driver_info
 from outbox_core.stores.mongo.admin import SHARD_KEYS
@@ -51,8 +52,8 @@ def reads_declarations(command):
     return is_read and "'*'" in str(command) and "txnNumber" not in command
 
 
-@pytest.fixture
-def shards(site):
+@contextmanager
+def cluster(site):
     config, *shards = (site.enter(Member(site.folder / name, replica_set=name)) for name in ("config", "one", "two"))
     (port,) = free_ports(1)
     options = ("--configdb", config.address, "--port", port, "--bind_ip", "127.0.0.1", "--nounixsocket")
@@ -68,6 +69,41 @@ def shards(site):
     site.database.client.close()
     for member in (*shards, config):
         member.kill()
+
+
+@pytest.fixture
+def shards(site):
+    with cluster(site) as databases:
+        if site.database.client.server_info()["versionArray"] < [8]:
+            pytest.skip("--shard needs MongoDB 8.0")
+        yield databases
+
+
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("series", ["7.0", "6.0"])
+def test_an_unsharded_database_works_behind_an_older_router(site, monkeypatch, series):
+    """These routers refuse a join after `$documents`. Keys, limits, observers and metrics join to given documents."""
+    monkeypatch.setenv("PATH", str(cached_package("mongodb", MONGODB_BUILDS[series])), prepend=os.pathsep)
+    with cluster(site):
+        site.run("outbox", "schema")
+        assert "needs MongoDB 8.0" in site.run("outbox", "schema", "--shard", code=None).stderr
+        site.database.create_collection("counted")
+        expected = []
+        for tenant in TENANTS:
+            site.outbox.subscribe(tenant, "ordered", "in-turn")
+            site.tally.apply_async(task_id=tenant, tenant=tenant)
+            site.outbox.append_many(tenant, [{"type": "order", "event_id": event_id} for event_id in "12"])
+            expected += [tenant, f"{tenant}|1|ordered", f"{tenant}|2|ordered"]
+        site.run("outbox", "stats")
+        site.outbox.consumers("a").register("cache", start="beginning")
+        boards = site.outbox.boards("a")
+        boards.create_board("bugs", ["todo"])
+        boards.create_card("bugs", "A card", card_id="c1")
+        boards.delete_card("c1")
+        site.worker(app=HOSTED)
+        site.assert_once(expected)
+        wait_until((site.folder / "observed").exists, 90)
+        assert site.run("celery", "-A", HOSTED, "outbox", "doctor", "--json")["ok"]
 
 
 @pytest.mark.soak
