@@ -307,6 +307,8 @@ class Effect:
     """When it was first stored, if an operator's retry of its workflow has reset `created_at`."""
     keeps_id: bool = False
     """Whether its sender has asked for its id to stay for the week, as the relay and schedules do."""
+    refusals: int = 0
+    """How often a webhook's endpoint has postponed it with Retry-After."""
 
     @property
     def task_id(self) -> str:

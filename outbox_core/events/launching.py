@@ -496,7 +496,8 @@ def _launch_bot(stores: Stores, runtime: Runtime, job: EventJob, launch: Launch)
     except BaseException as error:  # noqa: BLE001 - user code may raise anything
         outcome = outcome_from_exception(error, launch.failure_recorder(job))
         if isinstance(outcome, Postponed) and launch.bot.sends_webhooks:
-            return refused_delivery(runtime, job, outcome, launch.record(job.now(), error=bounded(outcome.error)))
+            run = launch.record(job.now(), error=bounded(outcome.error))
+            return refused_delivery(runtime, job, launch.bot, outcome, run)
         return outcome
     return Delivered(launch.record(job.now(), result))
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import ALL_TENANTS, join_key
 from outbox_core.effects.dead_letters import OperatorRequest
+from outbox_core.effects.flow import RetryPolicy
 from outbox_core.effects.outcomes import Failed, Outcome, Paused, Postponed, RunRecord, overdue_text
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.pausing import release_paused, resumable_subscriptions, resume_work
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.store import Store, TenantStore
 
 _EARLIER_DELIVERY_WAIT = timedelta(seconds=10)
+_AFTER_REFUSALS = RetryPolicy(backoff=timedelta(seconds=1))
 _PAUSED_BY = "outbox"
 _GONE = "answered 410 Gone"
 _log = logging.getLogger("outbox.run")
@@ -70,13 +72,19 @@ def postpone_delivery(job: Job, delay: timedelta, reason: str) -> Postponed:
     return Postponed(delay, reason, deadline=job.now() + delay)
 
 
-def refused_delivery(runtime: Runtime, job: Job, asked: Postponed, run: RunRecord) -> Outcome:
-    """Return the outcome of a response with Retry-After. After RETRY_LATER_MAX, it uses an ordinary attempt."""
+def refused_delivery(runtime: Runtime, job: Job, bot: Bot, asked: Postponed, run: RunRecord) -> Outcome:
+    """Return the outcome of a response with Retry-After. After RETRY_LATER_MAX, it uses an ordinary attempt.
+
+    The shortest delay doubles with each refusal, up to the bot's backoff. Otherwise a short Retry-After would repeat
+    the delivery at a constant rate. The endpoint's hold does not grow, because it may accept its other deliveries.
+    """
     now = job.now()
     waited = now - (job.effect.waiting_since or now)
     if waited >= runtime.limits.retry_later_max:
         return Failed(overdue_text(runtime.limits, asked.error), run=run, error_class=RetryLater.__name__)
-    return replace(postpone_delivery(job, asked.delay, asked.error), run=run)
+    shortest = min(policy.delay(job.effect.refusals, runtime.limits) for policy in (_AFTER_REFUSALS, bot.retries))
+    delay = max(asked.delay, shortest)
+    return replace(postpone_delivery(job, delay, asked.error), run=run)
 
 
 def key_scope(bot: Bot, sub_id: str) -> str:

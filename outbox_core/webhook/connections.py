@@ -28,7 +28,9 @@ _WRITE_BYTES = 16 * 1024
 @functools.cache
 def ssl_context() -> ssl.SSLContext:
     """Cache the context, which is slower to load than a request. Honours SSL_CERT_FILE and SSL_CERT_DIR."""
-    return httpx.create_ssl_context()
+    context = httpx.create_ssl_context()
+    context.set_alpn_protocols(["http/1.1"])
+    return context
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +91,10 @@ class TunnelBackend(httpcore.NetworkBackend):
         self._inner = inner
 
     def connect_tcp(self, host: str, port: int, *_args: object, **_options: object) -> httpcore.NetworkStream:
-        """Return the tunnel. Raises ConnectError if the proxy refuses it."""
+        """Return the tunnel.
+
+        Raises ProxyError if the proxy cannot be reached, and ConnectError or ConnectTimeout if it opens no tunnel.
+        """
         proxy_url = self._proxy.url
         destination = f"{_bracketed(host)}:{port}"
         url = httpcore.URL(scheme=proxy_url.scheme, host=proxy_url.host, port=proxy_url.port, target=destination)
@@ -99,6 +104,10 @@ class TunnelBackend(httpcore.NetworkBackend):
             response = connection.handle_request(request)
         except (httpcore.ConnectError, httpcore.ConnectTimeout) as error:
             raise httpcore.ProxyError(f"OUTBOX_WEBHOOK_PROXY cannot be reached: {error}") from None
+        except httpcore.TimeoutException:
+            raise httpcore.ConnectTimeout(f"the proxy did not answer CONNECT {destination}") from None
+        except (httpcore.NetworkError, httpcore.RemoteProtocolError) as error:
+            raise httpcore.ConnectError(f"the proxy gave no valid answer to CONNECT {destination}: {error}") from None
         if not httpx.codes.is_success(response.status):
             connection.close()
             raise httpcore.ConnectError(f"the proxy answered {response.status} to CONNECT {destination}")
@@ -111,14 +120,15 @@ class TimedBackend(httpcore.NetworkBackend):
 
     def __init__(self, connect_s: float, deadline: float) -> None:
         self._connect_s = connect_s
-        self._deadline = deadline
+        self.deadline = deadline
+        """A change also applies to the streams that are open."""
 
     def connect_tcp(self, host: str, port: int, *_args: object, **_options: object) -> httpcore.NetworkStream:
         """Connect within `connect_s`."""
-        remaining = min(self._connect_s, _remaining(self._deadline, httpcore.ConnectTimeout))
+        remaining = min(self._connect_s, _remaining(self.deadline, httpcore.ConnectTimeout))
         connect = functools.partial(httpcore.SyncBackend().connect_tcp, host, port, remaining)
-        stream = connect() if _is_address(host) else resolved_by(self._deadline, connect, lambda late: late.close())
-        return _TimedStream(stream, self._deadline)
+        stream = connect() if _is_address(host) else resolved_by(self.deadline, connect, lambda late: late.close())
+        return _TimedStream(stream, self)
 
 
 def _is_address(host: str) -> bool:
@@ -140,18 +150,18 @@ def resolved_by(deadline: float, resolve: Callable[[], _T], discard: Callable[[_
 class _TimedStream(httpcore.NetworkStream):
     """A stream with an overall deadline, which a slow peer cannot extend."""
 
-    def __init__(self, inner: httpcore.NetworkStream, deadline: float) -> None:
+    def __init__(self, inner: httpcore.NetworkStream, backend: TimedBackend) -> None:
         self._inner = inner
-        self._deadline = deadline
+        self._backend = backend
 
     def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
         del timeout
-        return self._inner.read(max_bytes, _remaining(self._deadline, httpcore.ReadTimeout))
+        return self._inner.read(max_bytes, _remaining(self._backend.deadline, httpcore.ReadTimeout))
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
         del timeout
         for start in range(0, len(buffer), _WRITE_BYTES):
-            remaining = _remaining(self._deadline, httpcore.WriteTimeout)
+            remaining = _remaining(self._backend.deadline, httpcore.WriteTimeout)
             self._inner.write(buffer[start : start + _WRITE_BYTES], remaining)
 
     def close(self) -> None:
@@ -161,8 +171,8 @@ class _TimedStream(httpcore.NetworkStream):
         self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, timeout: float | None = None
     ) -> httpcore.NetworkStream:
         del timeout
-        remaining = _remaining(self._deadline, httpcore.ConnectTimeout)
-        return _TimedStream(self._inner.start_tls(ssl_context, server_hostname, remaining), self._deadline)
+        remaining = _remaining(self._backend.deadline, httpcore.ConnectTimeout)
+        return _TimedStream(self._inner.start_tls(ssl_context, server_hostname, remaining), self._backend)
 
     def get_extra_info(self, info: str) -> Any:  # noqa: ANN401 - inherited signature
         return self._inner.get_extra_info(info)

@@ -38,7 +38,7 @@ MAX_RETRY_AFTER = timedelta(hours=1)
 """Retry-After is clamped to this range."""
 
 DEFAULT_PAUSE = timedelta(seconds=5)
-"""The hold after a 429 without Retry-After."""
+"""The hold after a 429 that names no time in the future."""
 
 _RETRYABLE = {
     HTTPStatus.NOT_FOUND,
@@ -67,6 +67,8 @@ MAX_URL_CHARS = 2_000
 _EXCERPT_CHARS = 200
 _LAST_PORT = 65_535
 _PORTS = {"http": 80, "https": 443}
+_MIN_SHARE_S = 2.0
+"""The time that an address has to connect, however many addresses its host has."""
 
 _TRANSPORT_ERRORS = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError, httpcore.ProxyError)
 
@@ -106,24 +108,29 @@ def requested_pause(response: Response, now: datetime) -> timedelta | None:
     """Return for how long a response asks that its endpoint gets no deliveries."""
     if response.status not in _RETRY_AFTER_STATUSES:
         return None
-    default = DEFAULT_PAUSE if response.status == HTTPStatus.TOO_MANY_REQUESTS else None
-    return retry_after(response.headers, now) or default
+    if response.status == HTTPStatus.TOO_MANY_REQUESTS and not _named_delay(response.headers, now):
+        return DEFAULT_PAUSE
+    return retry_after(response.headers, now)
 
 
 def retry_after(headers: Mapping[str, str], now: datetime) -> timedelta | None:
-    """Return the Retry-After delay, clamped to its range, or None if it is missing or invalid.
+    """Return the Retry-After delay, clamped to its range, or None if it is missing or invalid."""
+    delay = _named_delay(headers, now)
+    return None if delay is None else max(MIN_RETRY_AFTER, min(delay, MAX_RETRY_AFTER))
+
+
+def _named_delay(headers: Mapping[str, str], now: datetime) -> timedelta | None:
+    """Return the delay that Retry-After names, which is zero for a past date.
 
     A date is compared with the response's Date header, if present, to allow for clock skew.
     """
     text = headers.get("retry-after", "").strip()
     if _SECONDS.fullmatch(text):
-        delay = MAX_RETRY_AFTER if len(text) > _MAX_DIGITS else timedelta(seconds=int(text))
-    else:
-        until = http_date(text)
-        if until is None:
-            return None
-        delay = until - (http_date(headers.get("date", "")) or now)
-    return max(MIN_RETRY_AFTER, min(delay, MAX_RETRY_AFTER))
+        return MAX_RETRY_AFTER if len(text) > _MAX_DIGITS else timedelta(seconds=int(text))
+    until = http_date(text)
+    if until is None:
+        return None
+    return max(timedelta(0), until - (http_date(headers.get("date", "")) or now))
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,12 +274,10 @@ def send(
     ssl_context()  # Loading it for the first time must not count as time that the endpoint takes.
     deadline = time.monotonic() + total_s
     all_headers = [("host", target.origin.partition("://")[2]), *headers.items()]  # httpcore omits IPv6's brackets.
-    url = httpcore.URL(scheme=target.scheme, host=target.host, port=target.port, target=target.target)
     try:
-        with (
-            _pool(target, proxy, connect_s, deadline) as pool,
-            pool.stream("POST", url, headers=all_headers, content=body) as response,
-        ):
+        pool, scheme = _pool(target, proxy, connect_s, deadline)
+        url = httpcore.URL(scheme=scheme, host=target.host, port=target.port, target=target.target)
+        with pool, pool.stream("POST", url, headers=all_headers, content=body) as response:
             response_headers = {
                 name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers
             }
@@ -285,18 +290,19 @@ def send(
         raise NotDeliveredError(f"{target.origin}: {type(error).__name__}{': ' + detail if detail else ''}") from None
 
 
-def _pool(target: Target, proxy: Proxy | None, connect_s: float, deadline: float) -> httpcore.ConnectionPool:
-    """Return the pool for one request. Raises DefinitiveError if a URL for the proxy has a private IP address."""
-    backend: httpcore.NetworkBackend = TimedBackend(connect_s, deadline)
+def _pool(
+    target: Target, proxy: Proxy | None, connect_s: float, deadline: float
+) -> tuple[httpcore.ConnectionPool, str]:
+    """Return the pool for one request, and the scheme to give it.
+
+    Raises DefinitiveError if a URL for the proxy has a private IP address.
+    """
     if proxy is not None and proxy.checks_addresses:
         with contextlib.suppress(ValueError):  # Only the proxy resolves a name.
             addresses_of(str(ipaddress.ip_address(target.host)), target.port, target.allowed)
-        return proxy.pool(backend, scheme=target.scheme)
-    if proxy is not None:
-        backend = TunnelBackend(proxy, backend)
-    return httpcore.ConnectionPool(
-        ssl_context=ssl_context(), network_backend=_CheckedBackend(target.allowed, backend, deadline)
-    )
+        return proxy.pool(TimedBackend(connect_s, deadline), scheme=target.scheme), target.scheme
+    backend = _CheckedBackend(target, proxy, connect_s, deadline)
+    return httpcore.ConnectionPool(network_backend=backend), "http"  # The backend has already started TLS.
 
 
 def _excerpt(response: httpcore.Response, target: Target) -> str:
@@ -316,17 +322,47 @@ def _excerpt(response: httpcore.Response, target: Target) -> str:
 
 
 class _CheckedBackend(httpcore.NetworkBackend):
-    """Connects only to permitted addresses."""
+    """Connects to one of the target's permitted addresses.
 
-    def __init__(self, allowed: Allowed, inner: httpcore.NetworkBackend, deadline: float) -> None:
-        self._allowed = allowed
-        self._inner = inner
+    It opens the tunnel and starts TLS itself, so that a failure of either leads to the next address. No part of the
+    request has been sent by then.
+    """
+
+    def __init__(self, target: Target, proxy: Proxy | None, connect_s: float, deadline: float) -> None:
+        self._target = target
+        self._proxy = proxy
+        self._connect_s = connect_s
         self._deadline = deadline
 
     def connect_tcp(self, host: str, port: int, *_args: object, **_options: object) -> httpcore.NetworkStream:
-        """Connect to the first permitted address that is reachable."""
-        *others, last = resolved_by(self._deadline, partial(addresses_of, host, port, self._allowed))
-        for address in others:
-            with contextlib.suppress(httpcore.ConnectError, httpcore.ConnectTimeout):
-                return self._inner.connect_tcp(address, port)
-        return self._inner.connect_tcp(last, port)
+        """Return a connection to the first address that works, or raise the error of the first address.
+
+        Each address but the last has a share of the time. If the last one fails too, the first that ran out of time
+        gets the rest, because it may only be slow.
+        """
+        addresses = resolved_by(self._deadline, partial(addresses_of, host, port, self._target.allowed))
+        equal_share_s = (self._deadline - time.monotonic()) / len(addresses)
+        share_s = min(self._connect_s, max(equal_share_s, _MIN_SHARE_S))
+        errors: dict[str, Exception] = {}
+        for address in addresses:
+            ready_by = self._deadline if address == addresses[-1] else time.monotonic() + share_s
+            try:
+                return self._connect(address, min(ready_by, self._deadline))
+            except (httpcore.ConnectError, httpcore.ConnectTimeout) as error:
+                errors[address] = error
+        slow = [address for address in addresses[:-1] if isinstance(errors[address], httpcore.ConnectTimeout)]
+        if slow and time.monotonic() < self._deadline:
+            return self._connect(slow[0], self._deadline)
+        raise errors[addresses[0]]
+
+    def _connect(self, address: str, ready_by: float) -> httpcore.NetworkStream:
+        timed = TimedBackend(self._connect_s, ready_by)
+        backend = timed if self._proxy is None else TunnelBackend(self._proxy, timed)
+        stream = backend.connect_tcp(address, self._target.port)
+        if self._target.scheme == "https":
+            with contextlib.ExitStack() as on_error:
+                on_error.callback(stream.close)
+                stream = stream.start_tls(ssl_context(), self._target.host)
+                on_error.pop_all()
+        timed.deadline = self._deadline
+        return stream

@@ -10,6 +10,7 @@ from outbox_core.worker.dispatch.endpoints import SlowEndpoints
 pytestmark = pytest.mark.promise("E71")
 
 OPERATOR = {"by": "ann", "why": "test"}
+PAST = "Sat, 01 Jan 2000 00:00:00 GMT"
 
 
 def subscribe(kit, endpoints, bot="webhook"):
@@ -47,6 +48,64 @@ def test_without_retry_after_a_delivery_is_retried_and_only_429_holds_the_others
     assert len(endpoints.requests_to("broken")) == requests
     endpoints.answers.clear()
     kit.run_to_the_end()
+    assert sorted(endpoints.accepted("broken")) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize("header", ["0", "1", "3", PAST])
+def test_a_delivery_that_is_refused_again_and_again_backs_off(kit, endpoints, status, header):
+    subscribe(kit, endpoints)
+    endpoints.answers["broken"] = (status, {"Retry-After": header})
+    publish(kit, [0])
+    kit.run_for(600)
+    assert 6 <= len(endpoints.requests_to("broken")) <= 11
+    kit.run_for("1h")
+    endpoints.answers.clear()
+    kit.run_for(kit.outbox.runtime.limits.backoff_cap)
+    assert endpoints.accepted("broken") == [0]
+    assert {effect.attempts for effect in kit.effects()} == {0}
+
+
+def test_the_backoff_of_a_refused_delivery_does_not_hold_the_others(kit, endpoints):
+    subscribe(kit, endpoints)
+    endpoints.answers["broken"] = (503, {"Retry-After": "0"})
+    publish(kit, [0])
+    kit.run_for(300)
+    endpoints.answers.clear()
+    publish(kit, [1])
+    assert endpoints.accepted("broken") == [1]
+
+
+def test_a_short_retry_after_that_follows_a_long_one_is_obeyed(kit, endpoints):
+    subscribe(kit, endpoints)
+    endpoints.answers["broken"] = (429, {"Retry-After": "3000"})
+    publish(kit, [0])
+    endpoints.answers["broken"] = (429, {"Retry-After": "1"})
+    kit.run_for(3001)
+    endpoints.answers.clear()
+    kit.run_for(3)
+    assert [request.status for request in endpoints.requests_to("broken")] == [429, 429, 204]
+
+
+def test_waiting_for_holds_does_not_add_to_a_deliverys_backoff(kit, endpoints):
+    subscribe(kit, endpoints)
+    endpoints.answers["broken"] = (429, {"Retry-After": "1"})
+    publish(kit, range(20))
+    kit.run_for(15)
+    endpoints.answers.clear()
+    kit.run_for(10)
+    assert sorted(endpoints.accepted("broken")) == list(range(20))
+
+
+@pytest.mark.parametrize("header", ["0", PAST])
+def test_a_429_that_names_no_later_time_holds_the_others_like_one_without_retry_after(kit, endpoints, header):
+    subscribe(kit, endpoints)
+    endpoints.answers["broken"] = (429, {"Retry-After": header})
+    publish(kit, range(3))
+    endpoints.answers.clear()
+    kit.run_for(4)
+    assert endpoints.accepted("broken") == []
+    kit.run_for(2)
     assert sorted(endpoints.accepted("broken")) == [0, 1, 2]
 
 

@@ -82,6 +82,7 @@ class EffectDocument(StoredDocument):
     moved_to: str | None = None
     first_created_at: datetime | None = None
     keeps_id: bool = False
+    refusals: int = Field(default=0, ge=0)
 
 
 def decode_effect(document: dict[str, Any]) -> Effect:

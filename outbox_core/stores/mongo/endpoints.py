@@ -43,4 +43,5 @@ def _release(delivery: dict[str, Any]) -> UpdateOne | None:
         fields["queue"] = {"$literal": unlimited_queue(queue) or None}
     if stored_text(delivery, "error_class") == RetryLater.__name__:
         fields["not_before"] = {"$min": ["$not_before", NOW]}
+        fields["refusals"] = "$$REMOVE"
     return UpdateOne(delivery, [{"$set": fields}], hint=BY_ID) if fields else None
