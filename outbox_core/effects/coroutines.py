@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from outbox_core.common.django_schemas import in_callers_schema
 from outbox_core.common.django_threads import sharing_connections, task_connections
+from outbox_core.common.frames import free_locals
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.branches import Branches
 from outbox_core.effects.cancellation import Cancellation, current_cancellation
@@ -105,14 +106,21 @@ class _Run:
             self._await_threads()
         except BaseException as error:
             self._stop()
+            self._discard_error()
             if isinstance(error, Exception) and isinstance(self._limit_error, BotOverstayedError):
                 raise self._limit_error from error
             raise
         if self._limit_error is not None:
+            self._discard_error()
             raise self._limit_error
         if self._ended.exception() is not None and self._cancellation.is_set:
             raise RunCancelledError from self._ended.exception()
         return self._ended.result()
+
+    def _discard_error(self) -> None:
+        """Free the variables of an interrupted coroutine. The run raises another error than the coroutine did."""
+        if not self._ended.cancelled() and (error := self._ended.exception()) is not None:
+            free_locals([error])
 
     def _stop(self) -> None:
         """A retry must not overlap a coroutine that ignores cancellation. The worker kills it after KILL_GRACE."""
@@ -164,5 +172,6 @@ class _Run:
         finally:
             for timer in timers:
                 timer.cancel()
+            current_body.set(None)  # A task and its context would otherwise keep each other, and the run's request.
             self._cancellation.interrupts.remove(self._interrupt)
             self._thread.close()

@@ -7,6 +7,7 @@ import sys
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -32,7 +33,7 @@ class _Threads(ThreadPoolExecutor):
         future = super().submit(closing_connections, in_callers_schema(partial(function, *args, **kwargs)))
         if (branches := current_branches.get()) is not None:
             branches.threads[future] = asyncio.current_task()
-            future.add_done_callback(lambda _: branches.threads.pop(future, None))
+            future.add_done_callback(branches.threads.pop)
         return future
 
 
@@ -80,7 +81,7 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _start_loop() -> asyncio.AbstractEventLoop:
-    loop = asyncio.new_event_loop()
+    loop = Context().run(asyncio.new_event_loop)  # It would keep the current run's context for ever.
     loop.set_default_executor(loop_threads.get())
     loop.set_task_factory(_create_task)
     try:

@@ -110,6 +110,8 @@ class Job:
     """For the first job of a batch, the other jobs. They wait, run and end with it."""
     settlement: Settlement | None = None
     """How it is to be settled, once it has finished."""
+    errors: list[BaseException] = field(default_factory=list)
+    """The exceptions of the current run. Their local variables are freed when it has ended."""
 
     @property
     def members(self) -> Sequence[Job]:

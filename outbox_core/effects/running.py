@@ -99,6 +99,9 @@ def running(
             runtime.interrupt.limit(limit, soft) if limit or soft else nullcontext(),
         ):
             yield
+    except BaseException as error:
+        job.errors.append(error)
+        raise
     finally:
         time_limits.reset(token)
         job.result.ran = (bot_id, runtime.clock.monotonic() - started)

@@ -155,6 +155,9 @@ class _BotBatch:
             error = call.mark.fresh() if isinstance(call.mark, Fails) else _retry_error(call.mark)
         except OutboxError as invalid:
             error = invalid
+        job.errors.append(error)
+        if isinstance(call.mark, Retries) and isinstance(cause := call.mark.options.get("exc"), BaseException):
+            job.errors.append(cause)
         return outcome_from_exception(error, launch.failure_recorder(job))
 
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from outbox_core.boards.projecting import check_projection, project_move
+from outbox_core.common.frames import free_locals
 from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects import model as effects
 from outbox_core.effects.job import Job, Result
@@ -243,6 +244,10 @@ def run_effect(stores: Stores, runtime: Runtime, job: Job) -> Result:
             _run_batch(stores, runtime, job)
         else:
             _record(runtime, [job], lambda: [_run(stores, runtime, job)])
+    for member in job.members:
+        if member.errors:  # Failure handlers and error trackers have seen their local variables by now.
+            free_locals(member.errors)
+            member.errors.clear()
     return job.result
 
 

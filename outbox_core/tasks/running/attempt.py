@@ -8,6 +8,7 @@ import threading
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from celery import signals, states
@@ -155,6 +156,23 @@ class Attempt:
             task.request_stack.pop()
         return self._conclude(self._failures.outcome_of(error, self._outcome))
 
+    def release(self) -> None:
+        """Drop the arguments, result and exceptions of a run that has ended, and give the exceptions to its job.
+
+        Tracebacks and the contexts of asyncio tasks refer to this attempt, often from a reference cycle.
+        """
+        errors = self.run.job.errors
+        if self._steps.log is not None:
+            errors += self._steps.log.take_errors()
+            self._steps.log = None
+        if self.traced is not None and self.traced.info:
+            errors.append(self.traced.info.retval)
+        self._failures.log.clear()
+        self._state.request = {}
+        self._result = None
+        self.raised = None
+        self.traced = None
+
     def _conclude(self, outcome: Outcome) -> Outcome:
         committed = self._state.is_settled
         self._state.is_settled = True
@@ -264,7 +282,7 @@ class Attempt:
         request = task.request
         canvas = (request.callbacks, request.chain, request.chord)
         try:
-            postponed = self.run.transact(hard, lambda: self._call_in_transaction(body, hard, soft))
+            postponed = self.run.transact(hard, partial(self._call_in_transaction, body, hard, soft))
         except (ClaimLostError, UnclearCommitError) as error:
             self._lost = error
             return Postponed(timedelta(0), str(error))
@@ -338,6 +356,7 @@ class Attempt:
             self._steps.log.finish(error, is_retry=self._retry.call is not None)
             if self._steps.log.stopped is None:
                 raise
+            self.run.job.errors.append(error)
             if isinstance(error, Exception):
                 _logger.exception("task %s raised while it was being suspended", self.task.name)
         else:

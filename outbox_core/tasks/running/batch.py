@@ -112,6 +112,8 @@ def run_batch(
             break
     if exchange is not None and members:
         exchange.traced = members[0].attempt.traced
+    for member in members:
+        member.attempt.release()
     return [outcomes[one] if isinstance(one, BatchMember) else one for one in begun]
 
 
@@ -167,7 +169,11 @@ class _RolledBackError(Exception):
 
 
 class BatchRun:
-    """One call of a batch task's function, as a request of its own that has the headers which its calls share."""
+    """One call of a batch task's function, as a request of its own that has the headers which its calls share.
+
+    Tasks are not called through lambdas or comprehensions. A traceback would keep their closures, and with them the
+    calls, even after its frames have been cleared.
+    """
 
     def __init__(self, task: Any, worker: Any, tracers: Tracers, members: Sequence[BatchMember]) -> None:
         self._task = task
@@ -212,7 +218,10 @@ class BatchRun:
             for member in self._members:  # A batch of the same size could stop at the same place for ever.
                 member.job.result.batch_limit = succeeded
         mark_rest(self._calls, mark, is_rolled_back=is_rolled_back)
-        return [self._share(one, mark) if one.call.mark is mark else self._trace(one) for one in self._members]
+        return list(map(partial(self._end, mark), self._members))
+
+    def _end(self, shared: Mark, member: BatchMember) -> Outcome:
+        return self._share(member, shared) if member.call.mark is shared else self._trace(member)
 
     def _share(self, member: BatchMember, mark: Mark) -> Outcome:
         """End a call as its batch has ended. Another call may have caused an error, so it gets a smaller batch."""
@@ -261,18 +270,23 @@ class BatchRun:
             self._calls[:] = filter(self._may_start, self._calls)
         if self._calls:
             with assigned(current_batch_writes, self._writes), suppress(Exception):  # It is in the mark.
-                self._wrappers.call(lambda _: self._call_limited(body), ())
+                self._wrappers.call(partial(self._call_limited, body), ())
         mark = self._mark
         if isinstance(mark, Succeeds):
             if self._task.transactional:
                 self._prepare_commit()
-            raise _Ended(states.SUCCESS, None)
+            raise self._ended(states.SUCCESS, None)
         failure = self._wrappers.failure
         if failure is None or isinstance(failure.error, Retry | RetryLater):
-            raise _Ended(states.RETRY, Retry())
+            raise self._ended(states.RETRY, Retry())
         raise failure.error
 
-    def _call_limited(self, body: Callable[[], object]) -> None:
+    def _ended(self, state: str, value: object) -> _Ended:
+        ended = _Ended(state, value)
+        self._first.job.errors.append(ended)  # Its traceback refers to the calls.
+        return ended
+
+    def _call_limited(self, body: Callable[[], object], _calls: object) -> None:
         run = self._first
         if self._task.outbox_async:
             self._worker.lifespan.enter()
@@ -315,7 +329,9 @@ class BatchRun:
                 raise mark.error
             if not isinstance(mark, Succeeds):
                 raise _RolledBackError
-            outcomes = {member.job: self._to_commit.get(member.job) or self._trace(member) for member in members}
+            outcomes = {}
+            for member in members:
+                outcomes[member.job] = self._to_commit.get(member.job) or self._trace(member)
             commit_outcomes(run.store, run.runtime, transaction, outcomes)
         for member in members:
             if isinstance(member.call.mark, Succeeds):
@@ -336,13 +352,16 @@ class BatchRun:
             self._fault = error
             raise
 
+    def _conclude(self, mark: Mark, _function: object) -> object:
+        return conclude(self._task, mark)
+
     def _trace(self, member: BatchMember) -> Outcome:
         mark = member.call.mark or Succeeds()
         if not isinstance(mark, Succeeds):
             member.attempt.hidden = self._hidden
         with (
             member.job.log_context(),
-            assigned(instead_of_function, (self._task, lambda _: conclude(self._task, mark))),
+            assigned(instead_of_function, (self._task, partial(self._conclude, mark))),
             assigned(current_cause, caused_by(member.job.effect)),
         ):
             outcome: Outcome = member.attempt.trace(self._tracers.of_call, member.request)

@@ -200,6 +200,7 @@ class Handler:
         finally:
             if exchange is not None:
                 exchange.traced = attempt.traced
+            attempt.release()
 
     def run_batch(self, runs: Sequence[ClaimedTask]) -> Sequence[Outcome]:
         """Call the function once for the calls that are to run, and return the outcomes of all."""

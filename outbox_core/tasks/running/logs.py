@@ -70,6 +70,10 @@ class RunLog:
         if record.name not in {None, trace.logger.name} and not is_repeated:
             self._lines.append(_Line(record, record.msg, record.args, _message(record)))
 
+    def clear(self) -> None:
+        """Drop the records, which keep their arguments and exceptions alive."""
+        self._lines.clear()
+
     def text(self, hidden: Sequence[str]) -> str:
         """Return the lines without secrets. Times are in UTC."""
         return "\n".join(

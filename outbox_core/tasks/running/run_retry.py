@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import (
     MaxRetriesExceededError,
+    Retry,
 )
 
 from outbox_core.common.redaction import REDACTED, redact_arguments, redact_value
@@ -51,7 +52,10 @@ class RunRetry:
         earlier = self._earlier_retries = min(progress.retries_base, request.retries) if progress else 0
         request.retries -= earlier
         try:
-            return call_retry()
+            return _without_cycle(call_retry())
+        except Retry as retry:
+            _without_cycle(retry)
+            raise
         except MaxRetriesExceededError as error:
             self._mask_arguments(error)
             raise
@@ -92,3 +96,10 @@ class RunRetry:
     def keep(self, call: NewTask) -> None:
         """Keep the retry. The effect keeps its key and position."""
         self.call = replace(call, key=None, new_arguments=self._new_arguments, chunks=())
+
+
+def _without_cycle(retry: object) -> object:
+    """Celery makes a Retry its own first argument. That would keep it alive, and with it the task's arguments."""
+    if isinstance(retry, Retry):
+        retry.args = tuple(retry.message if one is retry else one for one in retry.args)
+    return retry

@@ -190,6 +190,12 @@ class StepLog:
             self._raised.append(step)
         raise error
 
+    def take_errors(self) -> list[Exception]:
+        """Return and forget the exceptions that the steps have raised. Call it when the run has ended."""
+        errors = [error for error, _step in self._failures]
+        self._failures.clear()
+        return errors
+
     def hidden(self) -> list[str]:
         """Return the secrets that the finished steps have returned."""
         steps = list(self._steps.values())
