@@ -90,7 +90,7 @@ def test_an_unsharded_database_works_behind_an_older_router(site, monkeypatch, s
         site.database.create_collection("counted")
         expected = []
         for tenant in TENANTS:
-            site.outbox.subscribe(tenant, "ordered", "in-turn")
+            site.outbox.subscribe(tenant, "ordered", "in-turn", types=["order"])
             site.tally.apply_async(task_id=tenant, tenant=tenant)
             site.outbox.append_many(tenant, [{"type": "order", "event_id": event_id} for event_id in "12"])
             expected += [tenant, f"{tenant}|1|ordered", f"{tenant}|2|ordered"]
