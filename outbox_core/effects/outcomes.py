@@ -235,6 +235,7 @@ class TransitionValues:
     interrupted: bool = False
     batch_limit: int = 0
     keep: timedelta | None = None
+    is_refusal: bool = False
 
 
 class RunPeriod(NamedTuple):
@@ -295,6 +296,7 @@ class Settlement:
             interrupted=self.interrupted,
             batch_limit=self.batch_limit,
             keep=self.keep,
+            is_refusal=self.edge is states.RETRY_LATER and self.run is not None,
         )
 
 

@@ -188,7 +188,7 @@ def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
-        fields["in_transaction"] = "$$REMOVE"
+        fields |= {"in_transaction": "$$REMOVE", "refusals": "$$REMOVE"}
     if edge is REPLAY and values.failed_steps:
         fields |= dict.fromkeys(("waits_for", OPEN_WAIT, "unreached"), "$$REMOVE")
     if values.accept_changes:  # A claim would copy `waits_for`.
@@ -246,6 +246,8 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         details = {"traceback": values.traceback, "error_at": values.error_at, "log": values.log}
         details["error_step"] = values.error_step
         fields |= {name: {"$literal": text} if text else "$$REMOVE" for name, text in details.items()}
+    if values.is_refusal:
+        fields["refusals"] = _plus_one("refusals")
     if values.calls_ordinary:
         fields["calls_ordinary"] = True
     if values.from_start:

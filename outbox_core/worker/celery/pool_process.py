@@ -122,6 +122,7 @@ def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
     elif traced is not None:
         reply.value = traced.retstr
         reply.runtime = traced.runtime
+    del exchange, traced  # The exception's traceback refers to this frame, so they would form a reference cycle.
     return reply
 
 
