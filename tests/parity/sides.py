@@ -99,13 +99,13 @@ class Side:
         (self.folder / GATE).touch()
 
     def revoke_and_ping(self, phase, timeout):
-        """Return whether the worker answers. If so, it has also seen the revocation, and is sent the revoked call."""
+        """Return whether the worker answers both commands. If so, send it the revoked call."""
         task_id = f"{phase}.{REVOKED}"
         app = self._shop.app
         connection = app.connection_for_write()
         try:
-            app.control.revoke(task_id)
-            has_answered = bool(app.control.ping(timeout=timeout, limit=1))
+            waiting = {"timeout": timeout, "limit": 1}
+            has_answered = bool(app.control.ping(**waiting) and app.control.revoke(task_id, reply=True, **waiting))
         except (OperationalError, *connection.connection_errors):  # A restart has closed the test's own connection.
             return False
         if has_answered:
@@ -145,10 +145,10 @@ class Side:
 
     def undelivered(self, calls):
         """Return those of the calls that were sent, but have not run or lack their result."""
-        return [call for call, outcome in self.outcomes().items() if call in calls and not is_delivered(call, outcome)]
+        return [call for call, outcome in self.outcomes().items() if call in calls and not _is_delivered(call, outcome)]
 
 
-def is_delivered(call, outcome):
+def _is_delivered(call, outcome):
     if call.endswith(REVOKED):
         return outcome == Outcome(0, "REVOKED")
     return outcome.runs > 0 and outcome.result == "SUCCESS"

@@ -1,4 +1,8 @@
-"""With `install`, a worker does no worse than a plain Celery worker that meets the same fault at the same time."""
+"""With `install`, a worker does no worse than a plain Celery worker that meets the same fault at the same time.
+
+It does not exit, its durable tasks finish during the fault, and it loses no call or result. While each reply comes
+within 3 s, it repeats no call that Celery does not repeat. `pytest -s` prints both workers' runs and results.
+"""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +13,7 @@ from functools import partial
 import pytest
 
 from tests.parity.brokers import RabbitMQ, Redis, RedisWithoutCommands, Sentinels
-from tests.parity.sides import DURABLE, LATE_ACK, REVOKED, Side, is_delivered
+from tests.parity.sides import DURABLE, LATE_ACK, REVOKED, Side
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
 
@@ -174,18 +178,15 @@ class Comparison:
         return [call for call in self._installed.unfinished_rows() if call in self._installed.calls]
 
     def _lost(self):
-        """Return what plain Celery has delivered and `install` has not. Durable work must always be delivered."""
+        """Return every call that `install` has not delivered, and say if Celery has.
+
+        In most outages, the plain worker exits or its tasks fail. A comparison alone would then accept any loss.
+        """
         for side in self._sides:
             side.replace_exited_worker()
-        plain = self._plain.outcomes()
-        lost = []
-        for call, outcome in self._installed.outcomes().items():
-            control = plain.get(call)
-            is_required = control is None or is_delivered(call, control)
-            has_missed_run = control is not None and control.runs and not outcome.runs
-            if has_missed_run or (is_required and not is_delivered(call, outcome)):
-                lost.append(call)
-        return lost
+        lost = self._installed.undelivered(self._installed.calls)
+        delivered_by_celery = set(self._plain.calls) - set(self._plain.undelivered(lost))
+        return [f"{call} (Celery delivers it)" if call in delivered_by_celery else call for call in lost]
 
     def _repeated(self):
         plain = self._plain.runs()
