@@ -52,6 +52,7 @@ class Relay:
         self._allowance = 0
         self._reply_delay_s = 0
         self._bytes_per_s = None
+        self.limited_bytes = 0
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.url = f"redis://{self.address}/0"
         threading.Thread(target=self._accept, daemon=True).start()
@@ -85,7 +86,9 @@ class Relay:
             if not (data := server.recv(CHUNK_BYTES)):
                 break
             delayed.append((time.monotonic() + self._reply_delay_s, data))
-        yield from (data for _, data in delayed)
+        for due_at, data in delayed:
+            time.sleep(max(0, due_at - time.monotonic()))
+            yield data
 
     def _copy(self, source, target, chunks):
         with suppress(OSError, ValueError):  # `select` raises ValueError for a closed socket.
@@ -94,6 +97,7 @@ class Relay:
                     break
                 if bytes_per_s := self._bytes_per_s:
                     time.sleep(len(data) / bytes_per_s)
+                    self.limited_bytes += len(data)
                 target.sendall(self._hold(data, target))
             self._open.wait()
             if source not in self._silent:

@@ -29,6 +29,7 @@ from tests.waiting import wait_until
 
 REPLY_DELAY_S = 2
 BYTES_PER_S = 1_000_000
+LARGE_BYTES = 5_000_000
 PASSWORD = "first-word"  # noqa: S105 - for servers that the test starts
 
 _SESSION = "auth hello select multi exec publish del"
@@ -46,6 +47,10 @@ NAMES_OF_CELERY = r"^(amq\.default|celery|celeryev.*|.*celery\.pidbox)$"
 class Broker:
     """The faults of the network, for any server."""
 
+    name: str
+    greeting: bytes
+    """A first request, to which the server replies."""
+
     def __init__(self, stack, port):
         self.port = port
         self._relay = stack.enter_context(closing(Relay(port)))
@@ -57,22 +62,18 @@ class Broker:
     @contextmanager
     def slow(self):
         with self._relay.slowed(reply_delay_s=REPLY_DELAY_S):
-            assert self._seconds_for_reply(b"PING\r\n\r\n") >= REPLY_DELAY_S  # RabbitMQ replies with its protocol.
+            with socket.create_connection((HOST, urlsplit(self._relay.url).port), timeout=30) as connection:
+                sent_at = time.monotonic()
+                connection.sendall(self.greeting)
+                assert connection.recv(1)
+                assert time.monotonic() - sent_at >= REPLY_DELAY_S
             yield
 
     @contextmanager
     def narrow(self):
         with self._relay.slowed(bytes_per_s=BYTES_PER_S):
-            request = b"ECHO " + b"x" * 50_000 + b"\r\n"
-            assert self._seconds_for_reply(request) >= len(request) / BYTES_PER_S / 2
             yield
-
-    def _seconds_for_reply(self, request):
-        with socket.create_connection((HOST, urlsplit(self._relay.url).port), timeout=30) as connection:
-            started_at = time.monotonic()
-            connection.sendall(request)
-            connection.recv(1)
-            return time.monotonic() - started_at
+        assert self._relay.limited_bytes > 3 * LARGE_BYTES  # A worker receives, sends and receives a large message.
 
 
 class _RedisWithUsers(EmbeddedRedis):
@@ -95,6 +96,7 @@ class Redis(Broker):
     """One server is both the broker and the result backend."""
 
     name = "redis"
+    greeting = b"PING\r\n"
     options = ()
 
     def __init__(self, stack, folder):
@@ -245,6 +247,7 @@ class RabbitMQ(Broker):
     """New virtual hosts and a new user on a running server. The results go to a Redis that stays healthy."""
 
     name = "rabbitmq"
+    greeting = b"AMQP\x00\x00\x09\x01"
 
     def __init__(self, stack, folder, owner):
         super().__init__(stack, urlsplit(owner.app.conf.broker_url).port)

@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 
-from tests.parity.brokers import RabbitMQ, Redis, RedisWithoutCommands, Sentinels
+from tests.parity.brokers import LARGE_BYTES, RabbitMQ, Redis, RedisWithoutCommands, Sentinels
 from tests.parity.sides import DURABLE, LATE_ACK, REVOKED, Side
 from tests.tasks.deployment import deployment
 from tests.waiting import wait_until
@@ -52,7 +52,7 @@ class Case:
 
 CASES = [
     Case(Redis, "slow"),
-    Case(Redis, "narrow", size=5_000_000),
+    Case(Redis, "narrow", size=LARGE_BYTES),
     Case(Redis, "full", is_outage=True),
     Case(Redis, "read_only", is_outage=True),
     Case(Redis, "restarted", is_outage=True, replies=False),
@@ -62,7 +62,7 @@ CASES = [
     Case(Sentinels, "one_frozen"),
     Case(Sentinels, "failover", is_outage=True, replies=False),
     Case(RabbitMQ, "slow"),
-    Case(RabbitMQ, "narrow", size=5_000_000),
+    Case(RabbitMQ, "narrow", size=LARGE_BYTES),
     Case(RabbitMQ, "full", is_outage=True, replies=False),
     Case(RabbitMQ, "read_only", is_outage=True),
     Case(RabbitMQ, "restarted", is_outage=True, replies=False),
