@@ -30,8 +30,8 @@ INSTALLED_WITHIN_S = 60
 MAY_STAY_QUEUED = ("during.group.", "during.chain.", "during.retry")
 """At 2 s for each reply, Celery takes 8 s for each message, so the fault does not wait for all of them."""
 
-MOST_RUNS_WITHOUT_REPLIES = 3
-"""A call whose fate is unknown is sent again, but not without a limit."""
+MOST_RUNS_WITHOUT_REPLIES = 2
+"""A call whose fate is unknown is sent once more."""
 
 
 @dataclass(frozen=True)
