@@ -20,10 +20,12 @@ if TYPE_CHECKING:
     from outbox_core.effects.limits import LimiterStore
     from outbox_core.effects.outcomes import RunRecord
     from outbox_core.effects.pauses import PauseStore, Scope
+    from outbox_core.effects.server_clock import FutureTimes
     from outbox_core.effects.store import EffectStore, EffectWriter
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import WorkerStore
     from outbox_core.effects.workflow_reads import WorkflowReads
+    from outbox_core.effects.write_refusals import WriteProbe
     from outbox_core.events.data import EventData
     from outbox_core.events.following.store import EventFeed
     from outbox_core.events.model import Event, LogEntry, Undecodable
@@ -143,6 +145,14 @@ class Store(Protocol):
     @property
     def workers(self) -> WorkerStore:
         """What workers report about themselves."""
+
+    @property
+    def future_times(self) -> FutureTimes:
+        """The times that were stored before the server's clock went back."""
+
+    @property
+    def write_probe(self) -> WriteProbe:
+        """Tells operators whether the database takes writes."""
 
     @property
     def parameters(self) -> KnownParameters:

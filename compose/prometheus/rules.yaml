@@ -23,11 +23,21 @@ groups:
           summary: MongoDB is not responding; appends fail and nothing runs.
           runbook: docs/runbook.md#outboxstoredown
 
+      - alert: OutboxWritesRefused
+        # The alerts about waiting work are silent meanwhile, because no worker could help.
+        expr: outbox_writes_refused == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: MongoDB answers reads but refuses writes; calls fail and nothing runs.
+          runbook: docs/runbook.md#outboxwritesrefused
+
       - alert: OutboxTicksOverdue
         # DRAIN_TICK and SWEEP_TICK are a few seconds. A tick that has never run has no series.
         expr: >-
-          max by (namespace, tick) (outbox_tick_overdue_seconds{tick=~"drain|sweep"}) > 60
-          or (outbox_up == 1 unless on(namespace) outbox_tick_overdue_seconds{tick="drain"})
+          (max by (namespace, tick) (outbox_tick_overdue_seconds{tick=~"drain|sweep"}) > 60
+          or (outbox_up == 1 unless on(namespace) outbox_tick_overdue_seconds{tick="drain"}))
+          unless on(namespace) outbox_writes_refused == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -36,7 +46,7 @@ groups:
 
       - alert: OutboxBacklogOld
         # Effects normally start within seconds. Those of a killed worker wait for EFFECT_LEASE (30 s).
-        expr: outbox_oldest_due_seconds > 300
+        expr: outbox_oldest_due_seconds > 300 unless on(namespace) outbox_writes_refused == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -45,7 +55,7 @@ groups:
 
       - alert: OutboxScheduleOverdue
         # A killed worker's transaction can delay a schedule for 90 s.
-        expr: outbox_schedule_overdue_seconds > 120
+        expr: outbox_schedule_overdue_seconds > 120 unless on(namespace) outbox_writes_refused == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -62,7 +72,7 @@ groups:
 
       - alert: OutboxRelayStuck
         # Calls are normally relayed within a second of their commit. Their age includes their transaction.
-        expr: outbox_relay_oldest_seconds > 60
+        expr: outbox_relay_oldest_seconds > 60 unless on(namespace) outbox_writes_refused == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -79,7 +89,7 @@ groups:
 
       - alert: OutboxDrainStuck
         # A gap delays a drain for GAP_GRACE (30 s), and a failing event for POISON_TICKS (about 100 s).
-        expr: outbox_oldest_undrained_seconds > 300
+        expr: outbox_oldest_undrained_seconds > 300 unless on(namespace) outbox_writes_refused == 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -114,7 +124,7 @@ groups:
 
       - alert: OutboxConsumerLag
         # Idle polling backs off to 60 s, and retry delays reach 15 min.
-        expr: outbox_consumer_waiting_seconds > 1800
+        expr: outbox_consumer_waiting_seconds > 1800 unless on(namespace) outbox_writes_refused == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -161,7 +171,7 @@ groups:
           runbook: docs/runbook.md#outboxlongeventchain
 
       - alert: OutboxUnconsumedQueue
-        expr: outbox_alarms{alarm="unconsumed_queue"} > 0
+        expr: outbox_alarms{alarm="unconsumed_queue"} > 0 unless on(namespace) outbox_writes_refused == 1
         labels: {severity: warning}
         annotations:
           summary: A queue has due effects and no worker.

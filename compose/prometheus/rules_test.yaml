@@ -384,3 +384,38 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning'}
             exp_annotations: {summary: 'Periodic tasks that keep failing: 1.', runbook: docs/runbook.md#outboxschedulefailing}
+  # While MongoDB refuses writes, only that alert fires. Another deployment keeps its own.
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_writes_refused{namespace="live"}', values: '1x60'}
+      - {series: 'outbox_writes_refused{namespace="test"}', values: '0x60'}
+      - {series: 'outbox_tick_overdue_seconds{namespace="live",tick="drain"}', values: '900x60'}
+      - {series: 'outbox_tick_overdue_seconds{namespace="test",tick="drain"}', values: '900x60'}
+      - {series: 'outbox_oldest_due_seconds{namespace="live",tenant="acme"}', values: '900x60'}
+      - {series: 'outbox_schedule_overdue_seconds{namespace="live"}', values: '900x60'}
+      - {series: 'outbox_relay_oldest_seconds{namespace="live"}', values: '900x60'}
+      - {series: 'outbox_oldest_undrained_seconds{namespace="live",tenant="acme"}', values: '900x60'}
+      - {series: 'outbox_consumer_waiting_seconds{namespace="live",tenant="acme",consumer="search"}', values: '1900x60'}
+      - {series: 'outbox_alarms{namespace="live",alarm="unconsumed_queue"}', values: '1x60'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: OutboxWritesRefused
+        exp_alerts:
+          - exp_labels: {namespace: 'live', severity: 'critical'}
+            exp_annotations: {summary: 'MongoDB answers reads but refuses writes; calls fail and nothing runs.', runbook: docs/runbook.md#outboxwritesrefused}
+      - eval_time: 10m
+        alertname: OutboxTicksOverdue
+        exp_alerts:
+          - exp_labels: {namespace: 'test', tick: 'drain', severity: 'critical'}
+            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxticksoverdue}
+      - {eval_time: 10m, alertname: OutboxBacklogOld, exp_alerts: []}
+      - {eval_time: 10m, alertname: OutboxScheduleOverdue, exp_alerts: []}
+      - {eval_time: 10m, alertname: OutboxRelayStuck, exp_alerts: []}
+      - {eval_time: 10m, alertname: OutboxDrainStuck, exp_alerts: []}
+      - {eval_time: 10m, alertname: OutboxConsumerLag, exp_alerts: []}
+      - {eval_time: 10m, alertname: OutboxUnconsumedQueue, exp_alerts: []}
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_writes_refused', values: '0 1 0x60'}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: OutboxWritesRefused, exp_alerts: []}

@@ -18,10 +18,10 @@ from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.model import RESTORED
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import import_from_here
+from outbox_core.operations.check_results import CheckResult
 from outbox_core.operations.doctor import (
     LOAD_APP,
     START_BROKER,
-    CheckResult,
     Doctor,
     latest_workers,
     unconsumed_queues,
@@ -182,13 +182,14 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
 @json_option
 @click.pass_context
 def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
-    """Check connections, replica set, privileges, schema, tasks, relay, broker and alarms. Changes no data.
+    """Check connections, privileges, schema, clocks, overdue work, tasks, relay, broker and alarms. Changes no data.
 
     Run it with a worker's settings and code. For your own app, use `celery -A APP outbox doctor`. Exits with 1 if any
     check is an error.
 
     \b
     replica set      unreachable, too old, standalone, or under three members
+    writes           only if found: MongoDB answers reads but refuses writes
     privileges       what the user lacks for --role, or no authentication
     schema           missing steps and indexes; a warning if workers can run
     tasks            names among the first 10,000 unfinished calls, or of
@@ -198,6 +199,13 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     subscriptions    with on=: a subscription that is not stored or active
     alarms           active alarms
     storage          the size now, and at the last hour's rate
+    clock            only if found: MongoDB's clock differs from this machine's
+                     by 5 s; an error from a minute
+    stored times     only if found: work that was stored before MongoDB's clock
+                     went back
+    overdue ...      only if found: calls and events that have been due for 5
+                     minutes, schedules for 2 and consumers for 30; an error
+                     if no worker can run a call
     going back       what needs the outbox, or that install can be removed
     relay            with PostgreSQL: an unreachable server, a missing table
                      or privilege, or calls that have waited ten seconds

@@ -74,18 +74,23 @@ def tasks(ctx: click.Context, /, *, since: str, as_json: bool, **terms: Any) -> 
         pauses = task_pauses(outbox)
         workers = outbox.workers()
         backlog = outbox.relay_backlog()
-    if as_json:
-        print_json({**dataclasses.asdict(summary), **relay_fields(backlog)})
-        return
+        if as_json:
+            print_json({**dataclasses.asdict(summary), **relay_fields(backlog)})
+            return
+        probe = outbox.store.write_probe
+        refusal = None if any(worker.alive for worker in workers) else probe.refusal()
+        relay_notice = "" if backlog is None else backlog_notice(backlog, probe)
     print_summary(summary, workers, default_queue)
+    if refusal:
+        echo(refusal.notice)
     for name in changed:
         echo(f"In the last 15 minutes, {name} resumed with changed steps and did not return to its wait.")
         echo(f"If the worker has `strict=True`, those calls of {name} were held. Otherwise they skipped the wait.")
         echo(f"Held calls count as suspended; see `outbox tasks list {options_text(state='suspended', name=name)}`.")
     for one in pauses:
         echo(f"Paused: {pause_text(one)}")
-    if backlog is not None:
-        echo(backlog_notice(backlog))
+    if relay_notice:
+        echo(relay_notice)
 
 
 def _refuse_options(ctx: click.Context) -> None:

@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.effects.order import EPOCH
+from outbox_core.effects.server_clock import CLOCK_TOLERANCE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -94,6 +95,10 @@ class KnownControls:
         """Replace the copy. Returns whether an operator may have allowed more."""
         before = self.stored
         self.stored = stored
+        if now < self._read_at - CLOCK_TOLERANCE:  # The server's clock has gone back, so the noted times are too late.
+            self._waits = {}
+            self._unknown = {}
+            self._filling = {}
         self._read_at = now
         holds = ((hold, stored.holds.get(key, _NO_HOLD)) for key, hold in before.holds.items())
         is_released = any(old.until > max(new.until, now + _NOTICE) for old, new in holds)

@@ -13,11 +13,15 @@ from typing import TYPE_CHECKING, Any, Protocol
 from outbox_core.common.cron import cron_times
 from outbox_core.common.ids import join_key, require_id
 from outbox_core.effects.model import SCHEDULE, Attributes
+from outbox_core.effects.order import in_ms
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import NewEvent
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+
+REPEATS_UNTIL = "repeats_until"
+"""The field with the end of the times that a schedule passes a second time, after the server's clock has gone back."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,10 +63,11 @@ class Schedule:
         """Return the first occurrence after a time, in UTC. Raises InvalidInputError for a bad expression or zone."""
         return next(cron_times(self.cron, self.timezone, moment))
 
-    def event(self, at: datetime) -> NewEvent:
-        """Return an occurrence's event. Its id is the same whoever publishes it."""
+    def event(self, at: datetime, repeats_until: datetime | None = None) -> NewEvent:
+        """Return an occurrence's event. Its id is the same whoever publishes it, and differs in a second pass."""
+        suffix = f":{in_ms(repeats_until)}" if repeats_until and at < repeats_until else ""
         return NewEvent(
-            event_id=f"schedule:{self.schedule_id}:{at:%Y-%m-%dT%H:%MZ}",
+            event_id=f"schedule:{self.schedule_id}:{at:%Y-%m-%dT%H:%MZ}{suffix}",
             attributes=Attributes(source=SCHEDULE, type=self.type, subject=self.schedule_id),
             data=self.data,
             occurred_at=at,

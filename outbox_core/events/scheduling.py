@@ -9,9 +9,10 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.check_catalogue import Check
+from outbox_core.common.payload import stored_time
 from outbox_core.errors import InvalidInputError, OutboxError, TransientError
 from outbox_core.events.append import append_events
-from outbox_core.events.schedules import Schedule
+from outbox_core.events.schedules import REPEATS_UNTIL, Schedule
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any])
     now = stored["now"]
     revision = runtime.entropy.token()
     try:
-        fired = _fire(store, runtime, Schedule.of(stored), now)
+        fired = _fire(store, runtime, Schedule.of(stored), now, stored_time(stored, REPEATS_UNTIL))
     except TransientError as error:
         _log.warning("schedule %.140r will be retried after the others: %s", stored["_id"], error)
         return {"check_at": now + _RECHECK, "revision": revision}
@@ -84,7 +85,9 @@ def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any])
     }
 
 
-def _fire(store: Store, runtime: Runtime, schedule: Schedule, now: datetime) -> Schedule:
+def _fire(
+    store: Store, runtime: Runtime, schedule: Schedule, now: datetime, repeats_until: datetime | None
+) -> Schedule:
     at = schedule.next_at
     earliest = now - runtime.limits.schedule_grace
     if at < earliest and not schedule.catch_up:
@@ -105,5 +108,5 @@ def _fire(store: Store, runtime: Runtime, schedule: Schedule, now: datetime) -> 
         due.append(at)
         at = schedule.after(at)
     if due:
-        append_events(store.tenant(schedule.tenant_id), runtime, [schedule.event(one) for one in due])
+        append_events(store.tenant(schedule.tenant_id), runtime, [schedule.event(one, repeats_until) for one in due])
     return replace(schedule, next_at=at, last_at=due[-1] if due else schedule.last_at)

@@ -37,6 +37,7 @@ from outbox_core.stores.mongo.features import INDEX_PENDING, lacks_index
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
+    from outbox_core.effects.write_refusals import WriteRefusal
     from outbox_core.operations.tasks.model import StoredTask
     from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.outbox import Outbox
@@ -209,6 +210,10 @@ class Page(BaseHandler):
         """Return the deployment's alarms and the figures of its events, or None while they are read."""
         overview: Overview | None = self.count("overview", partial(self.outbox.overview, backlog=False))
         return overview
+
+    def write_refusal(self) -> WriteRefusal | None:
+        """Return why MongoDB refuses writes, if it does. Ask only if workers seem to be missing, as it can be slow."""
+        return self.outbox.store.write_probe.refusal()
 
     def set_default_headers(self) -> None:
         """Replace Flower's headers, which can allow any origin to read a response."""

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.operations.events.query import EventQuery
+    from outbox_core.telemetry.metrics import Overview
 
 _FILTERS = ("type", "subject", "search", "since", "until", "event", "tenant")
 
@@ -43,14 +44,24 @@ class EventsPage(Page):
         page = event_query(self, filters).page(after=after, limit=ROWS)
         is_costly = "search" in filters or page.stopped_early
         tenants = [] if filters else list(islice(self.outbox.tenants(), ROWS + 1))
+        overview = self.overview()
+        is_tick_late = overview is not None and self._is_tick_late(overview)
         return {
             "filters": filters,
             "linked_tenants": tenants[:ROWS],
             "has_more_tenants": len(tenants) > ROWS,
             "page": page,
-            "overview": self.overview(),
+            "overview": overview,
+            "is_tick_late": is_tick_late,
+            "refusal": self.write_refusal() if is_tick_late else None,
             "refresh": 0 if is_costly else self.auto_refresh,
         }
+
+    def _is_tick_late(self, overview: Overview) -> bool:
+        if "ticks_overdue" in overview.unknown:
+            return False
+        overdue = overview.ticks_overdue.get("sweep")
+        return overdue is None or overdue > 3 * self.outbox.settings.limits.sweep_tick
 
 
 class EventPage(Page):

@@ -116,11 +116,12 @@ class SummaryPage(_TaskViewPage):
             "shown": None if self.given("all") else ROWS,
             "workers": workers,
             "unserved": unserved,
+            "refusal": self.write_refusal() if unserved or not workers else None,
             "running": sorted(running, key=lambda task: task.started_at or summary.now)[:_TOP],
             "failed": failed,
             "pauses": self.outbox.paused(),
             "overview": overview,
-            "relay": backlog and backlog_notice(backlog),
+            "relay": backlog and backlog_notice(backlog, self.outbox.store.write_probe),
             "relay_warns": backlog and needs_attention(backlog),
             "alarms": [one for one in conditions if (one.alarm, one.subject) not in warned],
             "refresh": self.auto_refresh,
@@ -300,4 +301,5 @@ class WorkersPage(_TaskViewPage):
         workers = sorted(self.read_workers(), key=lambda worker: (not worker.alive, worker.name))
         running = self.outbox.find_tasks(state=TaskState.RUNNING, tenant=self.scope or None, kind=self.listed_kind)
         page = running.page(after=self.given("after"), limit=ROWS)
-        return {"workers": workers, "page": page, "refresh": self.auto_refresh}
+        refusal = None if any(worker.alive for worker in workers) else self.write_refusal()
+        return {"workers": workers, "refusal": refusal, "page": page, "refresh": self.auto_refresh}

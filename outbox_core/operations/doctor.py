@@ -18,10 +18,19 @@ from outbox_core.events.declaring import IN_USE, earlier_workers, hindrance
 from outbox_core.events.shared import shared_subscriptions
 from outbox_core.events.versions import declared_by
 from outbox_core.handlers import load_bots, registry
+from outbox_core.operations.check_results import MAX_LISTED, CheckResult, finding_of
+from outbox_core.operations.clock_checks import clock_difference, future_times
 from outbox_core.operations.events.unmatched import unmatched_types
 from outbox_core.operations.limits.reading import KnownLimits
 from outbox_core.operations.limits.stale import stale_overrides
 from outbox_core.operations.observer_checks import observers_without_consumers, unobserved_deletes
+from outbox_core.operations.overdue import (
+    OVERDUE_AFTER,
+    OverdueCalls,
+    overdue_consumers,
+    overdue_events,
+    overdue_schedules,
+)
 from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.operations.services import Services
 from outbox_core.operations.storage import describe_storage
@@ -33,6 +42,7 @@ from outbox_core.stores.mongo.admin import (
 )
 from outbox_core.stores.mongo.errors import has_timed_out
 from outbox_core.stores.mongo.features import lacks_index
+from outbox_core.stores.mongo.overdue import OverdueEffects
 from outbox_core.stores.mongo.schema import background_steps
 from outbox_core.stores.mongo.storage import read_storage
 from outbox_core.stores.mongo.store import driver_database
@@ -44,6 +54,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from outbox_core.effects.workers import Worker
+    from outbox_core.effects.write_refusals import WriteRefusal
     from outbox_core.operations.api import OperatorMethods
     from outbox_core.tasks.periodic.firing import Entries
     from outbox_core.tasks.registry import Dependencies
@@ -53,18 +64,10 @@ START_BROKER = "start the broker, let it accept writes, or correct its URL"
 LOAD_APP = "run `celery -A APP outbox doctor`"
 
 _SAFE_MEMBERS = 3
+_WRITING_ROLES = frozenset({"worker", "eraser"})
 _LATE = timedelta(minutes=1)
-_MAX_LISTED = 5
 _MAX_FINDINGS = 20
 _MAX_COUNTED = 1_000
-
-
-class CheckResult(NamedTuple):
-    """The result of a check. `status` is ok, warning or error."""
-
-    status: str
-    text: str
-    fix: str = ""
 
 
 class _InUse(NamedTuple):
@@ -143,6 +146,7 @@ class Doctor:
         self._without_workers = without_workers
         self._missing_settings = missing_settings
         self._has_bots = False
+        self._refusal: WriteRefusal | None = None
 
     def results(self) -> Iterator[tuple[str, CheckResult]]:
         """Run the checks. A database that fails or has an outdated schema is not read any further."""
@@ -171,13 +175,16 @@ class Doctor:
                 checks_relay = checks_relay and mongo  # Otherwise it would report the same error again.
                 break
             yield name, result
+            if name == "replica set" and self._refusal and not self._refusal.is_for_this_user:
+                yield "writes", CheckResult("error", self._refusal.text, self._refusal.fix)
             if name == "schema" and result.status == "error":
                 break
         else:
             named_queues = self._in_use.queues if mongo else ()
+            yield from self._times_and_waits()
             yield from self._changed_workflows()
             yield from self._event_types()
-            yield from self._between_services() if mongo else ()
+            yield from self._between_services() if mongo and not self._refusal else ()
             yield from self._checks()
         if checks_relay:
             yield "relay", self._relay()
@@ -213,11 +220,45 @@ class Doctor:
         is_loaded = self._reported_tasks is None and self._code is not None
         return Services(self._outbox.store, workers, self._outbox.runtime.service if is_loaded else Service())
 
+    def _unless_refused(self, fix: str) -> str:
+        """Return the fix for work that workers have not done, unless no worker could do it."""
+        if self._refusal is None:
+            return fix
+        return f"workers continue when they can write to MongoDB: {self._refusal.fix}"
+
+    def _times_and_waits(self) -> Iterator[tuple[str, CheckResult]]:
+        """Yield the results of the checks of clocks and of overdue work that have something to report."""
+        checks: dict[str, Callable[[], CheckResult | None]] = {}
+        if self._outbox.settings.uses_mongo:
+            store = self._outbox.store
+            checks = {
+                "clock": partial(clock_difference, store),
+                "stored times": partial(future_times, store),
+                "overdue calls": self._overdue_calls,
+                "overdue events": partial(overdue_events, self._overview),
+                "overdue schedules": partial(overdue_schedules, store, self._overview),
+            }
+        checks["overdue consumers"] = partial(overdue_consumers, self._overview)
+        for name, check in checks.items():
+            try:
+                result = check()
+            except OutboxError as error:
+                result = CheckResult("warning", f"the check cannot be made: {error}", "check the server")
+            if result and result.fix and name.startswith("overdue"):
+                result = result._replace(fix=self._unless_refused(result.fix))
+            if result:
+                yield name, result
+
+    def _overdue_calls(self) -> CheckResult | None:
+        store = self._outbox.store
+        effects = OverdueEffects(driver_database(store), store.maintenance.now() - OVERDUE_AFTER)
+        return OverdueCalls(store, self._outbox.runtime, effects).result()
+
     def _between_services(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield a result only if there is something to report."""
         try:
             for problem in self._services.problems():
-                if finding := _finding(problem.items, problem.text, problem.fix, problem.status):
+                if finding := finding_of(problem.items, problem.text, problem.fix, problem.status):
                     yield problem.check, finding
         except OutboxError as error:
             yield "services", CheckResult("warning", f"they cannot be compared: {error}", "check the server")
@@ -262,6 +303,13 @@ class Doctor:
         return self._outbox.overview(backlog=False)
 
     def _replica_set(self) -> CheckResult:
+        """Probe the writes first, because the check of the server's features would wait for one."""
+        refusal = self._outbox.store.write_probe.refusal()
+        if refusal and not refusal.is_for_this_user:
+            self._refusal = refusal
+            return CheckResult("ok", "connected")
+        if self._role in _WRITING_ROLES:
+            self._refusal = refusal
         members = data_members(driver_database(self._outbox.store))
         if members is None or members >= _SAFE_MEMBERS:
             return CheckResult("ok", f"connected to {members} members" if members else "connected to a sharded cluster")
@@ -272,7 +320,9 @@ class Doctor:
         fix = f"run `outbox schema --roles`, and use a user with the role {self._outbox.settings.mongo_db}-{self._role}"
         if missing is None:
             return CheckResult("warning", "no MongoDB user is logged in", fix)
-        return _finding(missing, "the user may not", fix) or CheckResult("ok", f"sufficient for the {self._role} role")
+        return finding_of(missing, "the user may not", fix) or CheckResult(
+            "ok", f"sufficient for the {self._role} role"
+        )
 
     def _schema(self) -> CheckResult:
         pending = [step for database in self._outbox.databases for step in database.maintenance.pending_schema()]
@@ -294,25 +344,27 @@ class Doctor:
             unknown = [name for name in unknown if name not in self._reported_tasks]
             # Workers do not report their bots.
             may_be_bots = self._has_bots or shared_subscriptions(self._outbox.store)
-            if may_be_bots and (unchecked := _finding(unknown, "not known without the app:", LOAD_APP, "warning")):
+            if may_be_bots and (unchecked := finding_of(unknown, "not known without the app:", LOAD_APP, "warning")):
                 return unchecked
         cancel = "to drop the calls of a removed task, use `outbox tasks cancel --name NAME`"
         if unknown and not self._outbox.store.declarations.all().keys().isdisjoint(unknown):
             cancel += ", after ending its subscription with `outbox subscriptions remove NAME`"
         if self._has_bots:
             fix = f"add their modules to OUTBOX_BOTS or to the app, on every worker; {cancel}"
-            finding = _finding(unknown, "unknown bots or tasks:", fix)
+            finding = finding_of(unknown, "unknown bots or tasks:", fix)
         else:
-            finding = _finding(unknown, "unknown tasks:", f"import them in the app, on every worker; {cancel}")
+            finding = finding_of(unknown, "unknown tasks:", f"import them in the app, on every worker; {cancel}")
         return finding or CheckResult("ok", f"all {len(used)} in use are known")
 
     def _ticks(self) -> CheckResult:
         overdue = self._overview.ticks_overdue
         if not overdue.keys() >= {"drain", "sweep"}:
-            return CheckResult("error", "they have never run", self._ticks_fix())
+            return CheckResult("error", "they have never run", self._unless_refused(self._ticks_fix()))
         late = max(overdue["drain"], overdue["sweep"])
         if late >= _LATE:
-            return CheckResult("error", f"they are {late.total_seconds():.0f} s overdue", self._ticks_fix())
+            return CheckResult(
+                "error", f"they are {late.total_seconds():.0f} s overdue", self._unless_refused(self._ticks_fix())
+            )
         return CheckResult("ok", "they run on time")
 
     def _ticks_fix(self) -> str:
@@ -346,12 +398,12 @@ class Doctor:
         stored = {sub_id: one for sub_id, one in self._outbox.store.declarations.all().items() if one.state in IN_USE}
         if stored and (earlier := earlier_workers(self._outbox.store.workers.all())):
             found = [f"{sub_id}: {hindrance(one, earlier)}" for sub_id, one in stored.items()]
-            return CheckResult("error", "; ".join(found[:_MAX_LISTED]), "upgrade or stop those workers")
+            return CheckResult("error", "; ".join(found[:MAX_LISTED]), "upgrade or stop those workers")
         active = {sub_id for sub_id, one in stored.items() if one.subscription.enabled}
         missing = sorted(declared_by(self._outbox.tasks).keys() - active)
-        fix = "start a worker that has these tasks, or run `celery -A APP outbox schema`"
+        fix = self._unless_refused("start a worker that has these tasks, or run `celery -A APP outbox schema`")
         summary = "the declared one is active" if len(active) == 1 else f"all {len(active)} declared ones are active"
-        return _finding(missing, "not active:", fix) or CheckResult("ok", summary)
+        return finding_of(missing, "not active:", fix) or CheckResult("ok", summary)
 
     def _changed_workflows(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield a result only if workers have reported such a run. They report a held task at each try."""
@@ -360,7 +412,7 @@ class Doctor:
         names = sorted(subjects_of(check, keys))
         text = "in the last 15 minutes, a resumed run did not return to its wait in"
         fix = f"{check.consequence} See `outbox tasks list --state suspended --name NAME`. {check.fix}"
-        if finding := _finding(names, text, fix, "warning"):
+        if finding := finding_of(names, text, fix, "warning"):
             yield "workflows", finding
 
     def _event_types(self) -> Iterator[tuple[str, CheckResult]]:
@@ -375,7 +427,7 @@ class Doctor:
             "correct the type or subscribe to it; see `outbox events list --type TYPE`; "
             "ignore this if the type is only used with follow_events"
         )
-        if finding := _finding(unmatched, "no subscription matched", fix, "warning"):
+        if finding := finding_of(unmatched, "no subscription matched", fix, "warning"):
             yield "event types", finding
 
     def _storage(self) -> CheckResult:
@@ -406,7 +458,7 @@ class Doctor:
     def _alarms(self) -> CheckResult:
         active = [f"{one.alarm} ({one.subject}: {one.text})" for one in self._overview.conditions]
         fix = "see docs/runbook.md; an alarm ends 15 minutes after its cause"
-        return _finding(active, "active:", fix, "warning") or CheckResult("ok", "none")
+        return finding_of(active, "active:", fix, "warning") or CheckResult("ok", "none")
 
     def _relay(self) -> CheckResult:
         calls = self._outbox.postgres.calls
@@ -428,7 +480,7 @@ class Doctor:
         if backlog.error:
             return CheckResult("error", backlog_text(backlog), "check the server")
         if backlog.oldest >= LATE:
-            return CheckResult("warning", backlog_text(backlog), REMEDY)
+            return CheckResult("warning", backlog_text(backlog), self._unless_refused(REMEDY))
         return CheckResult("ok", backlog_text(backlog))
 
     def _queues(self, named: Sequence[str]) -> CheckResult:
@@ -438,12 +490,10 @@ class Doctor:
             return CheckResult("error", str(error), START_BROKER)
         if missing is None:
             return CheckResult("warning", "workers cannot be asked", "set worker_enable_remote_control")
+        if missing and self._refusal:  # Reports are out of date, and a new worker does not finish starting.
+            text = f"no worker is known to consume {', '.join(missing)}"
+            return CheckResult("warning", text, self._unless_refused(""))
         fix = f"start a worker with --queues={','.join(missing)}"
         if stranded := [queue for queue in missing if queue in named and queue != self._outbox.runtime.default_queue]:
             fix += f", or move the waiting calls with `outbox tasks move --queue {stranded[0]} --to QUEUE`"
-        return _finding(missing, "no worker consumes", fix) or CheckResult("ok", "each queue has a worker")
-
-
-def _finding(items: list[str], text: str, fix: str, status: str = "error") -> CheckResult | None:
-    more = f" and {len(items) - _MAX_LISTED} more" if len(items) > _MAX_LISTED else ""
-    return CheckResult(status, f"{text} {', '.join(items[:_MAX_LISTED])}{more}", fix) if items else None
+        return finding_of(missing, "no worker consumes", fix) or CheckResult("ok", "each queue has a worker")

@@ -6,6 +6,8 @@ import logging
 import threading
 import time
 from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -22,17 +24,18 @@ from outbox_core.telemetry.meters import REST, Alarm, Count
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
-    from datetime import timedelta
 
     from prometheus_client.core import Metric
 
     from outbox_core.operations.api import OperatorMethods
+    from outbox_core.store import Store
     from outbox_core.telemetry.metrics import Overview, RelayBacklog
     from outbox_core.telemetry.task_runs import Runs, Series, TaskMetrics
 
     Samples = Mapping[tuple[str, ...], float]
 
 _log = logging.getLogger("outbox.metrics")
+_TICK_LATE = timedelta(seconds=15)
 _BUSY_SHARE = 10
 """Wait at least this multiple of the last read's duration, to limit load on a large database."""
 
@@ -145,6 +148,13 @@ GAUGES = (
         ("tick",),
         lambda overview: _ages(overview.ticks_overdue),
     ),
+    Gauge(
+        "outbox_writes_refused",
+        "writes_refused",
+        "Whether MongoDB answers reads but takes no writes, so that workers can neither run calls nor report.",
+        (),
+        lambda overview: {(): float(overview.writes_refused)},
+    ),
     Gauge("outbox_paused", "paused", "Active pauses, by kind.", ("kind",), lambda overview: _counts(overview.paused)),
     Gauge(
         "outbox_oldest_pause_seconds",
@@ -252,13 +262,24 @@ def _relay_families(backlog: RelayBacklog) -> Iterator[Metric]:
 
 
 def exported(outbox: OperatorMethods, top: int) -> Overview:
-    """Return the overview with the figures of tasks."""
+    """Return the overview with the figures of tasks, and with whether MongoDB refuses writes."""
 
     def read_tasks() -> TaskMetrics:
         default_queue = only_default_queue(outbox.store.workers) if outbox.settings.uses_mongo else ""
         return task_metrics(outbox.main_database.metrics, default_queue)
 
-    return with_figure(outbox.overview(top), "tasks", read_tasks)
+    overview = with_figure(outbox.overview(top), "tasks", read_tasks)
+    if not outbox.settings.uses_mongo:
+        return overview
+    return with_figure(overview, "writes_refused", partial(_are_writes_refused, outbox.store, overview))
+
+
+def _are_writes_refused(store: Store, overview: Overview) -> bool:
+    """A tick that is on time shows that workers can write, so a healthy deployment is not probed."""
+    if overview.ticks_overdue.get("sweep", _TICK_LATE) < _TICK_LATE:
+        return False
+    refusal = store.write_probe.refusal()
+    return refusal is not None and not refusal.is_for_this_user
 
 
 def _never_fewer(before: Mapping[Series, Runs], now: Mapping[Series, Runs]) -> dict[Series, Runs]:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.write_refusals import advice_on_workers
 from outbox_core.errors import OutboxError
 from outbox_core.operations.explain.history import span
 from outbox_core.telemetry.metrics import RelayBacklog
 
 if TYPE_CHECKING:
+    from outbox_core.effects.write_refusals import WriteProbe
     from outbox_core.tasks.sql.rows import SqlCalls
 
 LATE = timedelta(seconds=10)
@@ -40,9 +42,11 @@ def backlog_text(backlog: RelayBacklog) -> str:
     return f"{backlog.rows:,} calls wait in PostgreSQL for the relay, and the first is {span(backlog.oldest)} old"
 
 
-def backlog_notice(backlog: RelayBacklog) -> str:
+def backlog_notice(backlog: RelayBacklog, probe: WriteProbe) -> str:
     """Describe the backlog in sentences, with the remedy if it is old."""
-    clauses = [backlog_text(backlog), REMEDY] if backlog.oldest >= LATE else [backlog_text(backlog)]
+    clauses = [backlog_text(backlog)]
+    if backlog.oldest >= LATE:
+        clauses.append(advice_on_workers(probe, REMEDY))
     return " ".join(f"{clause[0].upper()}{clause[1:]}." for clause in clauses)
 
 

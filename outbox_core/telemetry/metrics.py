@@ -60,6 +60,7 @@ class Overview:
     - `tasks`: figures by task name and queue. Only the exporter reads them.
     - `relay`: the calls from SQL transactions that wait for the relay, or None without PostgreSQL.
     - `wanted`: the processes that each queue could use now.
+    - `writes_refused`: whether MongoDB answers reads, but takes no writes. Only the exporter checks that.
     - `unknown`: the fields that could not be read in full. Their values are lower bounds, so a zero means nothing.
 
     Paused work is counted, but affects no age except `oldest_pause`. Data beyond the read limits is omitted.
@@ -89,6 +90,7 @@ class Overview:
     tasks: TaskMetrics = field(default_factory=TaskMetrics)
     relay: RelayBacklog | None = None
     schedules: ScheduleHealth = field(default_factory=ScheduleHealth)
+    writes_refused: bool = False
     unknown: frozenset[str] = frozenset()
 
     def without(self, *names: str) -> Overview:

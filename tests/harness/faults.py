@@ -166,6 +166,14 @@ class FaultyStore:
         return self._store.workers
 
     @property
+    def future_times(self):
+        return self._store.future_times
+
+    @property
+    def write_probe(self):
+        return self._store.write_probe
+
+    @property
     def parameters(self):
         return self._store.parameters
 

@@ -76,6 +76,7 @@ SAMPLES = Reason(
     {
         "stores.mongo.event_search._MAX_SUBSCRIPTIONS": 100,
         "stores.mongo.admin._SAMPLE": 100,
+        "stores.mongo.future_times._SAMPLE": 20,
         "stores.mongo.storage._SAMPLED": 20,
         "stores.mongo.storage._COUNTED": 100,
     },

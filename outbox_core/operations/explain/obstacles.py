@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import LIBRARY_PREFIXES, split_key
 from outbox_core.effects.flow import LAUNCH_KEYS
 from outbox_core.effects.limits import TENANT_LIMIT
+from outbox_core.effects.model import PROJECTION
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.quotas import capacity_of
 from outbox_core.effects.states import State
 from outbox_core.effects.stored_queues import broker_queue, limiter_key, queue_label
+from outbox_core.effects.write_refusals import advice_on_workers
 from outbox_core.operations.explain.history import STAGED_WAIT, moment, span
 from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.display import similar_names
@@ -25,6 +27,9 @@ if TYPE_CHECKING:
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.effects.workers import Worker
     from outbox_core.operations.explain.context import AppliedLimit, ExplainContext
+
+SHORTLY = "a worker should take it shortly"
+"""Begins the reason of a due task that nothing is known to hold back."""
 
 _MAX_AHEAD = 1_000
 _MAX_LISTED = 5
@@ -91,7 +96,7 @@ def _limits(context: ExplainContext, effect: StoredEffect) -> Iterator[str]:
     effects = context.store.effects
     name = limiter_key(effect.queue)
     limit = context.limit_of(name) if name else None
-    if limit is not None and (use := _use(context, limit)):
+    if limit is not None and (use := limit_use(context, limit)):
         yield _limit_text(context, effect, limit, use)
     slots = effects.limiter(TENANT_LIMIT)
     if slots is not None and (holders := _holders_if_full(context, slots)):
@@ -113,7 +118,7 @@ def _limit_text(context: ExplainContext, effect: StoredEffect, limit: AppliedLim
     return f"{subject} {limiter.limits}, {use}; {_ahead_text(count)}; it may start {start}; {remedy}"
 
 
-def _use(context: ExplainContext, limit: AppliedLimit) -> str:
+def limit_use(context: ExplainContext, limit: AppliedLimit) -> str:
     """Describe how a limit is used up, or return "" if it is not."""
     limiter = limit.limiter
     if limiter.held_until > limiter.now:
@@ -140,23 +145,24 @@ def _holders_if_full(context: ExplainContext, limiter: Limiter) -> str:
 
 def _missing_worker(context: ExplainContext, effect: StoredEffect) -> str:
     """Describe the lack of a live worker that consumes the task's queue and knows its name."""
-    if context.workers is None:
+    if context.workers is None or context.deployment is None:
         return ""
+    probe = context.deployment.write_probe
     queue = queue_label(effect.queue, context.only_default_queue)
     live = [worker for worker in context.workers if worker.alive]
     start = f"start one with `celery worker{f' -Q {queue}' if queue else ''}`"
     if not context.workers:
-        return f"no worker has reported ({_UNLISTED}); {start}"
+        return advice_on_workers(probe, start, problem=f"no worker has reported ({_UNLISTED})")
     if not live:
         last = max(context.workers, key=lambda worker: worker.seen_at)
         ago = f"{'stopped' if last.stopped else 'was last seen'} {span(context.now - last.seen_at)} ago"
-        return f"no worker is running: {last.name} {ago} ({_UNLISTED}); {start}"
+        return advice_on_workers(probe, start, problem=f"no worker is running: {last.name} {ago} ({_UNLISTED})")
     consumers = [worker for worker in live if worker.consumes(queue)]
     if not consumers:
         consumed = _listed(name for worker in live for name in worker.queues)
         others = f"they consume {consumed}" if consumed else "each is shutting down or has no queue"
         which = f"its queue {queue}" if queue else f"the default queue, {live[0].default_queue}"
-        return f"no live worker consumes {which}; {others}; {start}"
+        return advice_on_workers(probe, start, problem=f"no live worker consumes {which}; {others}")
     if effect.is_revoked or _able(consumers, effect):
         return ""
     return _unknown_name(effect.name, live)
@@ -166,7 +172,9 @@ def _able(workers: Iterable[Worker], effect: StoredEffect) -> list[Worker]:
     name = effect.name
     queue = broker_queue(effect.queue)
     consumers = [worker for worker in workers if worker.alive and worker.consumes(queue)]
-    return [worker for worker in consumers if name in worker.tasks or name.startswith(LIBRARY_PREFIXES)]
+    if name.startswith(LIBRARY_PREFIXES) or effect.kind == PROJECTION:
+        return consumers
+    return [worker for worker in consumers if name in worker.tasks or name in worker.bots]
 
 
 def _unknown_name(name: str, live: Sequence[Worker]) -> str:
@@ -191,7 +199,7 @@ def _turn(context: ExplainContext, effect: StoredEffect) -> str:
         names = _listed(worker.name for worker in able)
         busy = f"the only process of {names} is" if processes == 1 else f"all {processes} processes of {names} are"
         return f"{busy} busy; {ahead}; wait, add a worker or raise --concurrency"
-    return f"a worker should take it shortly; {ahead}"
+    return f"{SHORTLY}; {ahead}"
 
 
 def _count_ahead(context: ExplainContext, effect: StoredEffect) -> int:

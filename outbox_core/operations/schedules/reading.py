@@ -11,6 +11,7 @@ from outbox_core.common.ids import TASKS, join_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_text
 from outbox_core.effects.states import State
+from outbox_core.effects.write_refusals import advice_on_workers
 from outbox_core.errors import InvalidInputError, OutboxError, ScheduleNotFoundError
 from outbox_core.operations.tasks.model import message_arguments_text
 from outbox_core.tasks.display import one_line
@@ -149,7 +150,8 @@ def _describe(store: Store, document: Document, tasks: Mapping[str, StoredEffect
     rows = [(one, tasks.get(task_key(definition.tenant, one.task_id))) for one in reversed(schedule.recent)]
     occurrences = [_occurrence(record, task, now) for record, task in rows]
     blocked = len(list(takewhile(lambda row: row[1] and row[1].state == State.BLOCKED, rows)))
-    state, note = _state(schedule, stored_text(document, "error"), now) or _results_state(occurrences, blocked)
+    error_text = stored_text(document, "error")
+    state, note = _state(store, schedule, error_text, now) or _results_state(occurrences, blocked)
     return TaskSchedule(
         **identity,
         state=state,
@@ -181,7 +183,7 @@ def _occurrence(record: Record, task: StoredEffect | None, now: datetime) -> Occ
     return Occurrence(**record._asdict(), state=str(state), error_class=error_class)
 
 
-def _state(schedule: StoredSchedule, error: str, now: datetime) -> tuple[str, str] | None:
+def _state(store: Store, schedule: StoredSchedule, error: str, now: datetime) -> tuple[str, str] | None:
     if schedule.ended_at:
         return "ended", "no worker has this entry any more"
     if schedule.paused:
@@ -190,7 +192,8 @@ def _state(schedule: StoredSchedule, error: str, now: datetime) -> tuple[str, st
         return "broken", f"{error}; it is tried again every minute"
     if schedule.fire_at and now - schedule.fire_at > OVERDUE_AFTER:
         needed = "that has this entry and periodic=True" if schedule.definition.app else "of this release"
-        return "overdue", f"its call has not been stored; start a worker {needed}"
+        problem = "its call has not been stored"
+        return "overdue", advice_on_workers(store.write_probe, f"start a worker {needed}", problem=problem)
     return None
 
 

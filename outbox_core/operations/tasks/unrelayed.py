@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
 from outbox_core.effects.stored import StoredEffect
+from outbox_core.effects.write_refusals import advice_on_workers
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.operations.explain.model import EffectExplanation
 from outbox_core.operations.relay import LATE, REMEDY
@@ -34,7 +35,8 @@ def unrelayed_detail(store: Store, calls: SqlCalls, task_id: str, tenant_id: str
     effect = store.parameters.in_effect(StoredEffect(task_document(call, now, {}, 0)))
     called_at = None if age is None else now - age
     task = replace(stored_task(effect, now), state=TaskState.WAITING, created_at=called_at)
-    reasons = (f"no worker has relayed it; {REMEDY}",) if age is not None and age >= LATE else ()
+    is_late = age is not None and age >= LATE
+    reasons = (advice_on_workers(store.write_probe, REMEDY, problem="no worker has relayed it"),) if is_late else ()
     arguments, indented = argument_texts(effect)
     explanation = EffectExplanation(
         tenant_id=call.tenant_id,

@@ -114,6 +114,7 @@ def holding(length: timedelta, by: str) -> Stages:
     fields = {
         "held_until": {"$cond": [is_longer, until, "$held_until"]},
         "held_by": {"$cond": [is_longer, {"$literal": by}, "$held_by"]},
+        "held_at": {"$cond": [is_longer, NOW, "$held_at"]},
         "granted_at": {"$ifNull": ["$granted_at", NOW]},
     }
     return [{"$set": fields}]

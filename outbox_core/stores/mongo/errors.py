@@ -150,6 +150,8 @@ def _unreachable(error: ServerSelectionTimeoutError) -> UnreachableError:
     advice = "check OUTBOX_MONGO_URL"
     if "server_type: RSGhost" in str(error):
         advice += ", and run rs.initiate() in mongosh if the replica set is new"
+    elif "server_type: RSSecondary" in str(error):
+        advice = "the replica set has no primary, so check `rs.status()`, and bring back a majority of its members"
     elif reason.startswith("No replica set members available"):
         advice += ", and that mongod was started with --replSet and the replica set name in that URL"
     return UnreachableError(f"MongoDB cannot be reached: {reason}; {advice}")

@@ -39,7 +39,10 @@ class SchemaLease:
 
     def take(self) -> bool:
         """Take or extend the lease, and return whether this process has it."""
-        is_available = {"$or": [{"$eq": ["$token", self._own["token"]]}, {"$lt": ["$until", NOW]}]}
+        is_before_clock_step = {"$gt": ["$until", {"$add": [NOW, 2 * LEASE_S * 1_000]}]}
+        is_available = {
+            "$or": [{"$eq": ["$token", self._own["token"]]}, {"$lt": ["$until", NOW]}, is_before_clock_step]
+        }
         own = {"$mergeObjects": [{"$literal": {"_id": _ID, **self._own}}, {"until": {"$add": [NOW, LEASE_S * 1_000]}}]}
         update = [{"$replaceWith": {"$cond": [is_available, own, "$$ROOT"]}}]
         lease = self._versions.find_one_and_update(

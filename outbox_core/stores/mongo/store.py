@@ -16,6 +16,7 @@ from outbox_core.stores.mongo.event_data import MongoEventData
 from outbox_core.stores.mongo.event_feed import MongoEventFeed
 from outbox_core.stores.mongo.event_search import MongoEventSearch
 from outbox_core.stores.mongo.events import MongoDrainProgress, MongoEventLog
+from outbox_core.stores.mongo.future_times import MongoFutureTimes
 from outbox_core.stores.mongo.group import MongoGroup
 from outbox_core.stores.mongo.lifecycle.consumers import MongoConsumers
 from outbox_core.stores.mongo.lifecycle.stream import MongoLifecycleStream
@@ -35,6 +36,7 @@ from outbox_core.stores.mongo.tenant_data import MongoTenantData
 from outbox_core.stores.mongo.transactions import MongoTransactions
 from outbox_core.stores.mongo.workers import MongoWorkers
 from outbox_core.stores.mongo.workflows import MongoWorkflows
+from outbox_core.stores.mongo.write_probe import MongoWriteProbe
 from outbox_core.tasks.parameters import KnownParameters
 
 if TYPE_CHECKING:
@@ -79,6 +81,8 @@ class MongoStore:
         self.task_schedules = MongoTaskSchedules(database)
         self.declarations = MongoDeclarations(database)
         self.maintenance = MongoMaintenance(database, limits)
+        self.future_times = MongoFutureTimes(database)
+        self.write_probe = MongoWriteProbe(database, limits, clock)
         self.metrics = MongoMetricsStore(database)
         self.pauses = MongoPauses(database, limits, clock, entropy, self._transactions)
         self.all_tenants = MongoSubscriptions(database, ALL_TENANTS, self._history, self.pauses)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID, uuid5
 
 from outbox_core.common.cron import time_zone
+from outbox_core.effects.order import in_ms
 from outbox_core.effects.workers import belongs_to_sender
 from outbox_core.errors import DefinitiveError, TransientError
 from outbox_core.tasks.periodic.stored import MAX_RECENT, Outcome, Record
@@ -58,7 +59,13 @@ def due_records(schedule: StoredSchedule, now: datetime, up_since: datetime) -> 
     due = _due(definition.timing, schedule.next_at, now, up_since, definition.catch_up, deadline)
     if due.missed:
         records.append(due.missed)
-    records += [Record(at, Outcome.STORED.value, occurrence_id(definition.key, at)) for at in due.times]
+    called = {record.at for record in schedule.recent if record.task_id and not record.is_manual}
+    for at in due.times:
+        if schedule.repeats_until and at < schedule.repeats_until:
+            key = f"{definition.key} {in_ms(schedule.repeats_until)}"
+            records.append(Record(at, Outcome.STORED.value, occurrence_id(key, at)))
+        elif at not in called:  # The clock may have gone back, and a call that was merged has left no task with its id.
+            records.append(Record(at, Outcome.STORED.value, occurrence_id(definition.key, at)))
     return records, due.next_at
 
 

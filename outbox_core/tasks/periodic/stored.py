@@ -104,7 +104,7 @@ class StoredSchedule:
 
     `requested` has the runs that operators have asked for, and what was due before a pause or a new timing.
     `former` has the versions that an entry has had. `has_failed` marks those whose results the metrics must read.
-    `paused` says by whom and why.
+    `paused` says by whom and why. For `repeats_until`, see `rewinding.py`.
     """
 
     definition: Definition
@@ -112,6 +112,7 @@ class StoredSchedule:
     next_at: datetime | None
     last_at: datetime | None = None
     ended_at: datetime | None = None
+    repeats_until: datetime | None = None
     paused: str = ""
     requested: Sequence[Record] = ()
     recent: Sequence[Record] = ()
@@ -161,7 +162,7 @@ _DEFINED: Mapping[str, Any] = {
     "is_local": bool,
 }
 _STATE: Mapping[str, Any] = {
-    **dict.fromkeys(("next_at", "last_at", "ended_at"), datetime | None),
+    **dict.fromkeys(("next_at", "last_at", "ended_at", "repeats_until"), datetime | None),
     **dict.fromkeys(("requested", "recent", "former"), list),
     **dict.fromkeys(("missed", "merged"), int),
     "changed_at": datetime,

@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.pausing import end_timed_pauses
+from outbox_core.effects.server_clock import CLOCK_TOLERANCE
 from outbox_core.errors import AccessDeniedError, OutboxError
 from outbox_core.tasks.running.stopping import end_lately_revoked
 from outbox_core.worker.loop import POLL_S, Loop
+from outbox_core.worker.upkeep.clock_steps import ClockSteps
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,6 +57,8 @@ class Ticker:
             "consumers_tick": _Tick(self._consumers_tick, limits.consumer_poll),
             "prune": _Tick(outbox.prune, limits.prune_tick),
         }
+        self._clock_steps: ClockSteps | None = None
+        """It is made at the first poll, because only a worker with MongoDB polls."""
         self._passes: deque[Pass] = deque()
         self._pause_is_over = False
         self._has_recent_revocation = False
@@ -88,6 +92,7 @@ class Ticker:
         if polled.pause_is_over:
             self._pause_is_over = True
             self.loop.wake()
+        tick_is_ahead = False
         for name, tick in self._ticks.items():
             if not tick.stored_name:
                 continue
@@ -96,6 +101,15 @@ class Ticker:
             # A time far ahead means that the server clock has stepped back.
             if ahead is None or not -margin < ahead < 10 * margin:
                 self.receive(name)
+            tick_is_ahead |= ahead is not None and ahead > 10 * margin + CLOCK_TOLERANCE
+        self._watch_clock(tick_is_ahead=tick_is_ahead)
+
+    def _watch_clock(self, *, tick_is_ahead: bool) -> None:
+        if self._clock_steps is None:
+            self._clock_steps = ClockSteps(self._outbox.store, self._outbox.runtime)
+        self._clock_steps.note_polled(tick_is_ahead=tick_is_ahead)
+        if self._clock_steps.is_due:
+            self.loop.wake()
 
     def continue_pruning(self, position: Pass) -> None:
         """Continue a pass after the ticks that are due."""
@@ -114,6 +128,8 @@ class Ticker:
     def _step(self) -> float:
         if self._pool.is_stopping():
             return POLL_S
+        if self._clock_steps:
+            self._clock_steps.correct()
         if self._pause_is_over:
             self._pause_is_over = False
             end_timed_pauses(self._outbox.store, self._outbox.runtime)

@@ -1,0 +1,47 @@
+"""Stored times that lie in the future because MongoDB's clock has gone back, as it may at a failover."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+CLOCK_TOLERANCE = timedelta(seconds=5)
+"""A smaller difference between clocks is ignored. It delays work by no more than itself."""
+
+
+class Timed(Enum):
+    """A kind of record that holds work back while the time of its last write lies in the future."""
+
+    LIMITS = "limits"
+    SUBSCRIPTIONS = "subscriptions"
+    LEASES = "leases"
+    CALLS = "calls"
+    WORKERS = "workers' reports"
+    CONSUMERS = "consumers"
+
+
+class FutureTimes(Protocol):
+    """Finds and corrects the times that were stored before the clock went back. Calls may raise TransientError.
+
+    `now` is a server time that the caller has just read. Every write can be repeated.
+    """
+
+    def latest(self, kind: Timed, now: datetime) -> datetime | None:
+        """Return the latest time at which such a record was written, if that is in the future. The read is bounded."""
+
+    def latest_hold(self, now: datetime) -> datetime | None:
+        """Like `latest`, for the holds that tasks have put on limits and that are still in force."""
+
+    def correct(self, kind: Timed, now: datetime) -> int:
+        """Move the times of such records to the present, and return how many have changed.
+
+        It never ends a lease, a hold or a delay early, and never lets a rate be exceeded.
+        """
+
+    def sample_schedules(self) -> Sequence[Mapping[str, Any]]:
+        """Return some schedules of each kind. They include the last ones by id, which a correction reaches last."""

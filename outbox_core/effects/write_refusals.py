@@ -1,0 +1,51 @@
+"""Why MongoDB answers reads but takes no writes. Workers then cannot report, so they look as if they had stopped."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+
+class WriteRefusal(NamedTuple):
+    """A cause and its remedy."""
+
+    cause: str
+    fix: str
+    is_for_this_user: bool = False
+    """Whether only this process's user is refused. That is intended for a monitor, and workers may have another."""
+
+    @property
+    def text(self) -> str:
+        """The clause that says what is wrong."""
+        return f"MongoDB refuses writes, so workers can neither run calls nor report: {self.cause}"
+
+    @property
+    def advice(self) -> str:
+        """The clauses that say what is wrong, and what to do."""
+        if self.is_for_this_user:
+            return f"{self.cause}, so if workers have the same one, {self.fix}"
+        return f"{self.text}; {self.fix}"
+
+    @property
+    def notice(self) -> str:
+        """The advice as a sentence."""
+        return f"{self.advice[0].upper()}{self.advice[1:]}."
+
+
+class WriteProbe(Protocol):
+    """Tries a write without changing any data."""
+
+    def refusal(self) -> WriteRefusal | None:
+        """Return why a write fails now, if it does. That can take several seconds, so the answer is kept briefly.
+
+        Raises TransientError if MongoDB does not answer reads either.
+        """
+
+
+def advice_on_workers(probe: WriteProbe, remedy: str, *, problem: str = "") -> str:
+    """Return a problem with the workers and its remedy, or else the refusal of writes that only makes it seem so."""
+    refusal = probe.refusal()
+    if refusal and not refusal.is_for_this_user:
+        return refusal.advice
+    if refusal:
+        remedy = f"{refusal.advice}; otherwise {remedy}"
+    return f"{problem}; {remedy}" if problem else remedy
