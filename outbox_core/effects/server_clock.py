@@ -37,10 +37,11 @@ class FutureTimes(Protocol):
     def latest_hold(self, now: datetime) -> datetime | None:
         """Like `latest`, for the holds that tasks have put on limits and that are still in force."""
 
-    def correct(self, kind: Timed, now: datetime) -> int:
+    def correct(self, kind: Timed, now: datetime, changed_since: datetime | None = None) -> int:
         """Move the times of such records to the present, and return how many have changed.
 
-        It never ends a lease, a hold or a delay early, and never lets a rate be exceeded.
+        It never ends a lease, a hold or a delay early, and never lets a rate be exceeded. A call that has changed after
+        the step, for example by getting its ordering key, is found only with `changed_since`, which reads many more.
         """
 
     def sample_schedules(self) -> Sequence[Mapping[str, Any]]:

@@ -36,7 +36,6 @@ _SUBSCRIPTIONS = "trigger_subscriptions"
 _SAMPLE = 100
 _MS = timedelta(milliseconds=1)
 _WAITING = [State.PENDING.value, State.BLOCKED.value, State.PAUSED.value]
-_WAS_DUE = {"not_before": {"$type": "date"}, "$expr": {"$lte": ["$not_before", "$updated_at"]}}
 _KINDS_BY_INDEX = {"tasks": TASK, "bots": {"$in": [LAUNCH, PROJECTION]}}
 """The indexes that sort the effects of each state by `updated_at`."""
 
@@ -70,10 +69,10 @@ class MongoFutureTimes:
     def latest_hold(self, now: datetime) -> datetime | None:
         return self._latest(LIMITERS, "held_at", {"held_until": {"$gt": now}, "held_at": _future(now)})
 
-    def _latest_change(self, states: Sequence[str], now: datetime, **conditions: object) -> datetime | None:
+    def _latest_change(self, states: Sequence[str], now: datetime) -> datetime | None:
         times = []
         for state, (index, kind) in product(states, _KINDS_BY_INDEX.items()):
-            query = {"state": state, "kind": kind, "updated_at": _future(now), **conditions}
+            query = {"state": state, "kind": kind, "updated_at": _future(now)}
             with UnlessIndexIsPending():
                 times.append(self._latest(EFFECTS, "updated_at", query, hint=index))
         return max(filter(None, times), default=None)
@@ -83,7 +82,7 @@ class MongoFutureTimes:
             found = self._database[collection].find_one(query, [field], sort=[(field, -1)], hint=hint)
         return stored_time(found or {}, field)
 
-    def correct(self, kind: Timed, now: datetime) -> int:
+    def correct(self, kind: Timed, now: datetime, changed_since: datetime | None = None) -> int:
         future = _future(now)
         match kind:
             case Timed.LIMITS:
@@ -95,7 +94,7 @@ class MongoFutureTimes:
             case Timed.LEASES:
                 return self._correct_leases(now)
             case Timed.CALLS:
-                return self._correct_calls(now)
+                return self._correct_calls(now, changed_since)
             case Timed.WORKERS:
                 return self._set(WORKERS, {"seen_at": future}, {"seen_at": NOW})
             case Timed.CONSUMERS:
@@ -136,25 +135,33 @@ class MongoFutureTimes:
         }
         return self._set(EFFECTS, query, fields, hint="due")
 
-    def _correct_calls(self, now: datetime) -> int:
-        """Make the calls that were due at their last write due again. All move by one amount, to keep their order.
+    def _correct_calls(self, now: datetime, changed_since: datetime | None) -> int:
+        """Make the calls that were due when they were written due again. All move by one amount, to keep their order.
 
         The others keep their times, because a countdown cannot be told from an `eta`.
         """
-        latest = self._latest_change(_WAITING, now, **_WAS_DUE)
-        if latest is None:
-            return 0
-        query = {"state": {"$in": _WAITING}, "updated_at": {**_future(now), "$lte": latest}, **_WAS_DUE}
-        step_ms = (latest - now) // _MS
-        # One damaged time must not move the others out of the range of dates.
-        fields = {
-            name: {"$max": [{"$subtract": [f"${name}", step_ms]}, EPOCH]} for name in ("not_before", "updated_at")
+        query = {
+            "state": {"$in": _WAITING},
+            "updated_at": {"$gt": changed_since} if changed_since else _future(now),
+            "not_before": _future(now),
+            "$expr": {"$lte": ["$not_before", {"$max": ["$created_at", "$updated_at"]}]},
         }
         changed = 0
         for index, kind in _KINDS_BY_INDEX.items():
             with UnlessIndexIsPending():
-                changed += self._set(EFFECTS, {**query, "kind": kind}, fields, hint=index)
+                changed += self._make_due({**query, "kind": kind}, index, now)
         return changed
+
+    def _make_due(self, query: Document, index: str, now: datetime) -> int:
+        latest = self._latest(EFFECTS, "not_before", query, hint=index)
+        if latest is None:
+            return 0
+        moved = {"$subtract": ["$not_before", (latest - now) // _MS]}
+        fields = {
+            "not_before": {"$max": [moved, EPOCH]},  # One damaged time must not move the others out of range.
+            "updated_at": {"$min": ["$updated_at", NOW]},
+        }
+        return self._set(EFFECTS, {**query, "not_before": {**_future(now), "$lte": latest}}, fields, hint=index)
 
     def _set(self, collection: str, query: Document, fields: Document, hint: str | None = None) -> int:
         with translated():

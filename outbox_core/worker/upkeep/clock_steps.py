@@ -6,6 +6,7 @@ import logging
 import math
 from collections import Counter
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.server_clock import CLOCK_TOLERANCE, Timed
@@ -22,6 +23,9 @@ _log = logging.getLogger("outbox.repair")
 
 _PAGE = 250
 _INTERVAL_S = 5.0
+_UNNOTICED = timedelta(minutes=1)
+"""How long workers may have gone on changing calls before they noticed a step."""
+
 _AFTERMATH_S = 90.0
 """For a while, senders go on from an earlier reading of the clock, and transactions commit with earlier times."""
 
@@ -67,18 +71,23 @@ class ClockSteps:
         now = self._runtime.clock.monotonic()
         corrected: Counter[str] = Counter()
         if now >= self._correct_at:
-            self._correct_at = now + _INTERVAL_S if now < self._repeat_until else math.inf
+            is_after_step = now < self._repeat_until
+            self._correct_at = now + _INTERVAL_S if is_after_step else math.inf
             for kind in Timed:
                 if self._runtime.stopping():
                     return
                 with self._retried_later():
-                    corrected[kind.value] = self._store.future_times.correct(kind, self._store.maintenance.now())
+                    corrected[kind.value] = self._correct(kind, is_after_step=is_after_step)
             with self._retried_later():
                 self._plan_pass()
         with self._retried_later():
             corrected["schedules"] = self._continue_pass()
         if counts := ", ".join(f"{name}: {count}" for name, count in corrected.items() if count):
             _log.warning("MongoDB's clock has gone back; corrected the times that were in its future (%s)", counts)
+
+    def _correct(self, kind: Timed, *, is_after_step: bool) -> int:
+        now = self._store.maintenance.now()
+        return self._store.future_times.correct(kind, now, now - _UNNOTICED if is_after_step else None)
 
     @contextmanager
     def _retried_later(self) -> Iterator[None]:
