@@ -118,6 +118,10 @@ def unconsumed_queues(workers: Sequence[Worker], named: Sequence[str]) -> list[s
     return sorted(needed - consumed)
 
 
+def _after_refusal(refusal: WriteRefusal) -> str:
+    return f"workers continue when they can write to MongoDB: {refusal.fix}"
+
+
 class Doctor:
     """Checks an outbox for a database role.
 
@@ -222,9 +226,7 @@ class Doctor:
 
     def _unless_refused(self, fix: str) -> str:
         """Return the fix for work that workers have not done, unless no worker could do it."""
-        if self._refusal is None:
-            return fix
-        return f"workers continue when they can write to MongoDB: {self._refusal.fix}"
+        return _after_refusal(self._refusal) if self._refusal else fix
 
     def _times_and_waits(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield the results of the checks of clocks and of overdue work that have something to report."""
@@ -320,9 +322,8 @@ class Doctor:
         fix = f"run `outbox schema --roles`, and use a user with the role {self._outbox.settings.mongo_db}-{self._role}"
         if missing is None:
             return CheckResult("warning", "no MongoDB user is logged in", fix)
-        return finding_of(missing, "the user may not", fix) or CheckResult(
-            "ok", f"sufficient for the {self._role} role"
-        )
+        sufficient = CheckResult("ok", f"sufficient for the {self._role} role")
+        return finding_of(missing, "the user may not", fix) or sufficient
 
     def _schema(self) -> CheckResult:
         pending = [step for database in self._outbox.databases for step in database.maintenance.pending_schema()]
@@ -359,16 +360,16 @@ class Doctor:
     def _ticks(self) -> CheckResult:
         overdue = self._overview.ticks_overdue
         if not overdue.keys() >= {"drain", "sweep"}:
-            return CheckResult("error", "they have never run", self._unless_refused(self._ticks_fix()))
+            return CheckResult("error", "they have never run", self._ticks_fix())
         late = max(overdue["drain"], overdue["sweep"])
         if late >= _LATE:
-            return CheckResult(
-                "error", f"they are {late.total_seconds():.0f} s overdue", self._unless_refused(self._ticks_fix())
-            )
+            return CheckResult("error", f"they are {late.total_seconds():.0f} s overdue", self._ticks_fix())
         return CheckResult("ok", "they run on time")
 
     def _ticks_fix(self) -> str:
         """Workers run overdue ticks without beat, once they have connected to the broker."""
+        if self._refusal:
+            return _after_refusal(self._refusal)
         try:
             missing = self._without_workers(())
         except OutboxError:
@@ -492,7 +493,7 @@ class Doctor:
             return CheckResult("warning", "workers cannot be asked", "set worker_enable_remote_control")
         if missing and self._refusal:  # Reports are out of date, and a new worker does not finish starting.
             text = f"no worker is known to consume {', '.join(missing)}"
-            return CheckResult("warning", text, self._unless_refused(""))
+            return CheckResult("warning", text, _after_refusal(self._refusal))
         fix = f"start a worker with --queues={','.join(missing)}"
         if stranded := [queue for queue in missing if queue in named and queue != self._outbox.runtime.default_queue]:
             fix += f", or move the waiting calls with `outbox tasks move --queue {stranded[0]} --to QUEUE`"

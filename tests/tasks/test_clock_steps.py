@@ -149,7 +149,8 @@ def test_a_worker_that_starts_completes_an_interrupted_correction(app, kit, note
     assert len(runs) == 10
 
 
-def test_nothing_changes_while_the_clock_is_right(app, clock, note, caplog):
+@pytest.mark.usefixtures("clock")
+def test_nothing_changes_while_the_clock_is_right(app, note, caplog):
     app.outbox.schedule_task("often", note.s(), every="1m")
     app.outbox.schedule_task("rarely", note.s(), cron="0 0 29 2 *")
     app.outbox.schedule("acme", "tick", "@daily")
@@ -216,7 +217,9 @@ def test_a_worker_forgets_the_waits_that_it_has_noted():
     known.note_filling("queue", "acme", now, 30)
     known.note_unknown("queue", now)
     known.update(Controls(), now - HOUR)
-    assert not (known.is_closed(quota, "acme") or known.is_filling("queue", "acme") or known.is_unknown("queue"))
+    assert not known.is_closed(quota, "acme")
+    assert not known.is_filling("queue", "acme")
+    assert not known.is_unknown("queue")
 
 
 # Calls and other records
