@@ -270,6 +270,9 @@ def test_a_killed_worker_does_not_stay_alive(app, clock):
 
 def test_a_subscription_that_was_declared_while_the_clock_was_ahead_gets_events(app, clock, work):
     got = []
+    app.task(name="earlier", on=Match(types=["placed"]))(lambda _event: None)  # Unmatched events are caught up anyway.
+    app.outbox.declare_subscriptions()
+    clock.advance(2 * HOUR)
     app.task(name="confirm", on=Match(types=["placed"]))(lambda event: got.append(event["event_id"]))
     app.outbox.declare_subscriptions()
     clock.step_server_clock_back(HOUR)
