@@ -24,7 +24,7 @@ from tests.harness.workers import report
 from tests.stores.mongo.test_database_access import AuthenticatedMongo
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.promise("O17")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("O04")]
 
 ADVISES_A_WORKER = re.compile(r"(?i)start (a worker|one)|free worker process")
 PAGES = ("/outbox", "/outbox/workers", "/outbox/events")

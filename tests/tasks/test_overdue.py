@@ -10,7 +10,7 @@ from outbox_core.operations.doctor import Doctor
 from tests.harness.lifecycle import register, tell_many
 from tests.harness.workers import report
 
-pytestmark = pytest.mark.promise("O17")
+pytestmark = pytest.mark.promise("O04")
 
 LONG = timedelta(minutes=27)
 WHY = ("--why", "test")
