@@ -111,6 +111,7 @@ READ_THE_DRIVERS_ERRORS = {
     "sessions.py": "a refusal to show the default write concern: the transaction is set to majority",
     "features.py": "a refusal of a command shows what the server lacks",
     "same_cluster.py": "a refusal of the marker: a user with access to events alone can still append",
+    "write_probe.py": "the error of a trial write says why MongoDB refuses writes",
 }
 """Modules of stores/mongo that name an error of pymongo or bson, and what for."""
 
@@ -196,6 +197,8 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "declarations",
         "all_tenants",
         "workers",
+        "future_times",  # Times alone, and the schedules that `task_schedules` also reads.
+        "write_probe",  # It reads and changes no data.
         "parameters",
         "tenant",
         "group",
