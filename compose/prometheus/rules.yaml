@@ -177,6 +177,13 @@ groups:
           summary: A queue has due effects and no worker.
           runbook: docs/runbook.md#outboxunconsumedqueue
 
+      - alert: OutboxUndelivered
+        expr: outbox_alarms{alarm="undelivered"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The broker or the result backend does not take what tasks send.
+          runbook: docs/runbook.md#outboxundelivered
+
       - alert: OutboxUnreadableSchedule
         expr: outbox_alarms{alarm="unreadable_schedule"} > 0
         labels: {severity: warning}

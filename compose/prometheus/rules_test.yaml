@@ -299,6 +299,16 @@ tests:
       - {eval_time: 20m, alertname: OutboxUnconsumedQueue, exp_alerts: []}
   - interval: 1m
     input_series:
+      - {series: 'outbox_alarms{alarm="undelivered"}', values: '1x10 0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OutboxUndelivered
+        exp_alerts:
+          - exp_labels: {alarm: 'undelivered', severity: 'warning'}
+            exp_annotations: {summary: 'The broker or the result backend does not take what tasks send.', runbook: docs/runbook.md#outboxundelivered}
+      - {eval_time: 20m, alertname: OutboxUndelivered, exp_alerts: []}
+  - interval: 1m
+    input_series:
       - {series: 'outbox_alarms{alarm="long_event_chain"}', values: '1x10 0x20'}
     alert_rule_test:
       - eval_time: 5m

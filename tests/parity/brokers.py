@@ -310,7 +310,14 @@ class RabbitMQ(Broker):
 
     def _disconnect_workers(self):
         """An open connection keeps its password, and its channels remember their permissions."""
-        self._control("close_all_user_connections", self._user, "a test")
+
+        def close_all():
+            with suppress(subprocess.CalledProcessError):  # The command fails if a connection closes meanwhile.
+                self._control("close_all_user_connections", self._user, "a test")
+                return True
+            return False
+
+        wait_until(close_all, 60, "RabbitMQ closes the workers' connections")
 
     @contextmanager
     def full(self):
