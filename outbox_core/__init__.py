@@ -7,6 +7,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from outbox_core._compat.paths import FormerPathImporter
+from outbox_core.common.library_errors import explaining_missing_names
 
 if TYPE_CHECKING:
     from outbox_core._compat.methods import TurnReport as TurnReport
@@ -154,4 +155,5 @@ if not TYPE_CHECKING:  # A type checker would accept any name, even a misspelt o
         """Import public names lazily, so that a program loads only what it uses."""
         if name not in _MODULE_BY_NAME:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(_MODULE_BY_NAME[name]), name)
+        with explaining_missing_names():
+            return getattr(importlib.import_module(_MODULE_BY_NAME[name]), name)

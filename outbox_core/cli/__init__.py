@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from outbox_core.common.ids import is_text
+from outbox_core.common.library_errors import explaining_missing_names
 from outbox_core.common.scanning import showing_scans
 from outbox_core.common.terminal import report_error, say
 from outbox_core.errors import OutboxError
@@ -96,7 +97,7 @@ class LazyGroup(click.Group):
     def invoke(self, ctx: click.Context) -> Any:  # noqa: ANN401 - click's own signature
         """Run a command; an OutboxError becomes one line on stderr and its exit code."""
         try:
-            with showing_scans(say):
+            with explaining_missing_names(), showing_scans(say):
                 return super().invoke(ctx)
         except OutboxError as error:
             ctx.exit(report_error(error))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import Future, wait
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
@@ -24,6 +25,16 @@ def in_background(purpose: str, function: Callable[[], _T]) -> Future[_T]:
 
     threading.Thread(target=run, name=f"outbox: {purpose}", daemon=True).start()
     return future
+
+
+def log_in_background(log: Callable[..., object], *args: object) -> Future[object]:
+    """Call a function that logs without waiting for it, because the log may be blocked, as when its pipe is full."""
+    try:
+        return in_background("logging", partial(log, *args))
+    except RuntimeError:  # The process is exiting, or has too many threads.
+        logged: Future[object] = Future()
+        logged.set_result(log(*args))
+        return logged
 
 
 def result_within(

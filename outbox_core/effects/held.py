@@ -26,7 +26,7 @@ from outbox_core.telemetry.meters import Count
 from outbox_core.telemetry.task_runs import Timing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
     from datetime import timedelta
 
     from outbox_core.common.limits import Limits
@@ -85,6 +85,10 @@ class HeldJobs:
         self.on_unused: Callable[[Sequence[Job]], None] = lambda _: None
         self.on_added: Callable[[], None] = lambda: None
         self.released = 0
+        self.stalled: Collection[Job] = ()
+        """The running jobs that cannot go on, whose leases are not renewed."""
+        self.are_outcomes_stalled = False
+        """Whether the thread that stores outcomes is blocked, so that their leases are not renewed."""
 
     @property
     def unfinished(self) -> int:
@@ -360,14 +364,26 @@ class HeldJobs:
         """Once a lease is due, those that are halfway there join it, so that the writes do not grow with the jobs."""
         soon = now + self._runtime.limits.renew_interval.total_seconds() / 2
         with self._lock:
-            due = [job for job, renew_at in self._renew_at.items() if renew_at <= now]
+            due = [job for job, renew_at in self._renew_at.items() if renew_at <= now and job not in self.stalled]
             if not due:
                 return []
             early = [job for job, renew_at in self._renew_at.items() if now < renew_at <= soon]
-        return due + [job for job in early if job.transaction_limit is None]
+        return due + [job for job in early if job.transaction_limit is None and job not in self.stalled]
+
+    def take_reclaimed(self, overdue: Collection[Held], read_at: float) -> list[Job]:
+        """Return each stalled job once, when its lease has ended but is not among those that are `overdue`.
+
+        A transactional job is left out, because it extends its own lease, and cannot commit without its claim.
+        """
+        with self._lock:
+            ended = [job for job in self.stalled if job.lease_ends < read_at and job.transaction_limit is None]
+            lost = [job for job in ended if not any(_held(member) in overdue for member in job.members)]
+            return [job for job in lost if self._renew_at.pop(job, None) is not None]
 
     def finished_to_renew(self) -> list[Finished]:
         """Like `_to_renew`, for unwritten outcomes. A renewal would conflict with the one that is being written."""
+        if self.are_outcomes_stalled:
+            return []
         now = self._runtime.clock.monotonic()
         soon = now + self._runtime.limits.renew_interval.total_seconds() / 2
         finished = [one for one in self.outcomes.idle_items() if one.renew_at <= soon]

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.common.stacks import Stack, Streak, log_call
 from outbox_core.common.system import Heartbeat
 from outbox_core.errors import OutboxError
 from outbox_core.lifecycle.consumers import IDLE_SUFFIX
@@ -88,6 +89,7 @@ class KeptLease:
 class ConsumerHeartbeat(Heartbeat):
     """A context manager that renews a lease every third of its duration, until a `call_deadline` has passed.
 
+    It also leaves out the renewals while the poll is blocked in a log call, which has no time limit.
     `_held_until` is the monotonic time until which the lease is known to be held. No work starts after it.
     """
 
@@ -100,6 +102,7 @@ class ConsumerHeartbeat(Heartbeat):
         self._held_until = sent_at + self._duration.total_seconds()
         self.call_deadline: float | None = None
         self._suspended = False
+        self._poll_stack = Stack()
         super().__init__("outbox-lease-heart")
 
     @property
@@ -125,11 +128,14 @@ class ConsumerHeartbeat(Heartbeat):
         clock = self._runtime.clock
         period = self._duration.total_seconds() / 3
         renew_at = clock.monotonic() + period
+        log_calls = Streak()
         while not self._stopped_within(renew_at - clock.monotonic()):
             now = clock.monotonic()
             if now < renew_at:
                 continue
             renew_at = now + period
+            if log_calls.note(log_call(self._poll_stack.frame())):
+                continue
             try:
                 with self._lock:
                     if not self._suspended and not self._timed_out(now):

@@ -71,6 +71,7 @@ class Dispatcher:
         standby = Standby(runtime.clock, pool, peers, wakeups)
         self.poller = poller = Poller(store, finder.polling, runtime, pool, peers, standby)
         self._settler = Settler(self.held, runtime, pool)
+        self.settler_loops = self._settler.loops
         self.unblocker = Unblocker(store, runtime, pool, peers)
         self.claimer = Claimer(store, finder, runtime, self.held, pool, peers, wakeups, poller, self._settler)
         self.relay = StagedRelay(store, runtime, pool, peers)

@@ -10,6 +10,8 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
+from outbox_core.common.background import log_in_background
+from outbox_core.common.stacks import Stack
 from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
@@ -41,8 +43,14 @@ class Loop:
         *,
         on_demand: bool = False,
         busy_wait_s: float = 0.0,
+        waits_for_log: bool = True,
     ) -> None:
-        """The thread calls `finish` after its last step. A wait longer than `busy_wait_s` counts as resting."""
+        """The thread calls `finish` after its last step. A wait longer than `busy_wait_s` counts as resting.
+
+        Unless it `waits_for_log`, another thread logs its errors.
+        """
+        self._waits_for_log = waits_for_log
+        self._stack_in_step: Stack | None = None
         self._finish = finish
         self._activity = activity
         self._step = step
@@ -97,16 +105,26 @@ class Loop:
         if (thread := self._thread) and thread.is_alive():
             thread.join(timeout_s)
 
+    def position(self) -> object:
+        """Return a value that stays equal while the current step is at one instruction, or None between steps."""
+        stack = self._stack_in_step
+        frame = None if stack is None else stack.frame()
+        return None if frame is None else (frame, frame.f_lasti)
+
     def _run(self) -> None:
+        stack = Stack()
         while not self._stopped.is_set():
             self._may_rest = True
             self._woken.clear()
+            self._stack_in_step = stack
             try:
                 wait_s = self._step()
             except Exception as error:  # noqa: BLE001 - the worker depends on this thread
                 self.report(error)
                 self._stopped.wait(_RETRY_S)
                 continue
+            finally:
+                self._stack_in_step = None
             self._may_rest = wait_s > self._busy_wait_s
             if wait_s > 0 and not self._stopped.is_set():
                 self._woken.wait(POLL_S if wait_s == IDLE else wait_s)
@@ -123,6 +141,12 @@ class Loop:
         if now - self._warned_at < _WARNING_INTERVAL_S or self._stopped.is_set():
             return
         self._warned_at = now
+        if self._waits_for_log:
+            self._log_error(error)
+        else:
+            log_in_background(self._log_error, error)
+
+    def _log_error(self, error: Exception) -> None:
         if isinstance(error, OutboxError):
             _log.warning("%s failed and will be retried: %s", self._activity, error)
         else:

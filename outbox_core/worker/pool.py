@@ -35,13 +35,16 @@ class Pool(Protocol):
     has_limits: bool
 
     def duties(self) -> Duties:
-        """Return what the worker does, given the queues that it consumes now."""
+        """Return what the worker does, given the queues that it consumes now. One that is stalled does nothing."""
 
     def describe(self, worker_id: str) -> WorkerReport:
         """Return what the worker reports about itself."""
 
     def is_stopping(self) -> bool:
         """Return whether the worker was asked to stop."""
+
+    def fail_start(self, error: Exception) -> None:
+        """Report an error that keeps the dispatcher from starting, and shut the worker down."""
 
     def is_idle(self) -> bool:
         """Return whether the worker holds no job and no ordinary task. A new one calls `Dispatcher.note_busy`."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.model import DueEffect
 from outbox_core.effects.workers import RECORD_INTERVAL
+from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
 from outbox_core.lifecycle.ticks import consumers_tick_name
 from outbox_core.operations.letter_retention import discard_old_letters
@@ -126,6 +127,17 @@ class WorkerService:
         self._starter.start()
 
     def _start_when_ready(self) -> float:
+        """Try again after an error of the database. Any other error would recur, so it ends the worker."""
+        try:
+            self._start_loops()
+        except OutboxError:
+            raise
+        except Exception as error:  # noqa: BLE001 - the pool reports it
+            self._starter.stop()
+            self.pool.fail_start(error)
+        return 0.0
+
+    def _start_loops(self) -> None:
         self.outbox.require_schema()
         if self.dispatcher is not None and self.outbox.tasks.keys():
             # Before any drain, which would otherwise pass the events that only this worker's code subscribes to.
@@ -136,7 +148,6 @@ class WorkerService:
         self._starter.stop()
         for loop in reversed(self._loops):  # The first poll opens the streams of the watchers.
             loop.start()
-        return 0.0
 
     def _keep_alarms_of_checks(self) -> None:
         runtime = self.outbox.runtime

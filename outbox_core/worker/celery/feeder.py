@@ -12,14 +12,17 @@ from typing import TYPE_CHECKING, Any
 from celery.concurrency import prefork, solo
 from celery.worker import state
 
+from outbox_core.common.background import log_in_background
 from outbox_core.effects.job import Job
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
+from outbox_core.worker.celery.failed_start import report_failed_start
 from outbox_core.worker.celery.internals import PreforkPool, flushing_events_with, semaphore_queue
 from outbox_core.worker.celery.pool_check import PoolCheck
 from outbox_core.worker.celery.receiving import Receiver
 from outbox_core.worker.celery.request import EffectRequest, OutboxRequest
+from outbox_core.worker.celery.stalls import StallWatch
 from outbox_core.worker.celery.stopping import RunStopper
 from outbox_core.worker.loop import POLL_S, REST_S, Loop
 from outbox_core.worker.pool import Duties
@@ -66,6 +69,7 @@ class PoolFeeder:
         self.closing = False
         self._installation = installation
         self._lacks_default_queue = installation.lacks_default_queue
+        self._start_within_s = 2 * installation.settings.limits.renew_interval.total_seconds()
         self._backends = installation.tasks.backends
         self._with_lasting_results = installation.tasks.with_lasting_results[:_MAX_EXAMPLES]
         self._receiver = Receiver(self, installation.outbox, installation.tasks)
@@ -87,6 +91,8 @@ class PoolFeeder:
         self._next_poll_at = 0.0
         self._is_async_prefork = self.has_processes and consumer.hub is not None
         self._prefork: PreforkPool | None = None
+        self._stalls: StallWatch | None = None
+        self._turn = 0
         self._check_due = False
         self._events_flush_at = 0.0
         self._ask_again_at = 0.0
@@ -104,8 +110,9 @@ class PoolFeeder:
         if self._is_async_prefork:
             self._prefork = PreforkPool(self.consumer.pool, self.consumer.hub, self._pool_results)
         self._check = PoolCheck(self, dispatcher.held if dispatcher else None, self._prefork)
-        self.loop.start()
-        self.stopper.loop.start()
+        self._stalls = StallWatch(self, dispatcher, self._prefork, self._installation.settings.limits)
+        for loop in (self._stalls.loop, self.loop, self.stopper.loop):
+            loop.start()
 
     def _pool_results(self) -> list[Any]:
         return [request.pool_result for request in list(self._requests) if request.pool_result is not None]
@@ -125,6 +132,8 @@ class PoolFeeder:
         """Close the sockets, and let go of the requests that the stopped pool will never finish."""
         self.loop.stop()
         self.stopper.loop.stop()
+        if self._stalls is not None:
+            self._stalls.loop.stop()
         for request in list(self._requests):
             if self.has_limits or not request.time_start:  # Otherwise its thread is still running.
                 request.end(None, SystemExit())
@@ -135,7 +144,9 @@ class PoolFeeder:
     # Called by the dispatcher's threads
 
     def duties(self) -> Duties:
-        """Return what the worker does, given the queues that it consumes now."""
+        """Return what the worker does, given the queues that it consumes now. One that is stalled does nothing."""
+        if self._is_stalled():
+            return Duties()
         names = self.queue_names()
         duty_queues = self._installation.duty_queues
         transport_options = self.consumer.app.conf.broker_transport_options or {}
@@ -188,6 +199,26 @@ class PoolFeeder:
         """Return whether the worker was asked to stop."""
         return self.closing or is_requested(state.should_stop) or is_requested(state.should_terminate)
 
+    def _is_stalled(self) -> bool:
+        return self._stalls is not None and self._stalls.is_stalled
+
+    def fail_start(self, error: Exception) -> None:
+        """Report an error that keeps the dispatcher from starting, and shut the worker down."""
+        report_failed_start(error)
+        self._installation.stop_worker()
+
+    def requests(self) -> list[OutboxRequest]:
+        """Return the requests that have not left the pool."""
+        return list(self._requests)
+
+    def awaited_turn(self) -> int | None:
+        """Return how often the pool has been fed, which is at least once a second while the worker has work.
+
+        Returns None if no turn is expected, because there is no work or the solo pool is running a task.
+        """
+        is_expected = self._has_work() and not (self.is_solo and state.active_requests)
+        return self._turn if is_expected else None
+
     def share(self) -> int:
         """Return the processes that ordinary tasks leave free or, while those keep arriving, at least half of them."""
         size = self._size()
@@ -203,7 +234,7 @@ class PoolFeeder:
         return max(self._size() - self._ordinary(), 0)
 
     def _size(self) -> int:
-        return 0 if self.is_stopping() else self._concurrency()
+        return 0 if self.is_stopping() or self._is_stalled() else self._concurrency()
 
     def _concurrency(self) -> int:
         autoscaler = self.consumer.controller.autoscaler
@@ -236,9 +267,16 @@ class PoolFeeder:
         self.dispatcher.held.give_up_if_waiting(job)
         for request in self._requests_of(job):
             request.cancel(self.consumer.pool)
-            _logger.warning("Task %s[%s] lost its claim; cancelling this run", request.name, request.id)
+            text = "Task %s[%s] lost its claim; cancelling this run"
+            log_in_background(_logger.warning, text, request.name, request.id)
         self._check_unwanted = True
         self._wake()
+
+    def release(self, request: EffectRequest) -> None:
+        """Release the job of a request whose run can no longer begin. It uses no attempt."""
+        request.mark_cancelled()
+        self.dispatcher.held.give_up([request.work])
+        self.note_released()
 
     def terminate(self, job: Job) -> None:
         """End and revoke a running job, as `revoke(terminate=True)` does, if the pool can."""
@@ -279,6 +317,8 @@ class PoolFeeder:
         """Ask for the pool's check. Feed a worker without an event loop, also while ordinary tasks may make room."""
         if self.is_stopping():
             self._installation.tasks.note_shutdown()
+        if self._stalls is not None and self._has_work():
+            self._stalls.loop.wake_if_resting()
         self._check_due = self._check.is_due() and not self.closing and self._has_work()
         if not (self._queued or self._resubmit or self._terminated or self._check_unwanted or self._check_due):
             return REST_S if self.is_idle() else _CHECK_S
@@ -322,6 +362,7 @@ class PoolFeeder:
             self._prefork.write_queued()
 
     def _feed(self) -> None:
+        self._turn += 1
         if self._check_unwanted:
             self._withdraw_unwanted()
         while self._terminated:
@@ -367,6 +408,8 @@ class PoolFeeder:
             return
         if request is None:
             return
+        if isinstance(request, EffectRequest):
+            request.start_within_s = self._start_within_s
         self._requests[request] = None
         state.task_reserved(request)
         for callback in self.consumer.on_task_message:  # The autoscaler's.

@@ -7,12 +7,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.worker.celery.stopping import RunStopper
     from outbox_core.worker.dispatcher import Dispatcher
 
 
 class RequestHost(Protocol):
-    """The part of `PoolFeeder` that its requests, its receiver and its check of the pool call."""
+    """The part of `PoolFeeder` that its requests, its receiver and its checks call."""
 
     consumer: Any
     dispatcher: Dispatcher
@@ -25,6 +27,12 @@ class RequestHost(Protocol):
     def sends_events(self) -> bool: ...
 
     def is_stopping(self) -> bool: ...
+
+    def requests(self) -> Sequence[Any]: ...
+
+    def awaited_turn(self) -> int | None: ...
+
+    def release(self, request: Any) -> None: ...
 
     def forget(self, request: Any, *, feed: bool = False) -> None: ...
 

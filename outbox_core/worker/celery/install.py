@@ -6,7 +6,8 @@ import gc
 import json
 import logging
 import os
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+import secrets
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from functools import cached_property, partial
 from importlib import import_module
 from pathlib import Path
@@ -17,9 +18,9 @@ from celery import Celery, bootsteps, signals
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.common.background import in_background
-from outbox_core.common.terminal import report_error
+from outbox_core.common.library_errors import explaining_missing_names
 from outbox_core.effects.hints import NoHints
-from outbox_core.errors import ConfigurationError, OutboxError, StrictModeError, UnreachableError
+from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.outbox import Outbox
 from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
@@ -38,11 +39,13 @@ from outbox_core.tasks.sending.send import extend_sending
 from outbox_core.tasks.task import is_in_memory
 from outbox_core.worker.celery.beat import has_tick_queue, register_tasks, tick_queue, ticks
 from outbox_core.worker.celery.broker import client_conflict, consumed_queues, missing_settings
+from outbox_core.worker.celery.failed_start import exit_on_error, request_shutdown, set_exit_code
 from outbox_core.worker.celery.scope import task_scope
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from outbox_core.common.libraries import LibraryProblem
     from outbox_core.runtime import RunScope
     from outbox_core.settings import Settings
     from outbox_core.tasks.periodic.firing import Entries
@@ -51,7 +54,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("tasks.worker")
 _REPLIES_S = 2.0
 _WORKER = "_OUTBOX_WORKER"
-"""The variable that passes a worker's name and time limits to its pool processes, which may be spawned."""
+"""The variable that passes a worker's name, time limits, id and token to its pool processes, which may be spawned."""
 
 _WORKER_MODULES = (
     "worker.celery.step",
@@ -99,7 +102,8 @@ def install(  # noqa: PLR0913 - keyword options
     if not hasattr(app, "outbox"):
         if _has_running_worker(app):
             raise ConfigurationError("install() must be called before the app's worker starts; move it beside Celery()")
-        Installation(app, settings or _default_settings())
+        with explaining_missing_names():
+            Installation(app, settings or _default_settings())
     outbox: Outbox = app.outbox
     if settings is not None and settings != outbox.settings:
         raise ConfigurationError("install() was already called for this app with other settings")
@@ -156,6 +160,8 @@ class Installation:
         self.after_loading: Callable[[], None] = lambda: None
         """Called in a worker and in each pool process, after the bots and observers are imported."""
         self._health: HealthFile | None = None
+        self._token = ""
+        """Identifies the worker's run to its pool processes."""
         self.tasks = AppTasks(app)
         self.outbox = Outbox(
             settings,
@@ -171,19 +177,20 @@ class Installation:
         on_finalize(app, partial(register_tasks, app, self.outbox))
         extend_flower()
         after_purge(self._report_purge)
-        self.connect(signals.worker_init, self._require_client)
+        self.connect(signals.worker_init, self._require_libraries)
         self.connect(signals.worker_init, self._on_worker_init)
         self.connect(signals.worker_process_init, self._on_process_init)
-        for handler in (self._watch_beat, self._require_client):
+        for handler in (self._watch_beat, self._require_libraries):
             self.connect(signals.beat_init, handler)
             # It must run first, because a standby RedBeat waits for its lock in a receiver of this signal.
             signals.beat_init.receivers.insert(0, signals.beat_init.receivers.pop())
         self.connect(signals.beat_init, self._schedule_ticks)
         self.connect(signals.beat_init, self._bound_sending)
         self.connect(signals.beat_init, self._leave_entries)
-        self.connect(signals.worker_ready, self._on_ready)
-        self.connect(signals.worker_process_shutdown, self._flush)
-        self.connect(signals.worker_shutdown, self._flush)
+        _connect(signals.worker_ready, self._on_ready)
+        _connect(signals.worker_process_shutdown, self._flush)
+        _connect(signals.worker_shutdown, self._on_shutdown)
+        _connect(signals.worker_shutdown, self._flush)
 
     @property
     def settings(self) -> Settings:
@@ -228,16 +235,23 @@ class Installation:
         return task_scope(self.app, name, run_id)
 
     def connect(self, signal: Any, handler: Callable[[Any], object]) -> None:
-        """Call `handler` with the signal's sender. A wrong setting or definition stops the process in one line."""
+        """Call `handler` with the sender of a signal of the start. An error ends the process, and also its worker."""
 
-        def receiver(sender: Any, **_kwargs: object) -> None:
+        def start(sender: Any) -> None:
             try:
-                handler(sender)
-            except (ConfigurationError, StrictModeError) as error:
-                # SystemExit passes through Celery's signals, which swallow and log any other exception.
-                raise SystemExit(report_error(error)) from None
+                with exit_on_error():
+                    handler(sender)
+            except SystemExit:
+                if billiard.current_process().name != "MainProcess" and _WORKER in os.environ:
+                    self.stop_worker()
+                raise
 
-        signal.connect(receiver, weak=False)
+        _connect(signal, start)
+
+    def stop_worker(self) -> None:
+        """Make the worker that this process belongs to shut down, and exit with an error."""
+        *_, pid, token = json.loads(os.environ[_WORKER])
+        request_shutdown(pid, token)
 
     def _attach(self, app: Any) -> None:
         self.app = app
@@ -276,6 +290,17 @@ class Installation:
         except (ImportError, KeyError, ValueError):
             return []
 
+    def library_problem(self) -> LibraryProblem | None:
+        """Return what the libraries in use lack, including the clients of the broker and of the result backend."""
+        from celery.app.backends import by_url
+
+        from outbox_core.common.libraries import library_problem
+
+        with suppress(Exception):  # Celery reports a wrong URL or a missing package when it connects.
+            self.app.connection_for_read().get_transport_cls()
+            by_url(self.app.backend_cls or self.app.conf.result_backend, self.app.loader)
+        return library_problem()
+
     def load_tasks(self) -> None:
         """Import and check the app's tasks, in a process that is not a worker."""
         self.app.loader.import_default_modules()
@@ -296,7 +321,7 @@ class Installation:
         self.tasks.has_other_workers = True
         self.tasks.checks.on_failure = lambda finding: self.outbox.runtime.meters.failed_check(finding)  # noqa: PLW0108 - it connects
         self.outbox.stores_directly = True  # Calls outside a transaction need not pass through PostgreSQL.
-        hostname, hard_limit_s, soft_limit_s, pid = json.loads(os.environ[_WORKER])
+        hostname, hard_limit_s, soft_limit_s, pid, _token = json.loads(os.environ[_WORKER])
         self.outbox.worker_pid = pid
         self.tasks.hostname = hostname
         self.tasks.time_limits = (hard_limit_s, soft_limit_s)
@@ -304,14 +329,15 @@ class Installation:
         self.after_loading()
         outboxes[self.tasks.hostname] = self.outbox
 
-    def _require_client(self, program: Any) -> None:
-        if program.app is self.app and (conflict := client_conflict(self.app)):
-            raise ConfigurationError("; ".join(conflict))
+    def _require_libraries(self, program: Any) -> None:
+        if program.app is self.app and (problem := client_conflict(self.app) or self.library_problem()):
+            raise ConfigurationError("; ".join(problem))
 
     def _on_worker_init(self, worker: Any) -> None:
         from outbox_core.worker.celery.forking import free_locks_after_fork
         from outbox_core.worker.celery.health import HealthFile
         from outbox_core.worker.celery.internals import hide_own_tasks
+        from outbox_core.worker.celery.runs import PoolProcesses, pool_processes
         from outbox_core.worker.celery.start_checks import check_worker
 
         if worker.app is not self.app or is_in_memory(self.app):
@@ -319,7 +345,9 @@ class Installation:
         hide_own_tasks(worker)
         free_locks_after_fork()
         self.tasks.share_shutdown()
-        os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit, os.getpid()])
+        self._token = secrets.token_hex(16)
+        described = [worker.hostname, worker.time_limit, worker.soft_time_limit, os.getpid(), self._token]
+        os.environ[_WORKER] = json.dumps(described)
         self._start()
         check_worker(self, worker)
         if self.settings.health_file:
@@ -328,6 +356,7 @@ class Installation:
             import_module(f"outbox_core.{module}")
         self.app.steps["consumer"].add("outbox_core.worker.celery.step:DispatcherStep")
         self._ensure_schema()
+        pool_processes[worker.hostname] = PoolProcesses()
         if self.dedicated_queues is None:
             self._consume_ticks()
         # Otherwise each pool process copies the pages of the imported modules when it collects garbage.
@@ -426,11 +455,23 @@ class Installation:
         if beat.app is self.app and self.settings.health_file and not self.in_worker:
             HealthFile(self.app, self.settings).watch_beat(beat.scheduler)
 
+    def _on_shutdown(self, worker: Any) -> None:
+        from outbox_core.worker.celery.runs import pool_processes
+
+        if worker.app is self.app and (processes := pool_processes.pop(worker.hostname, None)):
+            processes.close()
+            set_exit_code(worker, self._token)
+
     def _flush(self, _sender: object) -> None:
         """Leave the lifespan, and send what is buffered. A pool process exits without running atexit handlers."""
         self.tasks.lifespan.leave()
         self.outbox.flush_spans()
         self.outbox.flush_meters()
+
+
+def _connect(signal: Any, handler: Callable[[Any], object]) -> None:
+    """Call `handler` with the signal's sender. Celery logs its errors."""
+    signal.connect(lambda sender, **_: handler(sender), weak=False)
 
 
 def _enable_loggers() -> None:

@@ -23,6 +23,7 @@ from outbox_core.events.drain import drain_group
 from outbox_core.tasks.running.handler import Exchange, current_exchange
 from outbox_core.tasks.running.logs import is_prefork_process
 from outbox_core.tasks.sending.received import Received, store_received
+from outbox_core.worker.celery.runs import pool_processes, runs
 from outbox_core.worker.jobs import run_effect
 
 if TYPE_CHECKING:
@@ -107,14 +108,25 @@ class Reply:
     failure: bytes | None = None
 
 
-def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
-    """Run one effect."""
+def run_job(hostname: str, job: Job, headers: Mapping[str, Any], start_by: float) -> Reply | None:
+    """Run one effect. Returns None without running it if the monotonic clock has passed `start_by`."""
+    if job.clock.monotonic() > start_by:
+        return None
+    own_runs = runs.get()
     outbox = outboxes[hostname]
     exchange = Exchange(headers)
     if is_prefork_process():
         job.cancellation.end_process = partial(os._exit, EX_SOFTWARE)
-    with _deferring_sigterm, assigned(current_exchange, exchange), assigned(current_cancellation, job.cancellation):
+        if processes := pool_processes.get(hostname):
+            own_runs.start_answering(processes.registrations)
+    with (
+        own_runs.running(job),
+        _deferring_sigterm,
+        assigned(current_exchange, exchange),
+        assigned(current_cancellation, job.cancellation),
+    ):
         reply = Reply(run_effect(outbox.tenant, outbox.runtime, job))
+        own_runs.keep_result(job, reply.result)
     traced = exchange.traced
     if traced is not None and traced.info:
         with suppress(Exception):  # Pickling the task's exception runs user code.

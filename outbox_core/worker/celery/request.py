@@ -7,6 +7,7 @@ ends a run becomes an outcome for the dispatcher instead of an acknowledgement.
 from __future__ import annotations
 
 import logging
+import math
 import pickle
 import signal
 import time
@@ -271,10 +272,16 @@ class EffectRequest(OutboxRequest):
 
     work: Job
     on_time_limit: Callable[[TimeLimitExceeded], Outcome]
+    start_within_s = math.inf
     _settlement: Settlement | None = None
     _started = False
     _revoking = False
     _signum = TERM_SIGNAL
+
+    @property
+    def start_by(self) -> float:
+        """The monotonic time after which the run refuses to begin, because the job may have gone to another worker."""
+        return self.work.started_at + self.start_within_s
 
     def may_start(self) -> bool:
         """Return whether the job is still held. It then counts as running."""
@@ -291,14 +298,20 @@ class EffectRequest(OutboxRequest):
         headers = dict(self.request_dict)
         for name in _NOT_HEADERS:
             headers.pop(name, None)
-        return run_job, (self.work, headers)
+        return run_job, (self.work, headers, self.start_by)
+
+    def finish_early(self, result: Result) -> None:
+        """Give the dispatcher a result that the pool has not delivered yet. Any thread may call this."""
+        with self.feeder.stopper.lock:
+            if not self.ended:
+                self._settlement = self.feeder.dispatcher.finish(self.work, result)
 
     def conclude(self, value: Reply | None, error: BaseException | None) -> None:
         """Give the dispatcher the result, and then call the hooks that a custom request class may override."""
         dispatcher = self.feeder.dispatcher
         job = self.work
         if value is not None:
-            self._settlement = dispatcher.finish(job, value.result)
+            self._settlement = dispatcher.finish(job, value.result) or self._settlement
             self._report(value)
         elif self._revoking and self._started:
             dispatcher.finish(job, Result(Dropped(DropReason.REVOKED), interrupted=True))
@@ -306,13 +319,13 @@ class EffectRequest(OutboxRequest):
             self.on_failure(_exception_info(error or Terminated()))
         elif isinstance(error, TimeLimitExceeded):
             self._fail_at_time_limit(error)
-        elif self._was_stopped(error):
+        elif error is None or self._was_stopped(error):  # Without a value or an error, the run has refused to begin.
             dispatcher.held.give_up([job])
         else:
             attempt = job.effect.attempts + 1
             _logger.error("Task %s[%s] lost its process in attempt %d: %r", self.name, self.id, attempt, error)
             self._settlement = dispatcher.finish(job, Result(Crashed(f"{type(error).__name__}: {error}")))
-            self.on_retry(_exception_info(error or WorkerLostError()))
+            self.on_retry(_exception_info(error))
 
     def _fail_at_time_limit(self, error: TimeLimitExceeded) -> None:
         """If a hook raises, the run still uses an attempt."""

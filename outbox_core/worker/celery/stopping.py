@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from billiard.common import EX_SOFTWARE, TERM_SIGNAL
 
+from outbox_core.common.background import log_in_background
 from outbox_core.worker.celery.pool_process import confirm_sigterm
 from outbox_core.worker.loop import IDLE, Loop
 
@@ -78,7 +79,8 @@ class RunStopper:
             request.killed = True
             self._pool.terminate_job(request.worker_pid, _KILL)
             if is_first:
-                _logger.warning("Task %s[%s] did not end when interrupted, and was killed", request.name, request.id)
+                text = "Task %s[%s] did not end when interrupted, and was killed"
+                log_in_background(_logger.warning, text, request.name, request.id)
         if process is not None:
             confirm_sigterm(process.pid)
 

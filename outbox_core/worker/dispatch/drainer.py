@@ -109,7 +109,9 @@ class Drainer:
         # Earlier releases order the launches of tasks by other keys, so a mixture could change their order.
         if any(one.consumes("") for one in self.subscriptions.earlier) and any(one.ordered for one in routes.values()):
             return False
-        return (self._pool.duties().drains or (self._in_pool and bool(routes))) and not self._pool.is_stopping()
+        duties = self._pool.duties()
+        has_subscribed_tasks = bool(duties.queues and routes)
+        return (duties.drains or (self._in_pool and has_subscribed_tasks)) and not self._pool.is_stopping()
 
     def announce(self, tenant_id: str) -> None:
         """Note that a tenant has new events."""

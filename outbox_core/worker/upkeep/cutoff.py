@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from outbox_core.common.background import log_in_background
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.effects.leases import Ends
 from outbox_core.errors import AccessDeniedError
@@ -63,7 +64,7 @@ class Cutoff:
                 continue
             self._ended.add(job)
             self._pool.cancel(job)
-            _log.warning("the lease of %s could not be renewed, so its run is ended", effect.label)
+            log_in_background(_log.warning, "the lease of %s could not be renewed, so its run is ended", effect.label)
         return _CHECK_S
 
 

@@ -30,9 +30,10 @@ class Leases:
         self._pool = pool
         held.on_unused = partial(refund, store, runtime)
         self.recovery = Recovery(store, runtime, held, on_reclaimed)
+        self.recovery.on_lost = pool.cancel
         self._releaser = Loop("releasing work", self._release, on_demand=True)
         self._finished_renewer = Loop("renewing the leases of finished work", self._renew_finished, on_demand=True)
-        self.renewer = Loop("renewing leases", self._renew, busy_wait_s=timings.LEASE_CHECK_S)
+        self.renewer = Loop("renewing leases", self._renew, busy_wait_s=timings.LEASE_CHECK_S, waits_for_log=False)
         self.loops = [self.renewer, self._releaser, self._finished_renewer, self.recovery.loop]
         if runtime.limits.end_unrenewed_runs and pool.has_limits:
             self.loops += Cutoff(store.maintenance.leases, runtime, held, pool).loops

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import effect_label
 from outbox_core.effects.held import ClaimStatus
+from outbox_core.effects.leases import MAX_OVERDUE
 from outbox_core.effects.model import Claim
 from outbox_core.worker.loop import Loop
 
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.job import Job
     from outbox_core.effects.leases import Held, Lease
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
@@ -44,6 +46,8 @@ class Recovery:
         self._runtime = runtime
         self._held = held
         self._on_reclaimed = on_reclaimed
+        self.on_lost: Callable[[Job], None] = lambda _: None
+        """Called once for a stalled job that another worker has reclaimed. No renewal would find that out."""
         interval_s = runtime.limits.renew_interval.total_seconds()
         self._idle_s = min(_IDLE_S, interval_s / 2)
         self._gaps = max(_MIN_GAPS, math.ceil(interval_s / _MAX_GAP_S))
@@ -71,7 +75,11 @@ class Recovery:
     def _recover(self) -> None:
         runtime = self._runtime
         earlier, self._writes = self._writes, {}  # An error ends every series.
+        read_at = runtime.clock.monotonic()
         leases = self._leases.overdue(runtime.limits.effect_lease / 2)
+        if len(leases) < MAX_OVERDUE:
+            for job in self._held.take_reclaimed({lease.held for lease in leases}, read_at):
+                self.on_lost(job)
         statuses = self._held.compare([lease.held for lease in leases if lease.worker == runtime.worker])
         if not leases:
             return

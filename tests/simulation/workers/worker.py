@@ -131,6 +131,9 @@ class Worker:
     def is_stopping(self):
         return self.stopping
 
+    def fail_start(self, error):
+        raise error
+
     def is_idle(self):
         return not (self.running or self.dispatcher.held.unfinished)
 

@@ -1,0 +1,62 @@
+"""Tell from a thread's stack whether it is blocked."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from types import FrameType
+
+
+def frame_of(thread_id: int | None) -> FrameType | None:
+    """Return the frame that a thread is in now. There is none for a greenlet, or for a thread that has ended."""
+    return sys._current_frames().get(thread_id or 0)  # noqa: SLF001 - Python documents it
+
+
+def current_greenlet() -> Any:  # noqa: ANN401 - greenlet is optional
+    """Return the greenlet that calls this, or None in an ordinary thread."""
+    greenlet = sys.modules.get("greenlet")
+    current = greenlet.getcurrent() if greenlet else None
+    return None if current is None or current.parent is None else current
+
+
+class Stack:
+    """The stack of the thread or greenlet that creates it, which any other can read."""
+
+    def __init__(self) -> None:
+        self._thread_id = threading.get_ident()
+        self._greenlet = current_greenlet()
+
+    def frame(self) -> FrameType | None:
+        """Return the frame that it is in now."""
+        return frame_of(self._thread_id) if self._greenlet is None else self._greenlet.gr_frame
+
+
+def log_call(frame: FrameType | None) -> FrameType | None:
+    """Return the outermost frame of `logging` in a stack, or None. It stays the same until that call returns."""
+    outermost = None
+    while frame is not None:
+        if frame.f_globals is vars(logging):
+            outermost = frame
+        frame = frame.f_back
+    return outermost
+
+
+class Streak:
+    """Counts how often in a row a check has found the same value.
+
+    Unlike a duration, the count does not include the time for which the checking process was itself frozen.
+    """
+
+    def __init__(self) -> None:
+        self._value: object = None
+        self._count = 0
+
+    def note(self, value: object) -> int:
+        """Take the value of a check, and return how many checks before it found the same. None never counts."""
+        self._count = self._count + 1 if value is not None and value == self._value else 0
+        self._value = value
+        return self._count

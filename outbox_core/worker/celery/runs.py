@@ -1,0 +1,195 @@
+"""Find out how a run is doing without the worker's event loop, which may be blocked.
+
+Each process keeps a record of its runs. In a process of the prefork pool, a thread answers the main process's
+questions about them. That thread sleeps unless it is asked, and only runs that take seconds are asked about.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import socket
+import threading
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.common.process import PerProcess
+from outbox_core.common.stacks import Stack, Streak, current_greenlet, frame_of, log_call
+from outbox_core.effects.event_loop import LOOP_THREAD
+from outbox_core.effects.leases import Held
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from outbox_core.effects.job import Job, Result
+
+_ANSWER_S = 5.0
+"""How long a process may pause in the middle of an answer."""
+
+_PID_BYTES = 8
+
+
+class RunState(NamedTuple):
+    """What a process knows about a job."""
+
+    has_begun: bool
+    blocked_checks: int = 0
+    """How many earlier checks in a row have found the run in the log call that it is in now."""
+    result: Result | None = None
+    """The result of a run that has ended, which may still be on its way to the main process."""
+
+
+@dataclass(slots=True)
+class _Run:
+    job: Job
+    stack: Stack = field(default_factory=Stack)
+    log_calls: Streak = field(default_factory=Streak)
+
+    def check(self) -> RunState:
+        call = log_call(self.stack.frame())
+        awaits_coroutine = bool(self.job.cancellation.interrupts)
+        if call is None and awaits_coroutine:
+            loop_id = next((thread.ident for thread in threading.enumerate() if thread.name == LOOP_THREAD), None)
+            call = log_call(frame_of(loop_id))
+        return RunState(has_begun=True, blocked_checks=self.log_calls.note(call))
+
+
+class Runs:
+    """The runs of one process."""
+
+    def __init__(self) -> None:
+        self._running: dict[Held, _Run] = {}
+        self._last_result: dict[Held, Result] = {}
+        self._is_answering = False
+
+    @contextmanager
+    def running(self, job: Job) -> Iterator[None]:
+        """Enclose a job's run."""
+        self._last_result = {}
+        self._running[held_as(job)] = _Run(job)
+        try:
+            yield
+        finally:
+            self._running.pop(held_as(job), None)
+
+    def keep_result(self, job: Job, result: Result) -> None:
+        """Keep a result until the next run, if the main process can ask for it. Call this before `running` ends."""
+        if self._is_answering:
+            self._last_result = {held_as(job): result}
+
+    def check(self, held: Held) -> RunState:
+        """Return the state of a job's run."""
+        run = self._running.get(held)
+        if (result := self._last_result.get(held)) is not None:
+            return RunState(has_begun=True, result=result)
+        return RunState(has_begun=False) if run is None else run.check()
+
+    def start_answering(self, registrations: socket.socket) -> None:
+        """Answer the main process's questions from now on. Further calls have no effect."""
+        if self._is_answering:
+            return
+        self._is_answering = True
+        with suppress(RuntimeError):  # The process has too many threads.
+            threading.Thread(target=self._answer, args=(registrations,), name="outbox: answering", daemon=True).start()
+
+    def _answer(self, registrations: socket.socket) -> None:
+        if current_greenlet() is None:  # A greenlet shares the mask of the task's thread.
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They must interrupt the task.
+        with suppress(OSError, EOFError):  # The worker has stopped.
+            own, other = socket.socketpair()
+            own.settimeout(None)  # The application may have set a default.
+            with other:
+                socket.send_fds(registrations, [os.getpid().to_bytes(_PID_BYTES)], [other.fileno()])
+            with own:
+                while True:
+                    own.sendall(pickle.dumps(self.check(_receive(own))))
+
+
+runs = PerProcess(Runs, survives_patch=True)
+
+
+class PoolProcesses:
+    """The main process's connections to the processes of its prefork pool. Only one thread may use it.
+
+    Create it before the pool forks. A spawned process does not inherit it, and so cannot be asked.
+    """
+
+    def __init__(self) -> None:
+        self._registered, self.registrations = socket.socketpair(type=socket.SOCK_DGRAM)
+        """A process sends its id and one end of a connection through `registrations`."""
+        self._registered.setblocking(False)
+        self.registrations.settimeout(None)
+        self._connections: dict[int, socket.socket] = {}
+        self._asked: dict[int, Held] = {}
+
+    def update(self) -> None:
+        """Accept the connections of new processes, and close those of processes that have exited."""
+        with suppress(BlockingIOError):
+            while True:
+                message, descriptors, *_ = socket.recv_fds(self._registered, _PID_BYTES, 1)
+                pid = int.from_bytes(message)
+                self._disconnect(pid)
+                for descriptor in descriptors:
+                    os.set_inheritable(descriptor, False)
+                    self._connections[pid] = socket.socket(fileno=descriptor)
+        for pid, connection in list(self._connections.items()):
+            if _peek(connection) == b"":
+                self._disconnect(pid)
+
+    def check(self, pid: int, held: Held) -> RunState | None:
+        """Ask a process about a job, and return its answer to the previous question without waiting for it.
+
+        Returns None if there is no answer, as from a process whose task holds the GIL.
+        """
+        connection = self._connections.get(pid)
+        if connection is None or (pid in self._asked and _peek(connection) is None):
+            return None
+        connection.settimeout(_ANSWER_S)
+        try:
+            asked = self._asked.pop(pid, None)
+            state: RunState | None = None if asked is None else _receive(connection)
+            if state is None or state.result is None:
+                connection.sendall(pickle.dumps(held))
+                self._asked[pid] = held
+        except (OSError, EOFError):
+            self._disconnect(pid)
+            return None
+        return state if asked == held else None
+
+    def _disconnect(self, pid: int) -> None:
+        self._asked.pop(pid, None)
+        if connection := self._connections.pop(pid, None):
+            connection.close()
+
+    def close(self) -> None:
+        """Close every socket."""
+        for connection in (self._registered, self.registrations, *self._connections.values()):
+            connection.close()
+
+
+pool_processes: dict[str, PoolProcesses] = {}
+"""Those of each worker, by the worker's name."""
+
+
+def held_as(job: Job) -> Held:
+    """Return what identifies a job in every process."""
+    return Held(job.effect.effect_id, job.claim_id)
+
+
+def _peek(connection: socket.socket) -> bytes | None:
+    """Return the next byte, None if there is none yet, or no bytes if the connection has ended."""
+    connection.setblocking(False)
+    try:
+        return connection.recv(1, socket.MSG_PEEK)
+    except BlockingIOError:
+        return None
+    except OSError:
+        return b""
+
+
+def _receive(connection: socket.socket) -> Any:
+    """Read one message. Questions and answers alternate, so the buffer takes nothing of a later one."""
+    with connection.makefile("rb") as stream:
+        return pickle.load(stream)  # noqa: S301 - from this worker's own process

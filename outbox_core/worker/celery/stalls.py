@@ -1,0 +1,165 @@
+"""Notice the work that a worker cannot finish, so that other workers can take it.
+
+A lease is renewed by a thread of its own, so it does not show that the run is getting anywhere. A run counts as
+stalled only on evidence, because one that is taken for stalled by mistake runs twice. A task's own code never does,
+however long it takes, except while it is blocked in a log call.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from outbox_core.common.background import log_in_background
+from outbox_core.common.stacks import Streak
+from outbox_core.worker.celery.request import EffectRequest
+from outbox_core.worker.celery.runs import RunState, held_as, pool_processes, runs
+from outbox_core.worker.loop import IDLE, POLL_S, Loop
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from concurrent.futures import Future
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.effects.job import Job
+    from outbox_core.worker.celery.host import RequestHost
+    from outbox_core.worker.celery.internals import PreforkPool
+    from outbox_core.worker.dispatcher import Dispatcher
+
+_logger = logging.getLogger("outbox.dispatcher")
+
+
+@dataclass(slots=True)
+class _Watched:
+    """`missing` counts the checks that have found neither the run nor its result."""
+
+    missing: Streak = field(default_factory=Streak)
+    is_reported: bool = False
+
+
+class StallWatch:
+    """Checks the feeder, the runs and the settler once a second while the worker has work. It never waits for them.
+
+    - A result that the event loop has not read is taken from its process, and stored.
+    - A job that has not begun by its `start_by` is released.
+    - The lease of a stalled run is not renewed, nor are those of the outcomes that a blocked settler holds.
+    - While the worker `is_stalled`, it claims nothing and has no duties.
+
+    The last two end as soon as their cause does. A run whose claim nobody has taken meanwhile just continues.
+    """
+
+    def __init__(
+        self, feeder: RequestHost, dispatcher: Dispatcher | None, prefork: PreforkPool | None, limits: Limits
+    ) -> None:
+        """A worker that has only PostgreSQL has no dispatcher."""
+        self._feeder = feeder
+        self._held = dispatcher.held if dispatcher else None
+        self._prefork = prefork
+        self._processes = pool_processes[feeder.consumer.hostname]
+        self._patience = math.ceil(limits.renew_interval.total_seconds() / POLL_S)
+        """The number of checks after which a run is stalled."""
+        self._feeder_patience = math.ceil(limits.effect_lease.total_seconds() / POLL_S)
+        """It is longer, because a slow broker also delays the event loop."""
+        self._settler_patience = self._patience + math.ceil(limits.op_timeout.total_seconds() / POLL_S)
+        self._turns = Streak()
+        self._settler_positions = {loop: Streak() for loop in dispatcher.settler_loops} if dispatcher else {}
+        self._watched: dict[EffectRequest, _Watched] = {}
+        self._report: Future[object] | None = None
+        self._cause = ""
+        self._check_at = 0.0
+        self.is_stalled = False
+        self.loop = Loop("watching for stalled work", self._step, on_demand=True, busy_wait_s=POLL_S)
+
+    def _step(self) -> float:
+        now = time.monotonic()
+        if now < self._check_at:
+            return self._check_at - now
+        self._check_at = now + POLL_S
+        is_log_blocked = self._report is not None and not self._report.done()
+        turn = self._feeder.awaited_turn()
+        missed_turns = self._turns.note(turn)
+        is_settler_blocked = self._is_settler_blocked()
+        if self._held is not None:
+            self._held.are_outcomes_stalled = is_settler_blocked
+            self._held.stalled = self._check_runs(self._held.running(), is_feeder_late=missed_turns >= self._patience)
+        cause = ""
+        if is_settler_blocked:
+            cause = "the thread that stores outcomes is blocked"
+        elif missed_turns >= self._feeder_patience and not self._feeder.is_stopping():
+            cause = "its event loop is blocked"
+        if cause and not self._cause:
+            self._log("this worker takes no durable tasks while %s", cause)
+        self._cause = cause
+        self.is_stalled = bool(cause) or is_log_blocked
+        holds_work = self._held is not None and not self._held.is_empty
+        return POLL_S if turn is not None or holds_work or self.is_stalled else IDLE
+
+    def _log(self, text: str, *args: object) -> None:
+        """Log an error. Until that has returned, the log counts as blocked, and would block any new run too."""
+        self._report = log_in_background(_logger.error, text, *args)
+
+    def _is_settler_blocked(self) -> bool:
+        """Return whether it has stayed at one instruction for longer than any command to MongoDB may take."""
+        counts = [streak.note(loop.position()) for loop, streak in self._settler_positions.items()]
+        return max(counts, default=0) >= self._settler_patience
+
+    def _check_runs(self, jobs: Sequence[Job], *, is_feeder_late: bool) -> set[Job]:
+        """Check the running jobs, and return those that are stalled."""
+        self._processes.update()
+        running = set(jobs)
+        earlier = self._watched
+        requests = [one for one in self._feeder.requests() if isinstance(one, EffectRequest) and one.work in running]
+        self._watched = {request: earlier.get(request) or _Watched() for request in requests}
+        stalled = set()
+        for request in earlier.keys() & self._watched.keys():  # A quick run is never asked about.
+            watched = self._watched[request]
+            cause = self._check_run(request, watched, is_feeder_late=is_feeder_late)
+            if cause:
+                stalled.add(request.work)
+            if cause and not watched.is_reported:
+                self._log("Task %s[%s] %s, so its lease is not renewed", request.name, request.id, cause)
+            watched.is_reported = bool(cause)
+        return stalled
+
+    def _check_run(self, request: EffectRequest, watched: _Watched, *, is_feeder_late: bool) -> str:
+        """Release the job or store its result if that is due. Return why the run is stalled, or "" if it is not."""
+        job = request.work
+        is_late = job.clock.monotonic() > request.start_by  # This comes first, because the run may begin meanwhile.
+        if is_late and self._waits_for_process(request):
+            self._feeder.release(request)
+            return ""
+        state = self._state_of(request)
+        if state is not None and state.result is not None:
+            request.finish_early(state.result)
+        is_missing = state is not None and not state.has_begun and bool(request.time_start or is_feeder_late)
+        if watched.missing.note(is_missing or None) >= self._patience:
+            return "has neither a run nor a result"
+        return "is blocked in a log call" if state is not None and state.blocked_checks >= self._patience else ""
+
+    def _waits_for_process(self, request: EffectRequest) -> bool:
+        if request.time_start:
+            return False
+        if not (self._feeder.has_processes and request.submitted):
+            return True
+        with suppress(RuntimeError):  # The event loop has changed the queue.
+            return self._prefork is not None and self._prefork.is_queued(request.pool_result)
+        return False
+
+    def _state_of(self, request: EffectRequest) -> RunState | None:
+        """Return None if the state is unknown."""
+        if not self._feeder.has_processes:
+            return runs.get().check(held_as(request.work))
+        process = request.process
+        result = request.pool_result
+        if process is None and self._prefork is not None and result is not None:
+            with suppress(RuntimeError):  # The event loop has changed the queue.
+                process = self._prefork.recipient(result)
+        if process is None:
+            return None
+        if process.exitcode is not None:
+            return RunState(has_begun=False)
+        return self._processes.check(process.pid, held_as(request.work))

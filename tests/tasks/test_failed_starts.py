@@ -1,0 +1,87 @@
+"""A worker or beat in which the outbox cannot start says why, and exits with an error."""
+
+import re
+import socket
+import sys
+
+import pytest
+
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
+
+FAIL = """
+import billiard, threading
+from outbox_core.worker.celery.install import Installation
+
+def fail(*_args, **_options):
+    raise OSError("the disk is on fire")
+"""
+IN_POOL_PROCESS = (
+    "app.outbox_installation.after_loading = lambda: billiard.current_process().name == 'MainProcess' or fail()"
+)
+IN_THREADS = """
+start = threading.Thread.start
+threading.Thread.start = lambda self: fail() if self.name == "outbox: renewing leases" else start(self)
+"""
+IN_BEAT = "import outbox_core.worker.celery.beat_sending as sending\nsending.BeatSending.start = fail"
+WORKER = ("worker", "-lINFO", "-c2", "--without-mingle")
+
+
+def run(shop, code, *words):
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write(f"{FAIL}\n{code}\n")
+    argv = [sys.executable, "-m", "celery", "-A", "tasks", *words]
+    process = shop.supervisor.spawn(
+        "celery", argv, log=shop.folder / "celery.log", cwd=shop.folder, env=shop.environment
+    )
+    wait_until(lambda: process.poll() is not None, 90)
+    return process.poll(), process.log.read_text()
+
+
+@pytest.mark.parametrize(
+    ("code", "words"),
+    [
+        pytest.param("Installation._consume_ticks = fail", WORKER, id="worker_init"),
+        pytest.param(IN_POOL_PROCESS, WORKER, id="worker_process_init"),
+        pytest.param(IN_THREADS, WORKER, id="threads"),
+        pytest.param(IN_THREADS, (*WORKER, "-Pgevent"), id="threads under gevent"),
+        pytest.param(f"{IN_THREADS}\napp.conf.broker_url = 'redis://127.0.0.1:PORT'", WORKER, id="threads, no broker"),
+        pytest.param(IN_BEAT, ("beat",), id="beat_init"),
+        pytest.param(IN_BEAT, (*WORKER, "--beat"), id="beat_init in a worker"),
+    ],
+)
+def test_an_error_at_the_start_is_reported_and_ends_the_program(deploy, code, words):
+    with socket.socket() as closed:  # It is bound, so no other server can have the port.
+        closed.bind(("127.0.0.1", 0))
+        status, log = run(deploy(), code.replace("PORT", str(closed.getsockname()[1])), *words)
+    assert status == 1, log
+    assert "outbox: cannot start, because of OSError: the disk is on fire" in log
+    assert "in fail" in log
+
+
+def test_an_error_in_a_spawned_pool_process_ends_the_worker(deploy):
+    shop = deploy()
+    shop.spawn_pool_processes()
+    status, log = run(shop, IN_POOL_PROCESS, *WORKER)
+    assert (status, "the disk is on fire" in log) == (1, True), log
+
+
+@pytest.mark.parametrize(
+    ("code", "words", "library"),
+    [
+        ("import pymongo, sys\ndel pymongo._csot\nsys.modules['pymongo._csot'] = None", WORKER, "pymongo"),
+        (
+            "import pymongo, sys\ndel pymongo._csot\nsys.modules['pymongo._csot'] = None",
+            ("outbox", "doctor"),
+            "pymongo",
+        ),
+        ("import pymongo\ndel pymongo.MongoClient._retryable_write", ("beat",), "pymongo"),
+        ("import kombu.transport.redis as redis\ndel redis.Channel._put_fanout", WORKER, "kombu"),
+    ],
+)
+def test_a_missing_private_name_is_reported_with_the_tested_versions(deploy, code, words, library):
+    status, log = run(deploy(), code, *words)
+    assert status == 2, log
+    assert re.search(rf"outbox: {library} [\d.]+ lacks {library}\..*tested with: {library} [\d.]+ to [\d.]+", log), log
+    assert "outbox ready" not in log
