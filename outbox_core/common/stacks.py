@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-import logging
+import os
 import sys
 import threading
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from types import FrameType
+
+
+_LOGGING_MODULES = ("logging", "loguru._handler", "structlog._output")
+_WRITE_CALLS = {"x86_64": "1", "aarch64": "64"}
+"""The number of Linux's system call `write`."""
 
 
 def frame_of(thread_id: int | None) -> FrameType | None:
@@ -28,18 +35,34 @@ class Stack:
 
     def __init__(self) -> None:
         self._thread_id = threading.get_ident()
+        self._native_id = threading.get_native_id()
         self._greenlet = current_greenlet()
 
     def frame(self) -> FrameType | None:
         """Return the frame that it is in now."""
         return frame_of(self._thread_id) if self._greenlet is None else self._greenlet.gr_frame
 
+    def log_write(self) -> object:
+        """Return a value that stays equal until the log call that it is in has returned, or None if it is in none.
+
+        On Linux, a direct write to stdout or stderr counts too.
+        """
+        if (call := log_call(self.frame())) is not None or self._greenlet is not None:
+            return call
+        thread = Path("/proc/self/task", str(self._native_id))
+        with suppress(OSError, ValueError):  # There is no such file, or the thread is running.
+            number, descriptor, *_ = (thread / "syscall").read_text("ascii").split()
+            if number == _WRITE_CALLS.get(os.uname().machine) and descriptor in {"0x1", "0x2"}:
+                status = (thread / "status").read_text("utf-8").splitlines()
+                return next((line for line in status if line.startswith("voluntary_ctxt_switches")), None)
+        return None
+
 
 def log_call(frame: FrameType | None) -> FrameType | None:
-    """Return the outermost frame of `logging` in a stack, or None. It stays the same until that call returns."""
+    """Return the outermost frame of a logging library in a stack, or None. It stays the same until its call returns."""
     outermost = None
     while frame is not None:
-        if frame.f_globals is vars(logging):
+        if frame.f_globals.get("__name__") in _LOGGING_MODULES:
             outermost = frame
         frame = frame.f_back
     return outermost

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.common.stacks import Stack, Streak, log_call
+from outbox_core.common.stacks import Stack, Streak
 from outbox_core.common.system import Heartbeat
 from outbox_core.errors import OutboxError
 from outbox_core.lifecycle.consumers import IDLE_SUFFIX
@@ -134,7 +134,7 @@ class ConsumerHeartbeat(Heartbeat):
             if now < renew_at:
                 continue
             renew_at = now + period
-            if log_calls.note(log_call(self._poll_stack.frame())):
+            if log_calls.note(self._poll_stack.log_write()):
                 continue
             try:
                 with self._lock:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.promise("O06")]
 
 FAIL = """
 import billiard, threading

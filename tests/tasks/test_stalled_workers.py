@@ -47,6 +47,15 @@ async def talk_async(self):
     await asyncio.sleep(0)
     talk(self)
 
+@app.task(bind=True, name="write")
+def write(self):
+    if self.request.hostname.startswith("first"):
+        os.dup2(os.open("pipe", os.O_WRONLY), 1)
+    shop.note(self, os.getpid())
+    wait_for("go")
+    os.write(1, b"halfway")
+    shop.note(self, f"finished on {self.request.hostname}")
+
 @app.task(bind=True, name="silent")
 def silent(self, is_busy=False):
     shop.note(self, os.getpid())
@@ -163,6 +172,7 @@ def assert_goes_on(shop):
     [
         ("prefork", "talk"),
         ("prefork", "talk_async"),
+        pytest.param("prefork", "write", marks=pytest.mark.skipif(sys.platform != "linux", reason="it needs /proc")),
         pytest.param("threads", "talk", marks=pytest.mark.soak),
         ("solo", "talk"),
         pytest.param("gevent", "talk", marks=pytest.mark.soak),

@@ -48,7 +48,7 @@ class _Run:
     log_calls: Streak = field(default_factory=Streak)
 
     def check(self) -> RunState:
-        call = log_call(self.stack.frame())
+        call = self.stack.log_write()
         awaits_coroutine = bool(self.job.cancellation.interrupts)
         if call is None and awaits_coroutine:
             loop_id = next((thread.ident for thread in threading.enumerate() if thread.name == LOOP_THREAD), None)
