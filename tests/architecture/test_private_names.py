@@ -23,7 +23,9 @@ NOT_CHECKED = {
     **dict.fromkeys(["_children", "_filter_x_death_headers", "_get_custom_headers", "_protected"], "a refused header"),
     **dict.fromkeys(["_id", "_id_"], "MongoDB's"),
     "_discard_awaited_by": "a callback that is skipped if it occurs",
-    "_schedule": "a field of the outbox's own forms",
+    **dict.fromkeys(
+        ["_content", "_letters", "_limit", "_schedule", "_settings"], "the outbox's own, looked up by a string"
+    ),
     "_termui_impl": "imported only by the type checker",
     "_orig_": "the start of the listed names of a crontab's fields",
 }
@@ -71,23 +73,28 @@ def defined(tree):
 
 
 def reached(tree):
-    """Yield the names that a module imports, looks up by a string, or uses on another object than `self`."""
+    """Yield the attributes that a module uses on another object than `self`."""
+    for node in nodes(tree):
+        if isinstance(node, ast.Attribute) and _name_of(node.value) not in {"self", "cls"}:
+            yield node.attr
+
+
+def looked_up(tree):
+    """Return the private names that a module imports from a library, or looks up by a string."""
+    names = set()
     for node in nodes(tree):
         match node:
-            case ast.Attribute(ast.Name("self" | "cls")):
-                pass
-            case ast.Attribute(attr=name) | ast.Subscript(slice=ast.Constant(str(name))):
-                yield name
-            case ast.Compare(ast.Constant(str(name)), [ast.In() | ast.NotIn()]):
-                yield name
+            case ast.Subscript(slice=ast.Constant(name)) | ast.Compare(ast.Constant(name), [ast.In() | ast.NotIn()]):
+                names.add(name)
             case ast.Call(ast.Name("getattr" | "hasattr" | "setattr" | "delattr"), [_, name, *_]):
-                yield from _strings(name)
+                names |= _strings(name)
             case ast.Call(ast.Attribute(attr="get" | "pop" | "object"), arguments):
-                yield from (one.value for one in arguments if isinstance(one, ast.Constant))
-            case ast.ImportFrom(module, names) if module.split(".")[0] not in PACKAGES:
-                yield from (*module.split("."), *(one.name for one in names))
-            case ast.Import(names):
-                yield from (part for one in names for part in one.name.split("."))
+                names |= {one.value for one in arguments if isinstance(one, ast.Constant)}
+            case ast.ImportFrom(module, imported) if module.split(".")[0] not in PACKAGES:
+                names |= {*module.split("."), *(one.name for one in imported)}
+            case ast.Import(imported):
+                names |= {part for one in imported for part in one.name.split(".")}
+    return {name for name in names if PRIVATE.fullmatch(str(name))}
 
 
 def _strings(tree):
@@ -112,7 +119,7 @@ def overridden(tree):
 
 def used(tree):
     """Return the private names that a module uses, and that may belong to another module."""
-    return {name for name in (*reached(tree), *overridden(tree)) if PRIVATE.fullmatch(str(name))}
+    return {name for name in (*reached(tree), *overridden(tree)) if PRIVATE.fullmatch(name)} | looked_up(tree)
 
 
 def used_in_internals(tree):
@@ -124,18 +131,20 @@ def used_in_internals(tree):
 
 
 def test_every_private_name_of_a_library_that_the_source_uses_is_listed():
-    """A name that the project also defines counts as its own, unless an `internals` module uses it."""
-    own, elsewhere, in_internals = set(), set(), set()
+    """An attribute that the project also defines counts as its own, unless an `internals` module uses it."""
+    own, elsewhere, in_internals, foreign = set(), set(), set(), set()
     for file, text in sources().items():
         tree = ast.parse(text)
         own |= defined(tree)
+        foreign |= looked_up(tree)
         if file.name == "internals.py":
             in_internals |= used_in_internals(tree)
         else:
             elsewhere |= used(tree)
-    foreign = (in_internals & extended_names()) | ((in_internals | elsewhere) - own)
+    foreign |= (in_internals & extended_names()) | ((in_internals | elsewhere) - own)
     unlisted = foreign - listed() - NOT_CHECKED.keys()
-    assert sorted(name for name in unlisted if not name.startswith("_outbox")) == [], f"add them to {TABLE.name}"
+    names = sorted(name for name in unlisted if not name.startswith("_outbox"))
+    assert not names, f"add to {TABLE.name}: {' '.join(names)}"
 
 
 def test_every_listed_private_name_is_used():

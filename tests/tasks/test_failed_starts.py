@@ -45,7 +45,7 @@ def run(shop, code, *words):
         pytest.param("Installation._consume_ticks = fail", WORKER, id="worker_init"),
         pytest.param(IN_POOL_PROCESS, WORKER, id="worker_process_init"),
         pytest.param(IN_THREADS, WORKER, id="threads"),
-        pytest.param(IN_THREADS, (*WORKER, "-Pgevent"), id="threads under gevent"),
+        pytest.param(IN_THREADS, (*WORKER, "--pool=gevent"), id="threads under gevent"),
         pytest.param(f"{IN_THREADS}\napp.conf.broker_url = 'redis://127.0.0.1:PORT'", WORKER, id="threads, no broker"),
         pytest.param(IN_BEAT, ("beat",), id="beat_init"),
         pytest.param(IN_BEAT, (*WORKER, "--beat"), id="beat_init in a worker"),

@@ -179,7 +179,7 @@ def assert_goes_on(shop):
     ],
 )
 def test_a_run_that_is_blocked_by_a_full_log_goes_to_another_worker(shop, log, pool, task):
-    worker(shop, "first", f"-P{pool}", f"--logfile={log.path}")
+    worker(shop, "first", f"--pool={pool}", f"--logfile={log.path}")
     result = send(shop, task)
     await_start(shop, result)
     second = worker(shop, "second")
@@ -220,7 +220,7 @@ def test_a_blocked_run_passes_on_its_ordering_key_and_a_silent_one_beside_it_is_
 
 @pytest.mark.parametrize("pool", ["threads", "gevent"])
 def test_a_run_that_waits_for_a_logging_lock_goes_to_another_worker(shop, pool):
-    worker(shop, "first", f"-P{pool}", "-lWARNING")
+    worker(shop, "first", f"--pool={pool}", "-lWARNING")
     result = send(shop, "talk")
     await_start(shop, result)
     send(shop, "hold_log_lock")
@@ -302,7 +302,7 @@ def test_a_worker_that_cannot_store_outcomes_lets_go_of_them(shop):
 def test_long_runs_are_kept_in_every_pool_and_during_a_warm_shutdown(shop):
     workers, results = [], []
     for pool in ("prefork", "threads", "solo", "gevent"):
-        workers.append(worker(shop, pool, f"-P{pool}", "-c1", f"-Q{pool}"))
+        workers.append(worker(shop, pool, f"--pool={pool}", "-c1", f"-Q{pool}"))
         results.append(shop.app.send_task("silent", queue=pool, durable=True))
     await_start(shop, *results)
     worker(shop, "idle", "-Qprefork,threads,solo,gevent")
