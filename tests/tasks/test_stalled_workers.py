@@ -22,7 +22,7 @@ PATIENCE = 90
 APPLICATION = """
 import asyncio, logging, os, threading, time
 from pathlib import Path
-from celery import signals
+from celery import Task, signals
 from celery.worker.control import control_command
 
 def wait_for(name):
@@ -62,6 +62,11 @@ def silent(self, is_busy=False):
     while not Path("end").exists():
         time.sleep(0 if is_busy else 0.05)
     return "x" * 500_000
+
+@app.task(name="ordinary_wait", base=Task)
+def ordinary_wait():
+    Path("waiting").touch()
+    wait_for("end")
 
 @app.task(name="hold_log_lock")
 def hold_log_lock():
@@ -315,3 +320,21 @@ def test_long_runs_are_kept_in_every_pool_and_during_a_warm_shutdown(shop):
     await_done(shop, *results)
     assert_ran_once(shop, *results)
     assert [one.name for one in workers if "ERROR" in one.log.read_text()] == []
+
+
+@pytest.mark.soak_variants
+@pytest.mark.parametrize("pool", ["threads", "gevent"])
+def test_a_job_that_waits_in_the_pool_behind_ordinary_tasks_keeps_its_place(shop, pool):
+    first = worker(shop, "first", f"--pool={pool}")
+    for _ in range(4):
+        shop.app.send_task("ordinary_wait")
+    wait_until((shop.folder / "waiting").exists)
+    result = send(shop, "silent")
+    wait_until(lambda: shop.row(result)["state"] == "claimed")
+    time.sleep(1.5 * LEASE_S)
+    claims = shop.row(result)["claims"]
+    (shop.folder / "end").touch()
+    await_done(shop, result)
+    assert_ran_once(shop, result)
+    assert shop.row(result)["claims"] == claims <= 2
+    assert "ERROR" not in first.log.read_text()

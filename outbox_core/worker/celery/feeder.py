@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import socket
 import time
 from collections import deque
@@ -69,7 +70,6 @@ class PoolFeeder:
         self.closing = False
         self._installation = installation
         self._lacks_default_queue = installation.lacks_default_queue
-        self._start_within_s = 2 * installation.settings.limits.renew_interval.total_seconds()
         self._backends = installation.tasks.backends
         self._with_lasting_results = installation.tasks.with_lasting_results[:_MAX_EXAMPLES]
         self._receiver = Receiver(self, installation.outbox, installation.tasks)
@@ -91,6 +91,10 @@ class PoolFeeder:
         self._next_poll_at = 0.0
         self._is_async_prefork = self.has_processes and consumer.hub is not None
         self._prefork: PreforkPool | None = None
+        self._start_within_s = math.inf
+        """How long a job may wait in the pool. There is no limit in a pool that queues it behind ordinary tasks."""
+        if self._is_async_prefork and consumer.controller.pool_putlocks:
+            self._start_within_s = 2 * installation.settings.limits.renew_interval.total_seconds()
         self._stalls: StallWatch | None = None
         self._turn = 0
         self._check_due = False
@@ -214,10 +218,11 @@ class PoolFeeder:
     def awaited_turn(self) -> int | None:
         """Return how often the pool has been fed, which is at least once a second while the worker has work.
 
-        Returns None if no turn is expected, because there is no work or the solo pool is running a task.
+        Returns None if no turn is expected, because there is no work, or a pool without processes is full. Feeding
+        the solo and gevent pools then waits for a task to end.
         """
-        is_expected = self._has_work() and not (self.is_solo and state.active_requests)
-        return self._turn if is_expected else None
+        is_full = not self.has_processes and len(state.active_requests) >= self._concurrency()
+        return self._turn if self._has_work() and not is_full else None
 
     def share(self) -> int:
         """Return the processes that ordinary tasks leave free or, while those keep arriving, at least half of them."""

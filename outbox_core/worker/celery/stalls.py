@@ -135,7 +135,8 @@ class StallWatch:
         state = self._state_of(request)
         if state is not None and state.result is not None:
             request.finish_early(state.result)
-        is_missing = state is not None and not state.has_begun and bool(request.time_start or is_feeder_late)
+        should_have_begun = bool(request.time_start) or (is_feeder_late and self._feeder.has_processes)
+        is_missing = should_have_begun and state is not None and not state.has_begun
         if watched.missing.note(is_missing or None) >= self._patience:
             return "has neither a run nor a result"
         return "is blocked in a log call" if state is not None and state.blocked_checks >= self._patience else ""
@@ -143,7 +144,7 @@ class StallWatch:
     def _waits_for_process(self, request: EffectRequest) -> bool:
         if request.time_start:
             return False
-        if not (self._feeder.has_processes and request.submitted):
+        if not request.submitted:
             return True
         with suppress(RuntimeError):  # The event loop has changed the queue.
             return self._prefork is not None and self._prefork.is_queued(request.pool_result)
