@@ -215,6 +215,8 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
                      name different databases
     checks           only if found: failed checks of docs/reference/checks.md;
                      an error if the app is strict
+    libraries        only if found: a library that lacks a private name which
+                     the outbox needs
     broker client    a redis-py that kombu cannot use
     broker settings  Celery settings that workers need to outlast Redis faults
     app              without -A: workers run an app that is not loaded, so
@@ -231,6 +233,8 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
             checks, results = _check_reports(app.outbox, role, workers)
         else:
             checks, results = _check_app(app, role)
+    if problem := app.outbox_installation.library_problem():
+        results["libraries"] = CheckResult("error", *problem)
     results = {name: result._replace(text=redact(result.text)) for name, result in results.items()}
     healthy = all(result.status != "error" for result in results.values())
     if as_json:

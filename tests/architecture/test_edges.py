@@ -73,6 +73,7 @@ NAMED_EDGES = {
     "outbox_core/tasks/steps/errors.py",
     "outbox_core/telemetry/otel.py",
     "outbox_core/worker/celery/beat.py",
+    "outbox_core/worker/celery/failed_start.py",
     "outbox_core/worker/celery/feeder.py",
     "outbox_core/worker/celery/mailbox.py",  # Each transport has its own errors.
     "outbox_core/worker/celery/health.py",
@@ -87,6 +88,7 @@ NAMED_EDGES = {
     "outbox_core/worker/celery/unacked.py",
     "outbox_core/worker/lifecycle_consumer.py",
     "outbox_core/worker/loop.py",
+    "outbox_core/worker/service.py",  # An error in the start of its threads ends the worker.
     "outbox_core/worker/slice.py",
     "tasks/consumer.py",
 }

@@ -8,9 +8,10 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import time
 import uuid
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from urllib.parse import urlsplit
 
 import amqp

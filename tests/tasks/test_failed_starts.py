@@ -24,6 +24,7 @@ IN_THREADS = """
 start = threading.Thread.start
 threading.Thread.start = lambda self: fail() if self.name == "outbox: renewing leases" else start(self)
 """
+IN_STEP = "import outbox_core.worker.celery.feeder as feeder\nfeeder.PoolFeeder.start = fail"
 IN_BEAT = "import outbox_core.worker.celery.beat_sending as sending\nsending.BeatSending.start = fail"
 WORKER = ("worker", "-lINFO", "-c2", "--without-mingle")
 
@@ -44,6 +45,9 @@ def run(shop, code, *words):
     [
         pytest.param("Installation._consume_ticks = fail", WORKER, id="worker_init"),
         pytest.param(IN_POOL_PROCESS, WORKER, id="worker_process_init"),
+        pytest.param(IN_STEP, WORKER, id="bootstep"),
+        pytest.param(f"{IN_STEP}\napp.conf.broker_url = 'redis://127.0.0.1:PORT'", WORKER, id="bootstep, no broker"),
+        pytest.param("import outbox_core.worker.celery.step as step\nstep.extend_panel = fail", WORKER, id="prepare"),
         pytest.param(IN_THREADS, WORKER, id="threads"),
         pytest.param(IN_THREADS, (*WORKER, "--pool=gevent"), id="threads under gevent"),
         pytest.param(f"{IN_THREADS}\napp.conf.broker_url = 'redis://127.0.0.1:PORT'", WORKER, id="threads, no broker"),
@@ -85,3 +89,11 @@ def test_a_missing_private_name_is_reported_with_the_tested_versions(deploy, cod
     assert status == 2, log
     assert re.search(rf"outbox: {library} [\d.]+ lacks {library}\..*tested with: {library} [\d.]+ to [\d.]+", log), log
     assert "outbox ready" not in log
+
+
+def test_doctor_reports_a_private_name_whose_absence_raises_no_error(deploy):
+    status, log = run(
+        deploy(), "import celery.result\ndel celery.result.AsyncResult._maybe_set_cache", "outbox", "doctor"
+    )
+    assert status == 1, log
+    assert re.search(r"error +libraries: celery [\d.]+ lacks .*_maybe_set_cache.*\n +fix: .*celery 5.5.3 to", log), log

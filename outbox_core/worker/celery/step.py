@@ -15,6 +15,7 @@ from outbox_core.outbox import Outbox
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.celery.broker import keep_reconnecting, trim_queue
 from outbox_core.worker.celery.control import extend_panel
+from outbox_core.worker.celery.failed_start import exit_on_error
 from outbox_core.worker.celery.feeder import PoolFeeder, is_requested
 from outbox_core.worker.celery.guard import BrokerGuard
 from outbox_core.worker.celery.intake import Intake
@@ -52,6 +53,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         consumer.outbox_intake = Intake(consumer, self._feeder)
         consumer.blueprint.on_start = self._prepare
 
+    @exit_on_error()
     def _prepare(self) -> None:
         """Adapt the consumer's other steps, which all exist now, before the first of them starts."""
         consumer = self._feeder.consumer
@@ -61,6 +63,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         ConsumerStart(self._feeder, self._start_without_broker)
         extend_panel()
 
+    @exit_on_error()
     def _start_without_broker(self) -> None:
         if self._service is None:
             _logger.warning("the broker is not ready yet; durable tasks start without it")
@@ -68,6 +71,7 @@ class DispatcherStep(bootsteps.StartStopStep):
             self.start(self._feeder.consumer)
             self._installation.report_health(self._feeder.consumer)
 
+    @exit_on_error()
     def start(self, consumer: Any) -> None:
         """Start the dispatcher, unless it is running."""
         if self._service is not None:
