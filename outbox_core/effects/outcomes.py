@@ -233,6 +233,7 @@ class TransitionValues:
     placement: Placement | None = None
     calls_ordinary: bool = False
     interrupted: bool = False
+    unstarted: bool = False
     batch_limit: int = 0
     keep: timedelta | None = None
     is_refusal: bool = False

@@ -90,10 +90,12 @@ class CallKeys:
 class EffectWriter(Protocol):
     """The methods of `EffectStore` that also work across a group of tenants."""
 
-    def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
+    def materialize(
+        self, effects: Sequence[NewEffect], now: datetime, transaction: Transaction | None = None
+    ) -> frozenset[str]:
         """Insert effects with creation time `now` and return the new ids. Idempotent.
 
-        These include the ids of the effects' calls that were stored.
+        These include the ids of the effects' calls that were stored. In a transaction, no call is stored.
         Existing effects are unchanged, in any state. Returns only once every effect is durable on a majority. Raises
         RowsRefusedError if the store permanently rejects some, and TransientError for any other failure, including a
         write concern error: the cursor moves next, and must not pass effects that a failover could roll back (E12).
@@ -184,11 +186,12 @@ class EffectWriter(Protocol):
         """
 
     def release(
-        self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False, interrupted: bool = False
+        self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False, interrupted: bool | None = None
     ) -> int:
         """Release effects without an outcome, keeping their due order and attempts. Return how many were still held.
 
-        With `interrupted`, their runs had started. It treats locked effects as `settle_claims` does.
+        `interrupted` says whether their runs had started, or is None if the caller does not know. It treats locked
+        effects as `settle_claims` does.
         """
 
     def settle_claims(self, claims: Claims, *, had_conflict: bool = False) -> Settled:
@@ -433,7 +436,7 @@ class EffectStore(EffectWriter, Protocol):
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """Return raw effects by id, omitting missing ones."""
 
-    def stored(self, effect_ids: Iterable[str]) -> Mapping[str, StoredEffect]:
+    def stored(self, effect_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, StoredEffect]:
         """Like `rows`, with typed effects."""
 
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:

@@ -406,6 +406,11 @@ class StoredEffect:
         return self._number("claims")
 
     @property
+    def unused_claims(self) -> int:
+        """How many of its claims are known to have ended before a run. Release 0.6.0 does not count them."""
+        return self._number("unused_claims")
+
+    @property
     def attempts(self) -> int:
         """How many attempts its failures and expired leases have used."""
         return self._number("attempts")

@@ -11,9 +11,11 @@ from outbox_core.effects.model import RESTORED, TASK
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.paths import OPEN_WAIT
 from outbox_core.effects.states import (
+    BLOCK,
     CRASHED,
     KILLED,
     PASS_OVER,
+    PAUSE,
     RECLAIM,
     RENEW,
     REPLAY,
@@ -149,6 +151,7 @@ def edge_update(
     if not_before is not None:
         fields["not_before"] = not_before
     fields |= _flags(edge) | _ordering(edge) | _start_mark(edge) | _interruption(edge, values)
+    fields |= _unused_claim(edge, values)
     if edge is RENEW:  # One that changes nothing is no write, so it does not abort the transaction of a step.
         fields["updated_at"] = {"$cond": [{"$gt": [not_before, "$not_before"]}, NOW, "$updated_at"]}
     if edge is RECLAIM:
@@ -180,6 +183,12 @@ def _interruption(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     """Mark a run whose process could not report `calls_ordinary`. Unlike the history, this outlasts an erasure."""
     was_killed = values.error_class in (*KILLED, BotOverstayedError.__name__)
     return {"interrupted": True} if edge is RECLAIM or was_killed or values.interrupted else {}
+
+
+def _unused_claim(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Count a claim that has certainly started no run. Any other claim may have, even if it leaves no trace."""
+    is_unused = values.unstarted or edge in (PASS_OVER, REROUTE, BLOCK, PAUSE)
+    return {"unused_claims": _plus_one("unused_claims")} if is_unused else {}
 
 
 def _restart(edge: Edge, values: TransitionValues) -> dict[str, Any]:

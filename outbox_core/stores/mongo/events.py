@@ -151,8 +151,8 @@ class MongoEventLog:
             query["type"] = {"$in": list(wanted.types)}
         return self._read_fields(query, "by_seq", pymongo.ASCENDING, limit, {"data": 0})
 
-    def mark_backfilled(self, name: str, seqs: Sequence[int]) -> None:
-        self._add_to_list("backfilled", name, seqs)
+    def mark_backfilled(self, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
+        self._add_to_list("backfilled", name, seqs, transaction)
 
     def mark_dropped(self, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
         self._add_to_list("dropped", name, seqs, transaction)

@@ -277,10 +277,11 @@ class Claiming(EffectCollections):
         return effects, len(malformed)
 
     def release(
-        self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False, interrupted: bool = False
+        self, claim: Claim, effect_ids: Iterable[str], *, had_conflict: bool = False, interrupted: bool | None = None
     ) -> int:
         ids = list(effect_ids)
-        write = partial(self._move, states.RELEASE, ids, TransitionValues(interrupted=interrupted), claim.claim_id)
+        values = TransitionValues(interrupted=interrupted is True, unstarted=interrupted is False)
+        write = partial(self._move, states.RELEASE, ids, values, claim.claim_id)
         return self._write_claimed(ids, write, had_conflict=had_conflict)
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:

@@ -23,6 +23,7 @@ from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.store import CreatedEffect
 
 _INDEXED_BY_SUBSCRIPTION = (State.PAUSED, State.FAILED)
@@ -65,8 +66,13 @@ class Listing(EffectCollections):
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         return self._by_ids(EFFECTS, effect_ids)
 
-    def stored(self, effect_ids: Iterable[str]) -> Mapping[str, StoredEffect]:
-        return {effect_id: self._with_parameters(document) for effect_id, document in self.rows(effect_ids).items()}
+    def stored(self, effect_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, StoredEffect]:
+        if transaction is None:
+            documents = list(self.rows(effect_ids).values())
+        else:
+            query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenant}
+            documents = list(self._read(query, None, transaction))
+        return {document["_id"]: self._with_parameters(document) for document in documents}
 
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         return self._by_ids(RUNS, effect_ids)

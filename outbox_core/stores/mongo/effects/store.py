@@ -169,10 +169,16 @@ class MongoEffectStore(
         except InvalidInputError as error:
             raise UnstorableRowError(str(error)) from error
 
-    def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
+    def materialize(
+        self, effects: Sequence[NewEffect], now: datetime, transaction: Transaction | None = None
+    ) -> frozenset[str]:
         for effect in effects:
             if effect.tenant_id not in self._others:
                 require_own(self._tenant, effect.tenant_id, "an effect")
+        if session := session_of(transaction):
+            documents = [effect_document(effect, now) for effect in effects]
+            new_indexes = insert_missing(collection_in(transaction, self._effects), documents, session)
+            return frozenset(effect.effect_id for index, effect in enumerate(effects) if index in new_indexes)
         inserted = self._insert_with_calls(effects, now)
         effects = [effect for effect in effects if effect.effect_id not in inserted]
         refused: dict[str, str] = {}
