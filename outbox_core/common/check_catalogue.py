@@ -299,6 +299,10 @@ class Check(Enum):
     SUBSCRIBERS_OVERLAP = (
         "subscribers-overlap",
         Stage.REPORT,
-        "A type of event moves to another task, and both tasks run for it until the deploy has ended.",
-        "Keep the task's name and queue, or make the two tasks safe to run for one event.",
+        "A type of event moves to another task, but the former task still has calls for it.",
+        (
+            "If both tasks run during the deploy, keep the task's name and queue, or make the two safe to run for one "
+            "event. If a call stays, keep or restore its task, without that type in its `on`, until "
+            "`outbox tasks list --name` shows no unfinished call of it."
+        ),
     )

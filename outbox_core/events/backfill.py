@@ -8,12 +8,14 @@ as long as the event. A crash may follow any of these writes:
 3. Name the launches in the events. After a crash, the next attempt does that, or the worker that claims a launch.
 
 They share no transaction, because the locks of a killed process would stop the next attempt for over a minute.
+Only a handover stores launches in a transaction, because it must cancel the former calls with them.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
@@ -33,27 +35,29 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import NewEffect
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
 
 
-def give_events(
+def give_events(  # noqa: PLR0913, PLR0917 - only a handover passes the optional ones
     store: TenantStore,
     runtime: Runtime,
     subscription: Subscription,
     events: Iterable[Event],
     backfilled_ids: Container[str] = (),
     receipts: Mapping[str, str] | None = None,
-    *,
     repeat: str = "",
+    opened: OutboxTransaction | None = None,
 ) -> int:
     """Launch a subscription for those of a tenant's events that it matches and has not had.
 
     Those in `backfilled_ids` wait behind live work, and the others have the normal priority. With the token
     `repeat`, all wait behind live work, and those that were delivered before are delivered again. `receipts` has
-    the value of RECEIPTS_OF by event id.
+    the value of RECEIPTS_OF by event id. With `opened`, the launches are stored in that transaction.
 
     Returns the number of new launches. Raises RowsRefusedError if one cannot be stored, and TransientError. After an
     error or a crash, repeat the call. An event whose journal entry is gone is given unless its launch or run is stored.
@@ -70,7 +74,7 @@ def give_events(
     for index, launch in enumerate(launches.effects):
         if receipts and launch.event_id in receipts:
             launches.effects[index] = replace(launch, trace={**launch.trace, RECEIPTS_OF: receipts[launch.event_id]})
-    count = giver.write(launches, selection.unrecorded)
+    count = giver.write(launches, selection.unrecorded, opened)
     if launches.failures:
         raise RowsRefusedError(launches.failures, frozenset())
     return count
@@ -244,25 +248,32 @@ class EventGiver:
             )
         return launches
 
-    def write(self, launches: Launches, unrecorded: Sequence[tuple[LaunchName, int]]) -> int:
+    def write(
+        self, launches: Launches, unrecorded: Sequence[tuple[LaunchName, int]], opened: OutboxTransaction | None = None
+    ) -> int:
         """Store the launches, record them and the `unrecorded` ones in their events, and return how many are new."""
         store = self._store
-        self._record(unrecorded)  # First, because an event lists its launches in order.
+        transaction = opened.transaction if opened else None
+        self._record(unrecorded, transaction)  # First, because an event lists its launches in order.
         new_ids: frozenset[str] = frozenset()
         if launches.effects:
             store.subscriptions.remember([self._subscription])
-            new_ids = store.effects.materialize(launches.effects, launches.now)
-        self._record((LaunchName(effect.sub_id, effect.repeat), effect.seq) for effect in launches.effects)
+            new_ids = store.effects.materialize(launches.effects, launches.now, transaction)
+        self._record(((LaunchName(one.sub_id, one.repeat), one.seq) for one in launches.effects), transaction)
         new = [effect for effect in launches.effects if effect.effect_id in new_ids]
-        hint_effects(store.effects, self._runtime.hints, new, launches.now)
+        announce = partial(hint_effects, store.effects, self._runtime.hints, new, launches.now)
+        if opened:
+            opened.on_commit(announce)
+        else:
+            announce()
         return len(new)
 
-    def _record(self, launches: Iterable[tuple[LaunchName, int]]) -> None:
+    def _record(self, launches: Iterable[tuple[LaunchName, int]], transaction: Transaction | None) -> None:
         seqs_by_name = defaultdict(list)
         for name, seq in launches:
             seqs_by_name[name].append(seq)
         for name, seqs in seqs_by_name.items():
-            self._store.log.mark_backfilled(str(name), seqs)
+            self._store.log.mark_backfilled(str(name), seqs, transaction)
 
     def _launch_id(self, event: Event) -> str:
         return launch_key(event.tenant_id, event.event_id, self._sub_id)

@@ -19,7 +19,7 @@ from outbox_core.effects.outcomes import Rerouted
 from outbox_core.effects.stored_queues import broker_queue, is_separate, left_queue, moved_queue
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.model import Event
-from outbox_core.events.moving import has_started, is_untouched
+from outbox_core.events.moving import is_untouched, may_have_started
 from outbox_core.events.subscriptions import failing_term
 from outbox_core.events.versions import declares, reporting, versions_of
 from outbox_core.tasks.display import read_message
@@ -104,7 +104,7 @@ class Leaving:
         if task and task.is_unique:
             return True
         stored = self._store.tenant(effect.tenant_id).effects.stored([effect.effect_id])
-        if successors > 1 and any(map(has_started, stored.values())):
+        if successors > 1 and any(map(may_have_started, stored.values())):
             return True
         return not all(map(is_untouched, stored.values()))
 

@@ -2,32 +2,61 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.outcomes import CANCELLED
-from outbox_core.effects.repeats import RECEIPTS_OF
-from outbox_core.effects.states import CANCEL, RERUN, RUN_NOW
+from outbox_core.effects.repeats import RECEIPTS_OF, REPEAT, LaunchName
+from outbox_core.effects.states import CANCEL, RERUN, RUN_NOW, State
 from outbox_core.events.bots import event_argument
 from outbox_core.events.subscriptions import mismatch
 from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from outbox_core.effects.stored import StoredEffect
     from outbox_core.events.deliveries import Delivery
     from outbox_core.events.model import Event
     from outbox_core.events.retiring import Handover
+    from outbox_core.events.subscriptions import Subscription
 
 WHY_CANCELLED = "the task no longer subscribes to its event"
 _EDGES_WITHOUT_RUN = {CANCEL.name, RERUN.name, RUN_NOW.name}
 
 
+class Move(NamedTuple):
+    """An event, and the matches and calls that its successors replace in one transaction."""
+
+    event: Event
+    work: Sequence[StoredEffect]
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether any of the work may have made `run_once` writes."""
+        return any(map(may_have_started, self.work))
+
+    @property
+    def receipts(self) -> str:
+        """The effect id whose receipts the successor must use, or ""."""
+        return next((receipts_of(one) for one in self.work if may_have_started(one)), "")
+
+    @property
+    def repeat(self) -> str:
+        """The token with which an operator has asked for the event again, or ""."""
+        names = (LaunchName(one.name, one.trace_entry(REPEAT)) for one in self.work)
+        return max(name.before_drops(self.event.backfilled_launches).repeat for name in names)
+
+
+def successors_for(event: Event, handover: Handover) -> list[Subscription]:
+    """Return the successors that take over an event."""
+    return [one for one in handover.successors if mismatch(one, event.attributes) is None]
+
+
 def can_move(work: StoredEffect, event: Event, handover: Handover) -> bool:
-    """Return whether the successors can take over a match or call, which was made for `event`."""
-    if work.name != handover.sub_id or handover.stays(event):
+    """Return whether a match or call stands for nothing but `event`, and has a successor. This ignores its receipts."""
+    if work.name != handover.sub_id or not work.is_unfinished:
         return False
-    if has_started(work) and not _leaves_one_call(event, handover):
+    if handover.stays(event) or not successors_for(event, handover):
         return False
     if not handover.is_task_gone:
         return is_untouched(work)
@@ -39,17 +68,43 @@ def can_move(work: StoredEffect, event: Event, handover: Handover) -> bool:
     return not work.merged_calls or len(handover.successors) == 1
 
 
-def others_allow_move(work: StoredEffect, others: Sequence[Delivery]) -> bool:
-    """Return whether work can move, given its event's deliveries to the other tasks that no longer subscribe to it.
+def with_others(move: Move, handover: Handover, others: Iterable[tuple[Handover, Delivery]]) -> Move | None:
+    """Add the event's work for the other tasks that the successors replace. Returns None if all of it must stay.
 
-    A successor replaces them all, but can use the receipts of only one. So once any has started, all stay.
+    When `send` and `text` are merged into `mail`, `mail` makes the writes of both, but can use the receipts of only
+    one. So neither call may have started, and both are cancelled together, because one that was left could start later.
     """
-    for other in others:
-        if other.work and has_started(other.work) and not was_handed_over(other.work):
-            return False
-        if other.is_unfinished and has_started(work):
-            return False
-        if other.may_have_succeeded and not other.is_unfinished:
+    work = list(move.work)
+    for other, delivery in others:
+        if _may_have_written(delivery) or (delivery.is_unfinished and move.has_begun):
+            return None
+        if delivery.work and delivery.is_unfinished and handover.cancels:
+            if not (other.cancels and can_move(delivery.work, move.event, other)):
+                return None
+            work.append(delivery.work)
+    return Move(move.event, work)
+
+
+def _may_have_written(delivery: Delivery) -> bool:
+    """Return whether a delivery may have made writes, or can after an operator's retry. Moved work does not count."""
+    if delivery.work and may_have_started(delivery.work):
+        return not was_handed_over(delivery.work)
+    return delivery.is_failed or (delivery.may_have_succeeded and not delivery.is_unfinished)
+
+
+def can_pass_receipts(move: Move, handover: Handover, earlier: Iterable[Delivery]) -> bool:
+    """Return whether exactly one call will have the receipts of started work, given the successors' `earlier` ones.
+
+    If two calls shared receipts, one would skip its write because the other has made one with the same name. A
+    successor that already has the event gets no new call, and so no receipts.
+    """
+    if not handover.cancels or len(successors_for(move.event, handover)) != 1:
+        return False
+    for delivery in earlier:
+        work = delivery.work
+        has_or_gets_them = work and (was_handed_over(work) or receipts_of(work) == move.receipts)
+        is_repeated = move.repeat not in {"", delivery.name.repeat} and not delivery.is_unfinished
+        if not (has_or_gets_them or is_repeated):
             return False
     return True
 
@@ -72,18 +127,15 @@ def has_started(work: StoredEffect) -> bool:
     return bool(has_run or work.trace_entry(RECEIPTS_OF))
 
 
-def receipts_to_pass(work: StoredEffect, event: Event, handover: Handover) -> str:
-    """Return the effect id whose receipts the successor must use, or "". A released claim may have run unrecorded."""
-    if not _leaves_one_call(event, handover):
-        return ""
-    own_receipts = work.effect_id if work.is_task and work.claims else ""
-    return work.trace_entry(RECEIPTS_OF) or own_receipts
+def may_have_started(work: StoredEffect) -> bool:
+    """Return whether a call may have run in a claim that has ended. A released claim can leave no sign of that."""
+    ended_claims = work.claims - (work.state == State.CLAIMED)
+    return has_started(work) or (work.is_task and ended_claims > work.unused_claims)
 
 
-def _leaves_one_call(event: Event, handover: Handover) -> bool:
-    """If two calls shared receipts, one would skip its write because the other has made one with the same name."""
-    receivers = [one for one in handover.successors if mismatch(one, event.attributes) is None]
-    return handover.cancels and len(receivers) == 1
+def receipts_of(work: StoredEffect) -> str:
+    """Return the effect id under which a call stores its receipts."""
+    return work.trace_entry(RECEIPTS_OF) or work.effect_id
 
 
 def _is_replaceable(work: StoredEffect) -> bool:

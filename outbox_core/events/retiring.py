@@ -39,8 +39,8 @@ class Handover:
     """Whether to cancel the work that a successor gets. It is kept if its task may belong to another service."""
     is_task_gone: bool = False
     """Whether no live worker has the task, so that its retries and merged calls could never run."""
-    also_given_up: Sequence[tuple[str, Match]] = ()
-    """The other tasks of the former code that give up events, each with the terms of those events."""
+    others: Sequence[Handover] = ()
+    """The handovers of the service's other tasks that lose events to this code, as in a merge."""
 
     def stays(self, event: Event) -> bool:
         """Return whether a remaining version matches an event."""
@@ -157,40 +157,71 @@ class Deployment:
 
     def handover(self, sub_id: str, token: str, match: Match, remaining: Sequence[Match]) -> Handover | None:
         """Return what to do before a version is dropped, or None if its waiting work stays as it is."""
+        own = self._handover_alone(sub_id, token, match, remaining)
+        return own and replace(own, others=tuple(self._other_handovers(sub_id, token)))
+
+    def handover_to(
+        self, successors: Sequence[Subscription], sub_id: str, token: str, remaining: Sequence[Match]
+    ) -> Handover:
+        """Return the handover of a version's work to successors that are certain to replace it."""
+        return Handover(
+            sub_id=sub_id,
+            token=token,
+            successors=successors,
+            remaining=remaining,
+            cancels=True,
+            is_task_gone=self._is_task_gone(sub_id),
+            others=tuple(self._other_handovers(sub_id, token)),
+        )
+
+    def _handover_alone(self, sub_id: str, token: str, match: Match, remaining: Sequence[Match]) -> Handover | None:
         former = reporting(self.workers, token)
         if not former or given_up(match, self._own.get(sub_id)) is None:
             return None
         successors = [gain for own in self._own.values() if (gain := self.gain(own, sub_id, token, match))]
         if not successors:
             return None
-        cancels = self._tasks.get(sub_id) is not None or self._is_release_of(former)
-        return self.handover_to(successors, sub_id, token, remaining, cancels=cancels)
-
-    def handover_to(
-        self, successors: Sequence[Subscription], sub_id: str, token: str, remaining: Sequence[Match], *, cancels: bool
-    ) -> Handover:
-        """Return the handover of a version's work to successors that are known."""
         return Handover(
             sub_id=sub_id,
             token=token,
             successors=successors,
             remaining=remaining,
-            cancels=cancels,
-            is_task_gone=self._tasks.get(sub_id) is None and not self._others_have(sub_id),
-            also_given_up=tuple(self._also_given_up(sub_id, token)),
+            cancels=self._tasks.get(sub_id) is not None or self._is_release_of(former),
+            is_task_gone=self._is_task_gone(sub_id),
         )
 
-    def _also_given_up(self, sub_id: str, token: str) -> Iterator[tuple[str, Match]]:
+    def _is_task_gone(self, name: str) -> bool:
+        return self._tasks.get(name) is None and not self._others_have(name)
+
+    def _other_handovers(self, sub_id: str, token: str) -> Iterator[Handover]:
+        """Yield the handovers of the other tasks that this code may replace, whichever workers have had them.
+
+        One `cancels` only if it is due, so that no work moves with another task's that would not move by itself.
+        """
         former = reporting(self.workers, token)
-        staying = [worker for worker in self.live if worker not in former]
-        former_tasks = {name for worker in former for name in worker.tasks}
-        for other_id in sorted(former_tasks.intersection(self.stored) - {sub_id}):
+        for other_id, declaration in sorted(self.stored.items()):
             own = self._own.get(other_id)
-            if own and reporting(former, own.version):
+            if other_id == sub_id or self.is_foreign(declaration) or (own and reporting(former, own.version)):
                 continue
             for key, terms in self._known_versions(other_id).items():
-                if reporting(former, key) and not reporting(staying, key) and (dropped := given_up(terms, own)):
-                    yield other_id, dropped
+                other = self._handover_alone(other_id, key, terms, [own.match] if own else [])
+                if other and (reporting(former, key) or other.cancels) and not self._keeps_running(other, former):
+                    yield replace(other, cancels=other.cancels and self._is_due(other))
+
+    def _keeps_running(self, handover: Handover, former: Sequence[Worker]) -> bool:
+        """Return whether a version belongs to another pool of live workers, which this code does not replace."""
+        staying = [worker for worker in reporting(self.live, handover.token) if worker not in former]
+        routes = [task.route for one in handover.successors if (task := self._tasks.get(one.sub_id))]
+        declaration = self.stored[handover.sub_id]
+        return bool(staying) and not any(self.replaces(declaration, handover.token, route) for route in routes)
+
+    def _is_due(self, handover: Handover) -> bool:
+        """Return whether the workers with a version have been replaced. Their pool may only be restarting."""
+        if self.is_served(handover.sub_id, handover.token):
+            return False
+        new_tokens = [self._own[one.sub_id].version for one in handover.successors]
+        is_queue_taken = any(self.is_served(handover.sub_id, token) for token in new_tokens)
+        return self._tasks.get(handover.sub_id) is not None or (handover.is_task_gone and is_queue_taken)
 
     def _known_versions(self, sub_id: str) -> dict[str, Match]:
         recorded = self._store.tenant(DEFAULT_TENANT).subscriptions.versions(sub_id)

@@ -157,7 +157,7 @@ class EventLog(Protocol):
     def read_range(self, wanted: EventRange, after: int, upto: int, limit: int) -> Sequence[LogEntry]:
         """Return the first `limit` wanted events with sequence numbers in (after, upto], without their `data`."""
 
-    def mark_backfilled(self, name: str, seqs: Sequence[int]) -> None:
+    def mark_backfilled(self, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:
         """Add a launch's name to `Event.backfilled` of these events. Safe to repeat."""
 
     def mark_dropped(self, name: str, seqs: Sequence[int], transaction: Transaction | None = None) -> None:

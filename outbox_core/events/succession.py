@@ -114,7 +114,5 @@ class Succession:
         earlier = self._stored.get(predecessor.sub_id)
         versions = earlier.subscription.matches if earlier and earlier.subscription.enabled else ()
         remaining = [match for match in (*versions, predecessor.kept) if match and match != predecessor.match]
-        handover = self._deployment.handover_to(
-            successors, predecessor.sub_id, predecessor.token, remaining, cancels=True
-        )
+        handover = self._deployment.handover_to(successors, predecessor.sub_id, predecessor.token, remaining)
         return self._hand_over(handover)

@@ -285,11 +285,12 @@ def repair_tenant(
 def _plan(store: TenantStore, missing: Sequence[NewEffect]) -> tuple[list[NewEffect], dict[str, Repair]]:
     """Return the effects to recreate, and the reason for skipping each of the others."""
     events = store.log.get({effect.event_id for effect in missing if effect.kind != DEAD_EVENT})
-    attributes = [event.attributes for event in events.values() if isinstance(event, Event)]
+    readable = [event for event in events.values() if isinstance(event, Event)]
+    attributes = [event.attributes for event in readable]
     cards = {item.subject for item in attributes if item.concerns_card and not item.tells_of_deletion}
     live_cards = store.cards.standing(cards) if cards else frozenset()
     subscriptions = store.subscriptions.get({effect.sub_id for effect in missing if effect.kind == LAUNCH})
-    receipts = lost_receipts(store, missing)
+    receipts = lost_receipts(store, missing, readable)
     effects: list[NewEffect] = []
     results: dict[str, Repair] = {}
     for effect in missing:

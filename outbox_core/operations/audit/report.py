@@ -92,7 +92,7 @@ class Repair(StrEnum):
     """Not created: the event can no longer be read."""
 
     RECEIPTS_UNKNOWN = "receipts_unknown"
-    """Not created: it or another missing launch had the `run_once` receipts of a moved call."""
+    """Not created: it may have had the `run_once` receipts of a moved call."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -32,7 +32,6 @@ from outbox_core.tasks.states import TaskState
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.stored import StoredEffect
@@ -168,52 +167,55 @@ class TaskChanger:
             count = self._cancel(tenant, rows)
         return SettleReport(settled=count, taken=len(rows) - count)
 
-    def cancel_unless_joined(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
-        """Cancel the effects into which no call has been merged since they were read. Returns their number."""
-        return self._cancel(tenant, rows, only_as_read=True) if rows else 0
+    def cancel_in(self, opened: OutboxTransaction, tenant: TenantStore, rows: Sequence[StoredEffect]) -> None:
+        """Cancel effects of one tenant in the caller's transaction."""
+        stopped = self._stop(tenant, rows, self._workers, opened)
+        opened.on_commit(partial(self._follow_up, tenant, rows, stopped))
 
-    def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect], *, only_as_read: bool = False) -> int:
+    def _cancel(self, tenant: TenantStore, rows: Sequence[StoredEffect]) -> int:
+        stopped = retry_transaction(tenant, self._runtime, partial(self._stop, tenant, rows, self._workers))
+        self._follow_up(tenant, rows, stopped)
+        return len(stopped.cancelled | stopped.terminated)
+
+    def _stop(
+        self, tenant: TenantStore, rows: Sequence[StoredEffect], workers: Sequence[Worker], opened: OutboxTransaction
+    ) -> _Stopped:
         """Cancel the effects and, when terminating, stop those that are running."""
         effects = tenant.effects
+        transaction = opened.transaction
         match_ids = [row.effect_id for row in rows if row.is_match]
         # A match may have made its call since it was listed.
         effect_ids = [row.call_key if row.is_match else row.effect_id for row in rows]
         task_ids = [row.task_id for row in rows if row.is_task or row.is_match]
         replaced = [row.effect_id for row in rows if row.is_continued]
         entropy = self._runtime.entropy
-        workers = self._workers
+        cancelled = effects.cancel_many(transaction, effect_ids, self._request)
+        if match_ids:
+            cancelled |= effects.cancel_matches(transaction, match_ids, self._request)
+        if replaced:
+            cancelled |= effects.cancel_replaced(transaction, replaced, self._request)
+        running = set(effect_ids) - cancelled if self._action is TaskAction.TERMINATE else set()
+        terminated = {one for one in running if effects.terminate(transaction, one, self._request)}
+        stopped = _Stopped(cancelled, terminated, [], [])
+        # Read again, because a task may have made a call since it was listed.
+        for task in effects.relatives(task_ids, transaction) if task_ids else ():
+            if task.effect_id in cancelled:
+                stopped.calls.extend(self._calls_after(task, _consumed_queue(task, workers)))
+            elif task.effect_id in terminated:
+                queue = _consumed_queue(task, workers)
+                stopped.calls.extend(revoking(entropy, tenant.tenant_id, queue, task.dependent_tasks))
+            else:
+                continue
+            stopped.dependents.extend(task.dependent_tasks)
+        ended = [row for row in rows if not cancelled.isdisjoint({row.effect_id, row.call_key})]
+        for queue, results in _results_by_queue(ended, workers).items():
+            stopped.calls.append(storing_revoked(entropy, tenant.tenant_id, queue, results))
+        if stopped.calls:
+            effects.enqueue(stopped.calls, transaction)
+        return stopped
 
-        def write(opened: OutboxTransaction) -> _Stopped:
-            transaction = opened.transaction
-            joined = _joined_since_read(tenant, rows, transaction) if only_as_read else set()
-            cancelled = effects.cancel_many(
-                transaction, [one for one in effect_ids if one not in joined], self._request
-            )
-            if match_ids:
-                cancelled |= effects.cancel_matches(transaction, match_ids, self._request)
-            if replaced:
-                cancelled |= effects.cancel_replaced(transaction, replaced, self._request)
-            running = set(effect_ids) - cancelled if self._action is TaskAction.TERMINATE else set()
-            terminated = {one for one in running if effects.terminate(transaction, one, self._request)}
-            stopped = _Stopped(cancelled, terminated, [], [])
-            # Read again, because a task may have made a call since it was listed.
-            for task in effects.relatives(task_ids, transaction) if task_ids else ():
-                if task.effect_id in cancelled:
-                    stopped.calls.extend(self._calls_after(task, _consumed_queue(task, workers)))
-                elif task.effect_id in terminated:
-                    queue = _consumed_queue(task, workers)
-                    stopped.calls.extend(revoking(entropy, tenant.tenant_id, queue, task.dependent_tasks))
-                else:
-                    continue
-                stopped.dependents.extend(task.dependent_tasks)
-            ended = [row for row in rows if not cancelled.isdisjoint({row.effect_id, row.call_key})]
-            for queue, results in _results_by_queue(ended, workers).items():
-                stopped.calls.append(storing_revoked(entropy, tenant.tenant_id, queue, results))
-            if stopped.calls:
-                effects.enqueue(stopped.calls, transaction)
-            return stopped
-
-        stopped = retry_transaction(tenant, self._runtime, write)
+    def _follow_up(self, tenant: TenantStore, rows: Sequence[StoredEffect], stopped: _Stopped) -> None:
+        """After the commit, revoke the dependent tasks and announce the stored calls."""
         self._terminated |= stopped.terminated
         if self._action is TaskAction.TERMINATE:
             ended = [row for row in rows if row.effect_id in stopped.cancelled]
@@ -224,7 +226,6 @@ class TaskChanger:
         signalled = [row for row in rows if row.effect_id in stopped.cancelled and row.has_received]
         if signalled:
             report_unread_signals(tenant, [row.task_id for row in signalled])
-        return len(stopped.cancelled | stopped.terminated)
 
     def _revoke(self, tenant: TenantStore, task_ids: Sequence[str], *, terminate: bool) -> None:
         """A stored call revokes them too, in case this process ends first."""
@@ -240,13 +241,6 @@ class TaskChanger:
     @cached_property
     def _workers(self) -> Sequence[Worker]:
         return with_retries(self._runtime, self._store.workers.all)
-
-
-def _joined_since_read(tenant: TenantStore, rows: Sequence[StoredEffect], transaction: Transaction) -> set[str]:
-    """Return the ids of the unique tasks that have more merged calls than these rows show."""
-    counts = {row.task_id: row.merged_calls for row in rows if row.unique_key}
-    current = tenant.effects.relatives(list(counts), transaction) if counts else ()
-    return {task.effect_id for task in current if task.merged_calls != counts[task.task_id]}
 
 
 def _consumed_queue(row: StoredEffect, workers: Sequence[Worker]) -> str:

@@ -68,6 +68,7 @@ class Release:
         @self.app.task(name=name, bind=True, shared=False, on=on, **options)
         def subscriber(task, event, **_kwargs):
             self._site.runs.append(Run(event["event_id"], name, self.worker, self._site.now))
+            self._site.on_run(name)
             if "retry_in" in event["data"] and len(self._site.runs_of(event["event_id"])) == 1:
                 raise task.retry(countdown=event["data"]["retry_in"], **event["data"].get("retry_with", {}))
             self.scheduler.sleep(event["data"].get("seconds", 0.02))
@@ -89,7 +90,7 @@ class ServiceWorker(Worker):
         return replace(
             super().describe(worker_id),
             app=self.entries.app,
-            default_queue=release.queue,
+            default_queue=release.app.conf.task_default_queue,
             queues=queues,
             tasks=tuple(release.app.outbox.tasks.keys()),
             periodic=self.entries.is_periodic,
@@ -105,6 +106,8 @@ class Site:
         self.outbox = simulation.outbox
         self.run_for = simulation.scheduler.run_for
         self.runs = []
+        self.on_run = lambda _task: None
+        """Called with a subscriber's name, inside each of its runs."""
         self.calls = None
         """A `Calls`, if the releases are to have its tasks."""
         self.cleanup = cleanup
