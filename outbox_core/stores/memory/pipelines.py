@@ -49,8 +49,7 @@ class Pipeline:
             case "$documents":
                 return list(evaluate(operand, {}, variables))
             case "$unwind":
-                path = operand.removeprefix("$")
-                return [with_values(one, [(path, item)]) for one in documents for item in value_at(one, path)]
+                return [unwound for one in documents for unwound in _unwound(one, operand.removeprefix("$"))]
             case "$group":
                 return self._group(operand, documents)
             case "$sortByCount":
@@ -157,6 +156,13 @@ def _operated(name: str, current: Any, operand: Any, variables: Variables) -> An
             return _without_items(current, operand)
         case _:
             raise NotImplementedError(f"the update operator {name}")
+
+
+def _unwound(document: Document, path: str) -> list[Document]:
+    items = value_at(document, path)
+    if type(items) is not list:
+        raise NotImplementedError("$unwind of a value that is not an array")
+    return [with_values(document, [(path, item)]) for item in items]
 
 
 def _without_items(array: Any, condition: Any) -> Any:
