@@ -388,7 +388,6 @@ def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[s
     was_unanswered = sent_options.pop(UNANSWERED, False)
     if producer is not None:
         producer.fixed_headers = sent_headers
-        producer.was_unanswered = was_unanswered
     try:
         with _alarm_if_lasting(self, "broker"), _without_parent(self.request):
             publisher(self.app)(name, args, kwargs, **sent_options)  # Overrides of `send_task` have seen the call.

@@ -23,13 +23,14 @@ from outbox_core.common.process import PerProcess
 from outbox_core.effects.ending import WRITE_RESULT
 from outbox_core.effects.running import assigned, current_tenant
 from outbox_core.errors import OutboxError
+from outbox_core.tasks.canvas.collecting import canvas_of
 from outbox_core.tasks.current import current_attempt
 from outbox_core.tasks.deadlines import Deadline, call_unwatched, deadline_s
 from outbox_core.tasks.internals import has_own_redis_commands, redis_client
 from outbox_core.tasks.sending.broker import broker_of
 from outbox_core.tasks.sending.calls import RANK, build_call
 from outbox_core.tasks.sending.postponed import may_postpone, own_queue, store_postponed
-from outbox_core.tasks.waits import NoAnswerError, NotTakenError
+from outbox_core.tasks.waits import NoAnswerError, NotTakenError, reason_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -80,7 +81,7 @@ class _Server:
 
     def close(self) -> None:
         self.deadline.close()
-        self.client.connection_pool.disconnect(inuse_connections=False)
+        _disconnect_idle(self.client)
 
     def ping(self) -> None:
         """Wait for an answer, which may be a refusal. Raises OperationalError.
@@ -130,6 +131,27 @@ class RedisResults(Backend):
     def _is_apps_own(self) -> bool:
         own = self.app.backend
         return type(own) is type(self) and own.url == self.url and not has_own_redis_commands(self)
+
+    def ensure(self, function: Callable[..., _T], args: Any, **policy: Any) -> Any:
+        """Make one of Celery's own writes. In a worker, a refusal is retried as if Redis were down."""
+
+        def write(*args: Any) -> _T:
+            try:
+                return function(*args)
+            except self.redis.ResponseError as error:
+                _disconnect_idle(self.client)
+                raise self.redis.ConnectionError(reason_of(error)) from None
+
+        return super().ensure(write if may_postpone(self.app) else function, args, **policy)
+
+    def apply_chord(self, *args: Any, **options: Any) -> Any:
+        """Begin a chord. In a worker, an ordinary one first waits until Redis takes a write.
+
+        Celery writes the chord's size before its last member. If that failed, the stored members would run alone.
+        """
+        if may_postpone(self.app) and canvas_of(self.app) is None:
+            super().set(self.get_key_for_group("outbox.probe"), "")
+        return super().apply_chord(*args, **options)
 
     def fail_chain(self, *args: Any) -> None:
         """Celery reads the states of a chain's later tasks only to avoid reporting one to its chord twice."""
@@ -216,7 +238,11 @@ class RedisResults(Backend):
                     write(wait, client, pipe)
                     pipe.execute()
 
-        server.deadline.call(transact)
+        try:
+            server.deadline.call(transact)
+        except self.redis.ResponseError as error:
+            _disconnect_idle(server.client)
+            raise NotTakenError(reason_of(error)) from None
 
     def _defer(self, key: Any, value: Any, expires: int | None, write: _Write, wait: Callable[[], object]) -> None:
         """Store the write outside any transaction, and before the run's outcome. If that is impossible, call `wait`."""
@@ -242,6 +268,11 @@ class RedisResults(Backend):
 def is_redis_backend(cls: type) -> bool:
     """Return whether a class is Celery's Redis backend or derives from it, without importing redis-py."""
     return any(base.__module__ == "celery.backends.redis" for base in cls.__mro__)
+
+
+def _disconnect_idle(client: Any) -> None:
+    """Close a client's idle connections. After a failover, they may still lead to the former primary."""
+    client.connection_pool.disconnect(inuse_connections=False)
 
 
 def _text(value: str | bytes) -> str:

@@ -38,6 +38,11 @@ class NoAnswerError(NotTakenError):
     """A server is silent, or cannot be connected to."""
 
 
+def reason_of(error: BaseException) -> str:
+    """Return the text of a client's error. Redis-py begins it with the command, which contains a task's data."""
+    return str(error).rpartition("of pipeline caused error: ")[2] or type(error).__name__
+
+
 class Wait:
     """One caller's wait for a call that runs in another thread.
 

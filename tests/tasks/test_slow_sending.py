@@ -10,6 +10,7 @@ import pytest
 import redis
 from celery import group
 
+from outbox_core.dev import EmbeddedRedis
 from outbox_core.worker.celery.broker import waiting_in
 from tests.acceptance.test_broker_urls import TLSRedis
 from tests.deploy.test_redis_faults import Relay
@@ -32,6 +33,11 @@ TASKS = """
 @app.task(name="sending")
 def sending(number, size=0, **options):
     early.apply_async([number], headers={"padding": "x" * size}, **options)
+
+@app.task(name="joining")
+def joining():
+    from celery import chord
+    chord([early.si(0), early.si(1)])(early.si(2))
 
 @app.task(name="bursting", base=Task, bind=True)
 def bursting(self):
@@ -180,6 +186,23 @@ def test_calls_run_once_although_redis_pauses_writes(site):
     assert ordinary_runs(shop) == Counter(range(5))
 
 
+def test_calls_run_once_although_rabbitmq_has_a_memory_alarm(site):
+    shop = site(rabbit=True)
+    shop.worker()
+    call(shop, 0)
+    wait_until(lambda: ordinary_runs(shop), 20, "the first call")
+    shop.rabbitmqctl("set_vm_memory_high_watermark", "0")
+    results = [call(shop, number) for number in range(1, 5)]
+    shop.add.apply_async((1, 2), link=ordinary(shop, 5))
+    run_durable(shop, 8)
+    assert_done_once(shop, results)
+    shop.rabbitmqctl("set_vm_memory_high_watermark", "0.6")
+    wait_until(lambda: not stored(shop, "outbox.publish", state={"$ne": "done"}), RETRIED_S, "all are published")
+    send_ordinary(shop, [6])  # It is queued behind any repeated call.
+    wait_until(lambda: len(ordinary_runs(shop)) == 7, RETRIED_S, "the calls run")
+    assert ordinary_runs(shop) == Counter(range(7))
+
+
 def test_a_refused_call_is_stored_unless_it_has_no_retry_and_a_lasting_refusal_raises_an_alarm(site):
     shop = site()
     shop.worker()
@@ -215,6 +238,35 @@ def test_a_full_redis_loses_no_queued_message(site, then):
     with redis.Redis.from_url(shop.redis.url) as server:
         wait_until(lambda: not server.hlen("unacked"), 10, "their acknowledgements")
     assert ordinary_runs(shop) == Counter(range(30))
+
+
+def test_an_ordinary_chord_waits_for_a_full_redis_before_it_sends_a_member(site):
+    shop = site()
+    append(shop, f"app.conf.update(result_backend={shop.redis.url!r}, task_ignore_result=False)\n")
+    worker = shop.worker()
+    with full(shop):
+        result = shop.app.send_task("joining", durable=True)
+        wait_until(lambda: "Retry (2/20)" in worker.log.read_text(), 30, "the chord's write is retried")
+        assert stored(shop, "outbox.publish") == 0
+    assert_done_once(shop, [result])
+    wait_until(lambda: len(ordinary_runs(shop)) == 3, RETRIED_S, "the chord runs")
+    assert ordinary_runs(shop) == Counter(range(3))
+
+
+def test_results_reach_a_new_primary_that_has_the_same_address(site, tmp_path):
+    shop = site()
+    with EmbeddedRedis(tmp_path / "first") as first, closing(Relay(first.port)) as relay:
+        append(shop, f"app.conf.update(result_backend={relay.url!r}, task_ignore_result=False)\n")
+        worker = shop.worker("-c1")
+        assert_done_once(shop, [shop.app.send_task("large", [1], durable=True, ignore_result=False)])
+        relay._port = shop.redis.port  # Open connections stay with the former primary.
+        with redis.Redis.from_url(first.url) as former:
+            former.replicaof("127.0.0.1", shop.redis.port)
+        result = shop.app.send_task("large", [5], durable=True, ignore_result=False)
+        with redis.Redis.from_url(shop.redis.url) as primary:
+            wait_until(lambda: primary.exists(f"celery-task-meta-{result.id}"), RETRIED_S, "the result")
+    assert stored(shop, "outbox.write_result") == 1
+    assert "SETEX" not in worker.log.read_text()
 
 
 def test_beat_stores_an_ordinary_call_that_redis_refuses(site):

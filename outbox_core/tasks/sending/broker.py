@@ -14,12 +14,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from amqp.exceptions import FrameSyntaxError
 from kombu.exceptions import OperationalError
-from kombu.messaging import Producer
 
 from outbox_core.common.wait_budget import allowed_broker_wait, counted_wait
 from outbox_core.tasks.deadlines import Deadline, deadline_s
 from outbox_core.tasks.internals import watch_connection
-from outbox_core.tasks.waits import NoAnswerError, NotTakenError
+from outbox_core.tasks.waits import NoAnswerError, NotTakenError, reason_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -70,7 +69,7 @@ class Broker:
             try:
                 connection = self._idle_connection(verify=verify) or self._open(_RECONNECT_ROUNDS if retry else 0)
             except self._errors as error:
-                raise (NoAnswerError if retry else OperationalError)(str(error)) from error
+                raise (NoAnswerError if retry else OperationalError)(reason_of(error)) from error
             try:
                 with _closed_on_error(connection):
                     result = function(connection, wait)
@@ -78,8 +77,8 @@ class Broker:
                 raise
             except self._errors as error:
                 if not retry:
-                    raise OperationalError(str(error)) from error
-                raise (NotTakenError if wait.is_answered else NoAnswerError)(str(error)) from error
+                    raise OperationalError(reason_of(error)) from error
+                raise (NotTakenError if wait.is_answered else NoAnswerError)(reason_of(error)) from error
             if wait.is_answered:
                 connection.outbox_answered_at = time.monotonic()
             self._keep(connection)
@@ -108,14 +107,23 @@ class Broker:
             connection.default_channel.basic_qos(0, 0, a_global=False)  # It has an answer, and changes nothing.
         connection.outbox_answered_at = time.monotonic()
 
-    def wait_out_alarm(self, connection: Any) -> None:
-        """Wait until RabbitMQ has no resource alarm, by publishing a message that no queue receives.
-
-        During an alarm, RabbitMQ answers on a connection until that publishes.
-        """
+    def confirm(self, connection: Any) -> None:
+        """Wait until RabbitMQ has read the messages of a connection. It does not answer a message, as Redis does."""
         if self.driver == "amqp":
-            with suppress(*connection.channel_errors), connection.channel() as channel:
-                Producer(channel, auto_declare=False).publish("", routing_key=_PROBE)  # type: ignore[no-untyped-call]
+            self.ping(connection)
+            connection.outbox_confirmed_at = time.monotonic()
+
+    def wait_out_alarm(self, connection: Any) -> None:
+        """Wait until RabbitMQ has no resource alarm, by publishing an empty message that no queue receives.
+
+        During an alarm, RabbitMQ answers on a connection until that publishes, and then holds the message. If that
+        were a call, it would be stored, and run twice after the alarm.
+        """
+        confirmed_at = getattr(connection, "outbox_confirmed_at", -math.inf)
+        if self.driver == "amqp" and time.monotonic() - confirmed_at > _VERIFIED_S:
+            with suppress(*connection.channel_errors):  # The user may lack the permission.
+                connection.Producer(auto_declare=False).publish("", routing_key=_PROBE)
+                self.confirm(connection)
 
     @property
     def _errors(self) -> tuple[type[Exception], ...]:

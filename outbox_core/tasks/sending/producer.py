@@ -42,8 +42,6 @@ class BoundedProducer(Producer):
         """The headers of its message, once the publish signal's receivers have run."""
         self.fixed_headers: Mapping[str, Any] = {}
         """The headers of an earlier attempt, which replace those that the receivers set this time."""
-        self.was_unanswered = False
-        """Whether an earlier attempt got no answer."""
 
     def stored_options(self, error: NotTakenError) -> dict[str, Any]:
         """Return the options with which `outbox.publish` repeats the message that has just failed."""
@@ -64,13 +62,13 @@ class BoundedProducer(Producer):
             producer = connection.Producer(auto_declare=False)
             for entity in declared:
                 producer.maybe_declare(entity)
-            if self.was_unanswered:
+            if self._verify:
                 self.broker.wait_out_alarm(connection)
             if not wait.begin_sending():
                 return None
             sent = producer.publish(body, **options)
-            if self._verify and self.broker.driver == "amqp":
-                self.broker.ping(connection)  # RabbitMQ answers only after it has read the message.
+            if self._verify:
+                self.broker.confirm(connection)
             return sent
 
         if may_retry and not self._verify:
