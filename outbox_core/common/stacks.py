@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import threading
@@ -10,10 +11,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
     from types import FrameType
 
 
-_LOGGING_MODULES = ("logging", "loguru._handler", "structlog._output")
+_HANDLER_MODULES = ("logging", "logging.handlers")
+_OUTPUT_MODULES = ("loguru._file_sink", "loguru._simple_sinks", "structlog._output")
+"""The modules in which other logging libraries write a message that is already formatted."""
+_WAITING_PACKAGES = ("threading", "gevent", "eventlet")
+"""A greenlet that waits for a lock has their frames on top of the caller's."""
 _WRITE_CALLS = {"x86_64": "1", "aarch64": "64"}
 """The number of Linux's system call `write`."""
 
@@ -43,7 +49,7 @@ class Stack:
         return frame_of(self._thread_id) if self._greenlet is None else self._greenlet.gr_frame
 
     def log_write(self) -> object:
-        """Return a value that stays equal until the log call that it is in has returned, or None if it is in none.
+        """Return a value that stays equal until its current write to a log has returned, or None if it is in none.
 
         On Linux, a direct write to stdout or stderr counts too.
         """
@@ -59,13 +65,33 @@ class Stack:
 
 
 def log_call(frame: FrameType | None) -> FrameType | None:
-    """Return the outermost frame of a logging library in a stack, or None. It stays the same until its call returns."""
-    outermost = None
+    """Return the frame in which a stack writes to a log's stream or waits for that stream's lock, or None.
+
+    Only the innermost call counts. Formatting a message and other kinds of handler can be slow while the log works.
+    """
+    callers = (one for one in _outwards(frame) if _module_of(one).partition(".")[0] not in _WAITING_PACKAGES)
+    caller = next(callers, None)
+    if caller is None:
+        return None
+    module = _module_of(caller)
+    is_stream_handler = module in _HANDLER_MODULES and isinstance(caller.f_locals.get("self"), logging.StreamHandler)
+    return caller if is_stream_handler or module in _OUTPUT_MODULES else None
+
+
+def is_formatting(stacks: Iterable[Stack]) -> bool:
+    """Return whether any thread, or one of these stacks, is formatting a log record. It then holds a handler's lock."""
+    frames = [*sys._current_frames().values(), *(stack.frame() for stack in stacks)]  # noqa: SLF001 - it is documented
+    return any(one.f_code is logging.Handler.format.__code__ for frame in frames for one in _outwards(frame))
+
+
+def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
-        if frame.f_globals.get("__name__") in _LOGGING_MODULES:
-            outermost = frame
+        yield frame
         frame = frame.f_back
-    return outermost
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
 
 
 class Streak:

@@ -240,6 +240,23 @@ def test_a_run_that_waits_for_a_logging_lock_goes_to_another_worker(shop, pool):
     assert_goes_on(shop)
 
 
+def test_runs_continue_after_the_logs_of_all_workers_were_blocked(shop, log):
+    results = []
+    for name in ("first", "second"):
+        worker(shop, name, "-c1", f"--logfile={log.path}")
+        results.append(send(shop, "talk"))
+        await_start(shop, *results)
+    worker(shop, "idle", "-c1", f"--logfile={log.path}")
+    log.fill()
+    (shop.folder / "go").touch()
+    await_stalled(shop, "first")
+    await_stalled(shop, "second")
+    time.sleep(1.5 * LEASE_S)
+    log.empty()
+    await_done(shop, *results)
+    assert_ran_once(shop, *results)
+
+
 def test_a_blocked_run_that_no_other_worker_takes_continues(shop, log):
     worker(shop, "first", f"--logfile={log.path}")
     result = send(shop, "talk")

@@ -115,6 +115,8 @@ class PoolFeeder:
             self._prefork = PreforkPool(self.consumer.pool, self.consumer.hub, self._pool_results)
         self._check = PoolCheck(self, dispatcher.held if dispatcher else None, self._prefork)
         self._stalls = StallWatch(self, dispatcher, self._prefork, self._installation.settings.limits)
+        if dispatcher is not None:
+            dispatcher.leases.recovery.may_reclaim = self._stalls.may_reclaim
         for loop in (self._stalls.loop, self.loop, self.stopper.loop):
             loop.start()
 

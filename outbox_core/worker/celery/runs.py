@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.process import PerProcess
-from outbox_core.common.stacks import Stack, Streak, current_greenlet, frame_of, log_call
+from outbox_core.common.stacks import Stack, Streak, current_greenlet, frame_of, is_formatting, log_call
 from outbox_core.effects.event_loop import LOOP_THREAD
 from outbox_core.effects.leases import Held
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from outbox_core.effects.job import Job, Result
 
@@ -36,7 +36,7 @@ class RunState(NamedTuple):
 
     has_begun: bool
     blocked_checks: int = 0
-    """How many earlier checks in a row have found the run in the log call that it is in now."""
+    """How many earlier checks in a row have found the run in the write to a log that it is in now."""
     result: Result | None = None
     """The result of a run that has ended, which may still be on its way to the main process."""
 
@@ -47,12 +47,14 @@ class _Run:
     stack: Stack = field(default_factory=Stack)
     log_calls: Streak = field(default_factory=Streak)
 
-    def check(self) -> RunState:
+    def check(self, neighbours: Iterable[_Run]) -> RunState:
         call = self.stack.log_write()
         awaits_coroutine = bool(self.job.cancellation.interrupts)
         if call is None and awaits_coroutine:
             loop_id = next((thread.ident for thread in threading.enumerate() if thread.name == LOOP_THREAD), None)
             call = log_call(frame_of(loop_id))
+        if call is not None and is_formatting(run.stack for run in neighbours):
+            call = None  # It may only be waiting for a message that is slow to format.
         return RunState(has_begun=True, blocked_checks=self.log_calls.note(call))
 
 
@@ -84,7 +86,7 @@ class Runs:
         run = self._running.get(held)
         if (result := self._last_result.get(held)) is not None:
             return RunState(has_begun=True, result=result)
-        return RunState(has_begun=False) if run is None else run.check()
+        return RunState(has_begun=False) if run is None else run.check(list(self._running.values()))
 
     def start_answering(self, registrations: socket.socket) -> None:
         """Answer the main process's questions from now on. Further calls have no effect."""

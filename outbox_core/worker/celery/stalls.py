@@ -2,7 +2,7 @@
 
 A lease is renewed by a thread of its own, so it does not show that the run is getting anywhere. A run counts as
 stalled only on evidence, because one that is taken for stalled by mistake runs twice. A task's own code never does,
-however long it takes, except while it is blocked in a log call.
+however long it takes, except while it is blocked in a write to its log.
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ from __future__ import annotations
 import logging
 import math
 import time
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from outbox_core.common.background import log_in_background
+from outbox_core.common.ids import effect_label
 from outbox_core.common.stacks import Streak
 from outbox_core.worker.celery.request import EffectRequest
 from outbox_core.worker.celery.runs import RunState, held_as, pool_processes, runs
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.effects.job import Job
+    from outbox_core.effects.leases import Held, Lease
     from outbox_core.worker.celery.host import RequestHost
     from outbox_core.worker.celery.internals import PreforkPool
     from outbox_core.worker.dispatcher import Dispatcher
@@ -41,13 +44,17 @@ class _Watched:
     is_reported: bool = False
 
 
+def _is_pending(log_call: Future[object] | None) -> bool:
+    return log_call is not None and not log_call.done()
+
+
 class StallWatch:
     """Checks the feeder, the runs and the settler once a second while the worker has work. It never waits for them.
 
     - A result that the event loop has not read is taken from its process, and stored.
     - A job that has not begun by its `start_by` is released.
     - The lease of a stalled run is not renewed, nor are those of the outcomes that a blocked settler holds.
-    - While the worker `is_stalled`, it claims nothing and has no duties.
+    - While the worker `is_stalled`, it claims nothing, reclaims nothing and has no duties.
 
     The last two end as soon as their cause does. A run whose claim nobody has taken meanwhile just continues.
     """
@@ -69,17 +76,35 @@ class StallWatch:
         self._settler_positions = {loop: Streak() for loop in dispatcher.settler_loops} if dispatcher else {}
         self._watched: dict[EffectRequest, _Watched] = {}
         self._report: Future[object] | None = None
+        self._announcement: Future[object] | None = None
+        self._announced: set[Held] = set()
         self._cause = ""
         self._check_at = 0.0
         self.is_stalled = False
         self.loop = Loop("watching for stalled work", self._step, on_demand=True, busy_wait_s=POLL_S)
+
+    def may_reclaim(self, leases: Sequence[Lease]) -> bool:
+        """Return whether this worker could run what it reclaims. The thread that reclaims calls this.
+
+        An idle worker does not know that its log is blocked, so it first logs a warning, which has to return. The same
+        leases are announced only once, or a log that is always slow would keep them from ever being reclaimed.
+        """
+        if self.is_stalled or _is_pending(self._announcement):
+            return False
+        due = {lease.held for lease in leases}
+        if due and due.isdisjoint(self._announced):
+            self._announced = due
+            text = "%d leases have expired, such as that of %s, so this worker reclaims them unless they are renewed"
+            self._announcement = log_in_background(_logger.warning, text, len(due), effect_label(leases[0].effect_id))
+            wait([self._announcement], POLL_S)
+        return not _is_pending(self._announcement)
 
     def _step(self) -> float:
         now = time.monotonic()
         if now < self._check_at:
             return self._check_at - now
         self._check_at = now + POLL_S
-        is_log_blocked = self._report is not None and not self._report.done()
+        is_log_blocked = _is_pending(self._report)
         turn = self._feeder.awaited_turn()
         missed_turns = self._turns.note(turn)
         is_settler_blocked = self._is_settler_blocked()

@@ -37,7 +37,9 @@ class Recovery:
     through an unbroken series of this worker's own writes that spans a renewal interval. A killed worker's lease is
     overdue early enough for that series to be complete when it expires. Without overdue leases, nothing is written.
 
-    A worker never reclaims what it holds itself, because it is still trying to renew, settle or release that.
+    A worker never reclaims what it holds itself, because it is still trying to renew, settle or release that. Nor
+    does it reclaim while it is stalled. The cause may stall the other workers too, so once it has gone, they get a
+    whole series in which to renew.
     """
 
     def __init__(self, store: Store, runtime: Runtime, held: HeldJobs, on_reclaimed: Callable[[], None]) -> None:
@@ -48,6 +50,8 @@ class Recovery:
         self._on_reclaimed = on_reclaimed
         self.on_lost: Callable[[Job], None] = lambda _: None
         """Called once for a stalled job that another worker has reclaimed. No renewal would find that out."""
+        self.may_reclaim: Callable[[Sequence[Lease]], bool] = lambda _: True
+        """Called after each write with the leases that are due, if any. A refusal ends every series."""
         interval_s = runtime.limits.renew_interval.total_seconds()
         self._idle_s = min(_IDLE_S, interval_s / 2)
         self._gaps = max(_MIN_GAPS, math.ceil(interval_s / _MAX_GAP_S))
@@ -90,7 +94,9 @@ class Recovery:
             lease for lease in set(leases).difference(unstarted) if statuses.get(lease.held) is not ClaimStatus.HELD
         ]
         due = [lease for lease in not_held if lease.expired and writes[lease.held] > self._gaps]
-        if due:
+        if not self.may_reclaim(due):
+            writes = {}
+        elif due:
             self._reclaim(due)
         self._writes = writes  # An effect that is locked against its release must not delay the reclaims.
         if unstarted:
