@@ -167,6 +167,7 @@ class Attempt:
             self._steps.log = None
         if self.traced is not None and self.traced.info:
             errors.append(self.traced.info.retval)
+        self._retry.release()
         self._failures.log.clear()
         self._state.request = {}
         self._result = None

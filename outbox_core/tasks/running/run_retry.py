@@ -34,6 +34,7 @@ class RunRetry:
         self._run = run
         self._steps = steps
         self._earlier_retries = 0
+        self._requested: list[object] = []
         self._arguments = ""
         self._new_arguments = False
         self.call: NewTask | None = None
@@ -52,9 +53,10 @@ class RunRetry:
         earlier = self._earlier_retries = min(progress.retries_base, request.retries) if progress else 0
         request.retries -= earlier
         try:
-            return _without_cycle(call_retry())
+            self._requested.append(call_retry())
+            return self._requested[-1]
         except Retry as retry:
-            _without_cycle(retry)
+            self._requested.append(retry)
             raise
         except MaxRetriesExceededError as error:
             self._mask_arguments(error)
@@ -97,9 +99,12 @@ class RunRetry:
         """Keep the retry. The effect keeps its key and position."""
         self.call = replace(call, key=None, new_arguments=self._new_arguments, chunks=())
 
+    def release(self) -> None:
+        """Let the run's `Retry` exceptions be freed, and with them the task's arguments, once its handlers have run.
 
-def _without_cycle(retry: object) -> object:
-    """Celery makes a Retry its own first argument. That would keep it alive, and with it the task's arguments."""
-    if isinstance(retry, Retry):
-        retry.args = tuple(retry.message if one is retry else one for one in retry.args)
-    return retry
+        Celery makes each one its own first argument, which is a reference cycle.
+        """
+        for retry in self._requested:
+            if isinstance(retry, Retry):
+                retry.args = tuple(retry.message if one is retry else one for one in retry.args)
+        self._requested.clear()
