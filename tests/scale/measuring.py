@@ -48,6 +48,7 @@ def lowered(case):
 
 
 def measure(case, app, flower, database):
+    database.drop_collection("system.profile")  # A command of the previous case may have ended late, and created it.
     database.create_collection("system.profile", capped=True, size=2**28)
     database.command("profile", 2)
     try:

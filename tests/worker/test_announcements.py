@@ -57,6 +57,7 @@ class Worker:
             is_stopping=lambda: False,
             is_idle=lambda: False,
             submit=lambda jobs, **_: self.jobs.extend(jobs),
+            cancel=Mock(),
         )
         self.finder = WorkFinder(harness.database, SECOND)
         self.mailbox = Mock()
