@@ -79,6 +79,30 @@ def test_only_claimed_calls_and_their_successors_may_wait_for_a_lease(entries, e
 @pytest.mark.parametrize(
     ("entries", "expected"),
     [
+        (work("a", 134, event_tenant="acme"), []),
+        (work("a", 136, event_tenant="acme"), ["late"]),
+        (work("a", 111, event_tenant="bolt"), ["late"]),
+        (work("a", 111), ["late"]),
+        (work("a", 101, 132, event_tenant="acme"), ["repeated"]),
+    ],
+)
+def test_only_the_events_of_its_tenant_may_wait_for_a_claimed_launch(entries, expected):
+    assert kinds(entries, claimed_launches=frozenset({"acme"})) == expected
+
+
+def test_a_call_from_the_end_of_one_fault_counts_for_the_next_if_that_holds_its_claim():
+    history = History()
+    for entry in work("a", 130, sent_at=99):
+        history.add(entry)
+    earlier = Outage(fault="earlier", since=50, until=90, recovered_at=99.5)
+    later = Outage(fault=FAULT, since=SINCE, until=UNTIL, claimed=CLAIMED)
+    found = judge(history, [earlier, later])
+    assert (found["earlier"].calls, found[FAULT].longest_claimed_delay_s, found[FAULT].violations) == (0, 31, [])
+
+
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
         (work(f"{FROM_POSTGRES} a", UNTIL + 9), []),
         (work(f"{FROM_POSTGRES} a", UNTIL + 11), ["late"]),
         (work("a", 112, takes_s=11), []),

@@ -36,6 +36,8 @@ class Call:
     waits_s: float = 0.0
     """The delay that the call asks for."""
     ordering_key: str = ""
+    event_tenant: str = ""
+    """For an event, its tenant. The events of one tenant are launched in order, whatever their ordering keys."""
     is_merged: bool = False
     """Whether several calls have this label. Any run that starts after such a call satisfies it."""
 

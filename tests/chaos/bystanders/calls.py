@@ -100,7 +100,7 @@ class Caller:
 
     def publish(self, event_type=""):
         subject = f"{self.key}-subject"
-        call = self.call("event", ordering_key=subject)
+        call = self.call("event", ordering_key=subject, event_tenant=self.tenant)
         event_type = event_type or f"{self._prefix}.happened"
         send = partial(self._environment.outbox.publish, event_type, {"label": call.label}, subject=subject)
         return Request(send, [call])

@@ -1,7 +1,7 @@
 """Judge each call by the limits of the fault that lasted while it waited, with the times that its task recorded."""
 
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from dataclasses import dataclass, field
 
 from tests.oracle.bystander_checks import (
@@ -48,6 +48,8 @@ class Outage:
     recovered_at: float = math.inf
     claimed: frozenset = frozenset()
     """The ids of the tasks that a worker held when it was killed or lost MongoDB."""
+    claimed_launches: frozenset = frozenset()
+    """The tenants for which that worker held the launch of an event. Their later events wait for that one."""
     ordinary_after_s: dict = field(default_factory=dict)
     """How long after the fault each worker ran an ordinary task. It is infinite if the worker ran none."""
     troubles: list = field(default_factory=list)
@@ -79,7 +81,7 @@ class _Judge:
         self._no_outage = Outage(fault=NO_FAULT)
         self._figures = {outage.fault: Figures() for outage in (*outages, self._no_outage)}
         self._calls = {call.label: call for call in history.calls}
-        self._claimed = defaultdict(set, {outage.fault: self._claimed_work(outage) for outage in outages})
+        self._claimed = {outage.fault: self._claimed_work(outage) for outage in outages}
 
     def run(self):
         for call in self._history.calls:
@@ -101,8 +103,14 @@ class _Judge:
         return labels | keys
 
     def _outage_during(self, since, until):
-        during = (outage for outage in self._outages if outage.since <= until and since <= outage.recovered_at)
-        return next(during, self._no_outage)
+        return next(iter(self._outages_during(since, until)), self._no_outage)
+
+    def _outages_during(self, since, until):
+        return [outage for outage in self._outages if outage.since <= until and since <= outage.recovered_at]
+
+    def _waits_for_claim(self, call, outage):
+        is_behind_task = not self._claimed[outage.fault].isdisjoint({call.label, call.ordering_key, call.after})
+        return is_behind_task or call.event_tenant in outage.claimed_launches
 
     def _report(self, outage, kind, text):
         self._figures[outage.fault].violations.append(f"{kind} ({outage.fault}): {text}")
@@ -126,7 +134,10 @@ class _Judge:
         if due_at is None or call.state != COMMITTED:
             return
         started_at = self._history.start_of(call)
-        outage = self._outage_during(due_at - call.waits_s, due_at if started_at is None else started_at)
+        # A call that was sent as one fault ended may have been claimed by the worker that the next one affects.
+        outages = self._outages_during(due_at - call.waits_s, due_at if started_at is None else started_at)
+        claiming = [outage for outage in outages if self._waits_for_claim(call, outage)]
+        outage = [*claiming, *outages, self._no_outage][0]
         figures = self._figures[outage.fault]
         figures.calls += 1
         if not self._history.has_finished(call):
@@ -136,8 +147,7 @@ class _Judge:
         if outage.limits.stops_postgres:
             is_relayed = call.label.startswith(FROM_POSTGRES)
             due_at = max(due_at, outage.until if is_relayed else call.returned_at + call.waits_s)
-        waits_for_claim = not self._claimed[outage.fault].isdisjoint({call.label, call.ordering_key, call.after})
-        self._check_delay(outage, call.label, started_at - due_at, waits_for_claim=waits_for_claim)
+        self._check_delay(outage, call.label, started_at - due_at, waits_for_claim=bool(claiming))
 
     def _check_delay(self, outage, label, delay_s, *, waits_for_claim):
         figures = self._figures[outage.fault]

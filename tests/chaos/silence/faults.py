@@ -93,7 +93,7 @@ class SilenceDeployment(Deployment):
                 fault.enter_context(silenced(links.mongo if server == "mongo" else [getattr(links, server)]))
                 fault.enter_context(self._lasting(outage))
             if server == "mongo":
-                outage.claimed = self._claimed_by(self.seats[name].alive)
+                self._record_claims(outage, self.seats[name].alive)
 
     def kill_relay(self, outage):
         with ExitStack() as fault:
@@ -104,13 +104,15 @@ class SilenceDeployment(Deployment):
                 fault.enter_context(self._lasting(outage))
                 worker.kill()
                 self.stack.forget(worker)
-            outage.claimed = self._claimed_by(worker)
+            self._record_claims(outage, worker)
             self.take(seat)
 
-    def _claimed_by(self, worker):
+    def _record_claims(self, outage, worker):
         time.sleep(_SETTLES_S)
         running = self._environment.database["trigger_effects"].find({"state": "claimed"})
-        return frozenset(task["event_id"] for task in running if f":{worker.pid}:" in task["claimed_by"])
+        held = [effect for effect in running if f":{worker.pid}:" in effect["claimed_by"]]
+        outage.claimed = frozenset(effect["event_id"] for effect in held if effect["kind"] == "task")
+        outage.claimed_launches = frozenset(effect["tenant_id"] for effect in held if effect["kind"] == "launch")
 
 
 @dataclass(frozen=True)
