@@ -14,7 +14,7 @@ from outbox_core.effects.workers import default_queue
 from outbox_core.operations.check_results import MAX_LISTED, CheckResult
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.history import span
-from outbox_core.operations.explain.obstacles import SHORTLY, Fault, limit_use, obstacles
+from outbox_core.operations.explain.obstacles import Fault, Unhindered, limit_use, obstacles
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -101,7 +101,7 @@ class OverdueCalls:
         waited = self._waited(effect)
         queue = broker_queue(effect.queue) or default_queue(context.workers or ())
         text = f"a call of {effect.name or effect.kind} in queue {queue} has been due for {span(waited)}"
-        reasons = [reason for reason in obstacles(context, effect) if not reason.startswith(SHORTLY)]
+        reasons = [reason for reason in obstacles(context, effect) if not isinstance(reason, Unhindered)]
         if faults := [reason for reason in reasons if isinstance(reason, Fault)]:
             return _Wait("error", waited, text, _about(effect, faults))
         if _waits_for_limit(context, effect, has_free_process=not reasons):

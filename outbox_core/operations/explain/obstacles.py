@@ -28,9 +28,6 @@ if TYPE_CHECKING:
     from outbox_core.effects.workers import Worker
     from outbox_core.operations.explain.context import AppliedLimit, ExplainContext
 
-SHORTLY = "a worker should take it shortly"
-"""Begins the reason of a due task that nothing is known to hold back."""
-
 _MAX_AHEAD = 1_000
 _MAX_LISTED = 5
 _LONGEST_WAIT_S = 3_650 * 86_400
@@ -40,6 +37,12 @@ _UNLISTED = "workers of an earlier release, or without the privilege to report, 
 
 class Fault(str):
     """A reason for a wait that will not end by itself."""
+
+    __slots__ = ()
+
+
+class Unhindered(str):
+    """The reason for the wait of a due task that nothing is known to hold back."""
 
     __slots__ = ()
 
@@ -199,7 +202,7 @@ def _turn(context: ExplainContext, effect: StoredEffect) -> str:
         names = _listed(worker.name for worker in able)
         busy = f"the only process of {names} is" if processes == 1 else f"all {processes} processes of {names} are"
         return f"{busy} busy; {ahead}; wait, add a worker or raise --concurrency"
-    return f"{SHORTLY}; {ahead}"
+    return Unhindered(f"a worker should take it shortly; {ahead}")
 
 
 def _count_ahead(context: ExplainContext, effect: StoredEffect) -> int:

@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 _OVERDUE_SHARE = 0.4
 """A tick is overdue this fraction of its interval after it is due. Until then it is left to beat."""
 
+_FAR_AHEAD_INTERVALS = 4
+"""If a tick is due more than this many intervals from now, the server's clock has gone back."""
+
 _FALLBACK_INTERVALS = 10
 """Polls show when a tick with a stored name is overdue. In case they fail, it is also tried after this many."""
 
@@ -97,11 +100,11 @@ class Ticker:
             if not tick.stored_name:
                 continue
             margin = tick.interval * _OVERDUE_SHARE
+            far_ahead = tick.interval * _FAR_AHEAD_INTERVALS
             ahead = polled.ticks.get(tick.stored_name)
-            # A time far ahead means that the server clock has stepped back.
-            if ahead is None or not -margin < ahead < 10 * margin:
+            if ahead is None or not -margin < ahead < far_ahead:
                 self.receive(name)
-            tick_is_ahead |= ahead is not None and ahead > 10 * margin + CLOCK_TOLERANCE
+            tick_is_ahead |= ahead is not None and ahead > far_ahead + CLOCK_TOLERANCE
         self._watch_clock(tick_is_ahead=tick_is_ahead)
 
     def _watch_clock(self, *, tick_is_ahead: bool) -> None:
