@@ -201,8 +201,8 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     storage          the size now, and at the last hour's rate
     clock            only if found: MongoDB's clock differs from this machine's
                      by 5 s; an error from a minute
-    stored times     only if found: work that was stored before MongoDB's clock
-                     went back
+    clock went back  only if found: work, holds and pauses that last longer
+                     because MongoDB's clock has gone back
     overdue ...      only if found: calls and events that have been due for 5
                      minutes, schedules for 2 and consumers for 30; an error
                      if no worker can run a call

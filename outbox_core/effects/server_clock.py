@@ -35,7 +35,7 @@ class FutureTimes(Protocol):
         """Return the latest time at which such a record was written, if that is in the future. The read is bounded."""
 
     def latest_hold(self, now: datetime) -> datetime | None:
-        """Like `latest`, for the holds that tasks have put on limits and that are still in force."""
+        """Like `latest`, for the holds of tasks and operators that are still in force."""
 
     def correct(self, kind: Timed, now: datetime, changed_since: datetime | None = None) -> int:
         """Move the times of such records to the present, and return how many have changed.

@@ -17,7 +17,7 @@ from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect
 from outbox_core.effects.outcomes import bounded, bounded_error_class
 from outbox_core.errors import TransientError
 from outbox_core.events.model import Event, Tombstone, Undecodable
-from outbox_core.events.subscriptions import DIRECT, Match, Route, receivers
+from outbox_core.events.subscriptions import DIRECT, CatchUp, Match, Route, receivers
 from outbox_core.events.webhooks import key_scope
 from outbox_core.telemetry.meters import Alarm
 
@@ -403,7 +403,9 @@ def read_match_context(
     # Read after the events, so that every subscription created before an append is included.
     if enabled is None:
         enabled = store.subscriptions.enabled(lambda error: _raise_alarm(store, runtime, error))
-    all_attributes = [entry.attributes for entry in entries if isinstance(entry, Event)]
+    events = [entry for entry in entries if isinstance(entry, Event)]
+    enabled = _with_future_starts_ignored(store, enabled, events)
+    all_attributes = [event.attributes for event in events]
     cards = {attributes.subject for attributes in all_attributes if _needs_card(attributes)}
     boards = {attributes.snapshot.board for attributes in all_attributes if attributes.tells_of_move}
     with_flow = {bot_id for bot_id in {one.bot_id for one in enabled} if _has_flow(runtime, bot_id)}
@@ -414,6 +416,21 @@ def read_match_context(
         bindings=store.boards.bindings(boards) if boards else {},
         with_flow={one.sub_id: one for one in enabled if one.bot_id in with_flow},
     )
+
+
+def _with_future_starts_ignored(
+    store: TenantStore, enabled: Sequence[Subscription], events: Sequence[Event]
+) -> Sequence[Subscription]:
+    """Let each subscription for all tenants whose start is in the future get every event.
+
+    The server's clock has gone back, so new events seem to precede it. The journal records the result, so that audits
+    and backfills agree with the drain. The clock is read only if an event precedes a subscription.
+    """
+    oldest = min(events, key=lambda event: event.recorded_at, default=None)
+    if oldest is None or not any(one.for_all_tenants and one.began_after(oldest) for one in enabled):
+        return enabled
+    now = store.log.head().now
+    return [replace(one, catch_up=CatchUp.ALL) if one.begins_in_future(now) else one for one in enabled]
 
 
 def _has_flow(runtime: Runtime, bot_id: str) -> bool:

@@ -84,14 +84,14 @@ class Match:
 
 
 class CatchUp(StrEnum):
-    """Which events a declared subscription gets of those that were published, but not drained, before it was stored."""
+    """Which events a subscription for all tenants gets of those that were published, but not drained, before it."""
 
     NONE = ""
     """Release 0.4.0 stored it, or it is a tenant's own."""
     UNMATCHED = "unmatched"
     """Those that no older subscription matches."""
     ALL = "all"
-    """All, because it takes their types over from another task."""
+    """All, because it takes their types over from another task, or the server's clock has gone back past its start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +160,7 @@ class Subscription:
     other_matches: tuple[Match, ...] = ()
     """During a deployment, the earlier versions of its task's `on`. An event may match any version."""
     catch_up: CatchUp = CatchUp.NONE
-    """Which earlier events it gets, if a task declares it."""
+    """Which earlier events it gets, if it is for all tenants."""
     predecessors: tuple[Predecessor, ...] = ()
     """During a deployment, the versions of other tasks' `on` whose events it takes over."""
     route: Route | None = field(default=None, compare=False)
@@ -218,6 +218,10 @@ class Subscription:
         if self.for_all_tenants and self.created_at is not None:
             return event.recorded_at < self.created_at
         return self.horizon.covers(event.seq)
+
+    def begins_in_future(self, now: datetime) -> bool:
+        """Return whether it begins at a time, and that is later than `now`."""
+        return self.for_all_tenants and self.created_at is not None and self.created_at > now
 
 
 def with_all_tenants(own: Sequence[Subscription], of_all: Iterable[Subscription]) -> list[Subscription]:

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.server_clock import CLOCK_TOLERANCE, Timed
 from outbox_core.errors import AccessDeniedError
-from outbox_core.operations.check_results import CheckResult
+from outbox_core.operations.check_results import MAX_LISTED, CheckResult
 from outbox_core.operations.explain.history import span
+from outbox_core.operations.tasks.pausing import resume_command
 from outbox_core.tasks.periodic.rewinding import rewinding
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ _FOR_CALLS = (
     "`outbox tasks list`, and start those that cannot wait with `outbox tasks run`"
 )
 _FOR_HOLDS = "holds keep their stored ends, so check them with `outbox limits`, and use `outbox limits release`"
+_FOR_PAUSES = "pauses with a duration keep their stored ends, so lift them with"
 
 
 def clock_difference(store: Store) -> CheckResult | None:
@@ -50,6 +52,7 @@ def _local_now() -> datetime:
 def future_times(store: Store) -> CheckResult | None:
     """Return a result if unfinished work has times from before MongoDB's clock went back."""
     sample = store.future_times.sample_schedules()
+    pauses = store.pauses.all()
     now = store.maintenance.now()
     latest = dict(_latest_times(store, now))
     kinds = [kind.value for kind in latest]
@@ -63,6 +66,11 @@ def future_times(store: Store) -> CheckResult | None:
         kinds.append("holds")
         fixes.append(_FOR_HOLDS)
         times.append(held_at)
+    if prolonged := [pause for pause in pauses if pause.until and pause.at > now + CLOCK_TOLERANCE]:
+        commands = ", ".join(f"`{resume_command(pause.scope)}`" for pause in prolonged[:MAX_LISTED])
+        kinds.append("pauses")
+        fixes.append(f"{_FOR_PAUSES} {commands}")
+        times += [pause.at for pause in prolonged]
     if not kinds:
         return None
     amount = f" by at least {span(max(times) - now)}" if times else ""

@@ -230,23 +230,23 @@ class Doctor:
 
     def _times_and_waits(self) -> Iterator[tuple[str, CheckResult]]:
         """Yield the results of the checks of clocks and of overdue work that have something to report."""
-        checks: dict[str, Callable[[], CheckResult | None]] = {}
+        clocks: dict[str, Callable[[], CheckResult | None]] = {}
+        overdue: dict[str, Callable[[], CheckResult | None]] = {}
         if self._outbox.settings.uses_mongo:
             store = self._outbox.store
-            checks = {
-                "clock": partial(clock_difference, store),
-                "stored times": partial(future_times, store),
+            clocks = {"clock": partial(clock_difference, store), "clock went back": partial(future_times, store)}
+            overdue = {
                 "overdue calls": self._overdue_calls,
                 "overdue events": partial(overdue_events, self._overview),
                 "overdue schedules": partial(overdue_schedules, store, self._overview),
             }
-        checks["overdue consumers"] = partial(overdue_consumers, self._overview)
-        for name, check in checks.items():
+        overdue["overdue consumers"] = partial(overdue_consumers, self._overview)
+        for name, check in (clocks | overdue).items():
             try:
                 result = check()
             except OutboxError as error:
                 result = CheckResult("warning", f"the check cannot be made: {error}", "check the server")
-            if result and result.fix and name.startswith("overdue"):
+            if result and result.fix and name in overdue:
                 result = result._replace(fix=self._unless_refused(result.fix))
             if result:
                 yield name, result

@@ -12,6 +12,7 @@ from outbox_core.effects.limits import RESERVED_FOR, Permit, PermitRequest
 from outbox_core.effects.quotas import Quota
 from outbox_core.effects.server_clock import Timed
 from outbox_core.errors import TransientError
+from outbox_core.events.bots import Bot
 from outbox_core.operations.clock_checks import clock_difference, future_times
 from outbox_core.operations.doctor import Doctor
 from outbox_core.stores.memory.clock import MemoryClock
@@ -284,6 +285,61 @@ def test_a_subscription_that_was_declared_while_the_clock_was_ahead_gets_events(
     assert got == ["order-1"]
 
 
+@pytest.fixture(params=["declared", "shared"])
+def subscriber(request, app, clock, work, monkeypatch):
+    """Subscribe for all tenants, after the event `old` was drained, and then set the clock back."""
+    got = []
+    placed = Match(types=["placed"])
+
+    def publish(event_id):
+        clock.advance(timedelta(seconds=1))
+        app.outbox.append("acme", type="placed", event_id=event_id)
+        clock.advance(timedelta(seconds=1))
+
+    def deliver():
+        app.outbox.drain_tenant("acme")
+        work("acme")
+
+    app.task(name="earlier", on=placed)(lambda _event: None)  # Unmatched events are caught up anyway.
+    app.outbox.declare_subscriptions()
+    clock.advance(2 * HOUR)
+    publish("old")
+    deliver()
+    if request.param == "declared":
+        app.task(name="confirm", on=placed)(lambda event: got.append(event["event_id"]))
+        app.outbox.declare_subscriptions()
+    else:
+        monkeypatch.setattr(app.outbox.runtime.bots, "_handlers", {})
+        app.outbox.runtime.bots.add(Bot(bot_id="confirm", function=lambda run: got.append(run.event.event_id)))
+        app.outbox.subscribe("*", "confirm", "confirm", types=["placed"])
+    clock.step_server_clock_back(HOUR)
+    return SimpleNamespace(got=got, publish=publish, deliver=deliver)
+
+
+@pytest.mark.parametrize("is_drained_first", [True, False])
+def test_a_subscription_gets_the_events_between_the_step_and_the_correction_once(app, subscriber, is_drained_first):
+    subscriber.publish("between")
+    if is_drained_first:
+        subscriber.deliver()
+    start_worker(app.outbox)
+    app.outbox.declare_subscriptions()
+    subscriber.publish("after")
+    subscriber.deliver()
+    assert sorted(subscriber.got) == ["after", "between"]
+    assert not app.outbox.audit("acme").findings
+
+
+@pytest.mark.parametrize("subscriber", ["shared"], indirect=True)
+def test_a_corrected_subscription_that_is_enabled_again_gets_only_later_events(app, subscriber, cli):
+    start_worker(app.outbox)
+    cli("subscriptions", "disable", "--tenant", "*", "confirm")
+    subscriber.publish("while-disabled")
+    cli("subscriptions", "enable", "--tenant", "*", "confirm")
+    subscriber.publish("after")
+    subscriber.deliver()
+    assert subscriber.got == ["after"]
+
+
 def test_a_consumer_is_polled_again(harness):
     register(harness.acme, "search")
     harness.step_server_clock_back(HOUR)
@@ -394,15 +450,40 @@ def test_doctor_compares_mongodbs_clock_with_this_machines(app, offset, status, 
 
 
 def test_doctor_reports_times_in_the_future_until_a_worker_has_corrected_them(app, mongo_harness, note):
-    def stored_times():
-        return dict(Doctor(app.outbox, "worker", lambda _: []).results()).get("stored times")
+    def went_back():
+        return dict(Doctor(app.outbox, "worker", lambda _: []).results()).get("clock went back")
 
     app.outbox.schedule_task("note", note.s(), every="1m")
     app.outbox.store.workers.record(report())
     grant(app.outbox.store, Quota("mail", rate_limit="1/s"), "before")
     note.delay()
     mongo_harness.step_server_clock_back(HOUR)
-    assert stored_times().text.startswith("MongoDB's clock has gone back by at least")
-    assert stored_times().text.endswith("schedules, limits, calls, workers' reports")
+    assert went_back().text.startswith("MongoDB's clock has gone back by at least")
+    assert went_back().text.endswith("schedules, limits, calls, workers' reports")
     start_worker(app.outbox)
-    assert stored_times() is None
+    assert went_back() is None
+
+
+def test_doctor_reports_an_operators_hold_from_before_the_step(app, clock):
+    app.task(name="mail", rate_limit="1/s")(lambda: None)
+    app.outbox.hold_limit("mail", "10m", by="ops", why="test")
+    assert future_times(app.outbox.store) is None
+    clock.step_server_clock_back(HOUR)
+    app.outbox.set_limit("mail", rate_limit="2/s", by="ops", why="test")
+    start_worker(app.outbox)
+    assert future_times(app.outbox.store).text.endswith("its future: holds")
+    app.outbox.hold_limit("mail", "10m", by="ops", why="test")
+    assert future_times(app.outbox.store) is None
+
+
+def test_doctor_reports_a_timed_pause_from_before_the_step(app, clock):
+    app.outbox.pause_tasks("mail", duration="10m", by="ops", why="test")
+    app.outbox.pause_tasks("untimed", by="ops", why="test")
+    assert future_times(app.outbox.store) is None
+    clock.step_server_clock_back(HOUR)
+    app.outbox.pause_tasks("later", duration="2h", by="ops", why="test")
+    result = future_times(app.outbox.store)
+    assert result.text.endswith("its future: pauses")
+    assert result.fix.endswith("lift them with `outbox tasks resume mail`")
+    app.outbox.resume_tasks("mail", by="ops", why="test")
+    assert future_times(app.outbox.store) is None

@@ -330,7 +330,9 @@ def encode_subscription(subscription: Subscription) -> dict[str, Any]:
     if not subscription.paused:
         del document["paused"]
     if not subscription.declared:
-        del document["other_matches"], document["catch_up"], document["predecessors"]
+        del document["other_matches"], document["predecessors"]
+        if not subscription.catch_up:
+            del document["catch_up"]
     return document
 
 

@@ -120,10 +120,16 @@ def holding(length: timedelta, by: str) -> Stages:
     return [{"$set": fields}]
 
 
-def operating(override: Override | None, hold: Hold | None) -> dict[str, Any]:
-    """Return the update of an operators' document."""
-    held = {"held_until": hold.until if hold else None, "held_by": hold.by if hold else None}
-    return {"$set": {"override": asdict(override) if override else None, **held}}
+def operating(override: Override | None, hold: Hold | None) -> Stages:
+    """Return the update of an operators' document. A hold that does not change keeps its `held_at`."""
+    until = hold.until if hold else None
+    fields = {
+        "override": {"$literal": asdict(override) if override else None},
+        "held_until": until,
+        "held_by": {"$literal": hold.by if hold else None},
+        "held_at": {"$cond": [{"$eq": ["$held_until", until]}, "$held_at", NOW]} if hold else None,
+    }
+    return [{"$set": fields}]
 
 
 def _in_force(now: datetime) -> dict[str, datetime]:

@@ -13,6 +13,7 @@ from outbox_core.effects.model import LAUNCH, PROJECTION, TASK
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.server_clock import CLOCK_TOLERANCE, Timed
 from outbox_core.effects.states import State
+from outbox_core.events.subscriptions import CatchUp
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.lifecycle import CURSORS
 from outbox_core.stores.codec.limiters import LIMITERS
@@ -88,8 +89,9 @@ class MongoFutureTimes:
             case Timed.LIMITS:
                 return self._correct_limits(now)
             case Timed.SUBSCRIPTIONS:
-                # One for all tenants ignores the events that precede it. Workers read it again if `rev` changes.
-                fields = {"created_at": NOW, "rev": {"$cond": ["$rev", {"$add": ["$rev", 1]}, "$$REMOVE"]}}
+                # The events since the step precede the new start too. Workers read it again if `rev` changes.
+                rev = {"$cond": ["$rev", {"$add": ["$rev", 1]}, "$$REMOVE"]}
+                fields = {"created_at": NOW, "catch_up": CatchUp.ALL.value, "rev": rev}
                 return self._set(_SUBSCRIPTIONS, {"tenant_id": ALL_TENANTS, "created_at": future}, fields)
             case Timed.LEASES:
                 return self._correct_leases(now)

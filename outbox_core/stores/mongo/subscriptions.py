@@ -16,6 +16,7 @@ from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.subscriptions import (
     EDITABLE,
     VERSION_BYTES,
+    CatchUp,
     Subscription,
     by_id,
     name_of_set,
@@ -118,7 +119,7 @@ class MongoSubscriptions:
         if horizon is not None:
             changed |= encode_horizon(horizon)
         if since is not None:
-            changed["created_at"] = since
+            changed |= {"created_at": since, "catch_up": CatchUp.NONE.value}
         query = {"tenant_id": self._tenant, "sub_id": sub_id}
         # A subscription without the field is enabled.
         other: Any = False if enabled else {"$ne": False}
