@@ -15,6 +15,7 @@ from outbox_core.dev.programs import MONGODB_BUILDS, cached_package, find_mongod
 from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo.abandoned import driver_info
 from outbox_core.stores.mongo.admin import SHARD_KEYS
+from outbox_core.stores.mongo.polling import LimitReads
 from tests.deploy.site import HOSTED
 from tests.stores.mongo.test_query_plans import profiled
 from tests.tasks.deployment import free_ports
@@ -95,6 +96,9 @@ def test_an_unsharded_database_works_behind_an_older_router(site, monkeypatch, s
             site.outbox.append_many(tenant, [{"type": "order", "event_id": event_id} for event_id in "12"])
             expected += [tenant, f"{tenant}|1|ordered", f"{tenant}|2|ordered"]
         site.run("outbox", "stats")
+        search = LimitReads(searched=["celery"])  # A worker polls like this for the queues that a limit has closed.
+        polled = site.outbox.finder.polling.poll([], timedelta(0), timedelta(0), limits=search)
+        assert {one.tenant_id for one in polled.searched} == set(TENANTS)
         site.outbox.consumers("a").register("cache", start="beginning")
         boards = site.outbox.boards("a")
         boards.create_board("bugs", ["todo"])
