@@ -86,6 +86,7 @@ NAMED_EDGES = {
     "outbox_core/worker/celery/request.py",
     "outbox_core/worker/celery/step.py",
     "outbox_core/worker/celery/unacked.py",
+    "outbox_core/worker/celery/unrecorded.py",
     "outbox_core/worker/lifecycle_consumer.py",
     "outbox_core/worker/loop.py",
     "outbox_core/worker/service.py",  # An error in the start of its threads ends the worker.

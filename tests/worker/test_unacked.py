@@ -16,9 +16,11 @@ class Server:
         self.is_silent = False
         self.refused = set()
         self.written = []
+        self.skipped = 0
 
     def call_or_skip(self, call):
         if self.is_silent:
+            self.skipped += 1
             return False
         call()
         return True
@@ -43,7 +45,7 @@ def server(monkeypatch):
 def test_the_writes_of_a_message_keep_their_order_through_a_silence(server):
     writes = UnackedWrites(server.call_or_skip)
     server.is_silent = True
-    writes.add("a", server.write("add"))
+    writes.add("a", server.write("add"), "message")
     writes.requeue("a", server.write("requeue"))
     assert not writes.has_refused_message()
     server.is_silent = False
@@ -53,7 +55,7 @@ def test_the_writes_of_a_message_keep_their_order_through_a_silence(server):
 def test_a_refused_message_stops_the_intake_until_it_is_recorded(server):
     writes = UnackedWrites(server.call_or_skip)
     server.refused.add("add")
-    writes.add("a", server.write("add"))
+    writes.add("a", server.write("add"), "message")
     assert writes.has_refused_message()
     server.refused.clear()
     wait_until(lambda: not writes.has_refused_message())
@@ -63,7 +65,7 @@ def test_a_refused_message_stops_the_intake_until_it_is_recorded(server):
 def test_a_message_that_is_acknowledged_is_no_longer_recorded(server):
     writes = UnackedWrites(server.call_or_skip)
     server.refused.add("add")
-    writes.add("a", server.write("add"))
+    writes.add("a", server.write("add"), "message")
     writes.remove("a", server.write("remove"))
     wait_until(lambda: not writes.has_refused_message())
     assert server.written == ["remove"]
@@ -79,3 +81,28 @@ def test_a_write_that_keeps_failing_is_kept_and_delays_no_other(server):
     wait_until(lambda: server.written == ["second"])
     server.refused.clear()
     wait_until(lambda: server.written == ["second", "first"])
+
+
+def test_a_silence_does_not_end_a_refusal(server):
+    writes = UnackedWrites(server.call_or_skip)
+    server.refused.add("add")
+    writes.add("a", server.write("add"), "message")
+    server.is_silent = True
+    wait_until(lambda: server.skipped > 1)
+    is_refused = writes.has_refused_message()
+    server.refused.clear()
+    server.is_silent = False
+    wait_until(lambda: server.written == ["add"])
+    assert is_refused
+
+
+def test_finishing_returns_only_the_unfinished_messages_that_are_not_recorded(server):
+    writes = UnackedWrites(server.call_or_skip)
+    server.refused |= {"add", "remove", "requeue"}
+    for tag in ("waiting", "done", "rejected"):
+        writes.add(tag, server.write("add"), tag)
+    writes.remove("done", server.write("remove"))
+    writes.requeue("rejected", server.write("requeue"))
+    writes.requeue("recorded", server.write("requeue"))
+    assert sorted(writes.finish()) == ["rejected", "waiting"]
+    assert writes.finish() == []

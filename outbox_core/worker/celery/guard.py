@@ -19,6 +19,7 @@ from outbox_core.worker.celery.internals import (
 )
 from outbox_core.worker.celery.publishing import Publisher
 from outbox_core.worker.celery.silence import BrokerSilence, may_wait
+from outbox_core.worker.celery.unrecorded import store_unrecorded
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,6 +45,12 @@ class BrokerGuard:
             guard_redis_replies(consumer)
         elif is_pyamqp(consumer.conninfo):
             guard_amqp_steps(consumer, Publisher)
+
+    def close(self) -> None:
+        """Send the acknowledgements that Redis lacks, and store the unfinished messages that it has no copy of."""
+        for silence in list(self._silences.values()):
+            for message in silence.finish_writes():
+                store_unrecorded(self._consumer.app, message)
 
     def _connect(self, connect: Callable[[Any], Any], connection: Any) -> Any:
         watch_connection(connection)

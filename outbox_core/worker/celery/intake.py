@@ -53,7 +53,7 @@ class Intake:
         """Take a message, or pass it to Celery's handler."""
         if is_from_beat(message.headers or {}):
             with suppress(Exception):  # Celery's handler reports a malformed message.
-                check_beat_call(task, _fields(message, body))
+                check_beat_call(task, request_fields(message, body))
         run_as_message = partial(handle, message, body, ack, *rest)
         received = self._read(task, message, body) if self._must_store(task) else None
         if received is None:
@@ -79,7 +79,7 @@ class Intake:
         delivery = message.delivery_info or {}
         queue = delivered_queue(task.app, delivery)
         try:
-            fields = _fields(message, body)
+            fields = request_fields(message, body)
             if fields["id"] in state.revoked:
                 return None
             if queue is None:
@@ -124,7 +124,7 @@ class Intake:
         checks_of(self._consumer.app).report(Check.MESSAGE_BYPASSES_OPTIONS, name, detail, example=task_id)
 
 
-def _fields(message: Any, body: Any) -> dict[str, Any]:
+def request_fields(message: Any, body: Any) -> dict[str, Any]:
     """Return the fields of a request, from a message of either of Celery's protocols."""
     payload = message.payload
     headers = message.headers

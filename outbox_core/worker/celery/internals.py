@@ -710,7 +710,7 @@ class _GuardedQoS:
         return not self._writes.has_refused_message() and super().can_consume()  # type: ignore[misc]
 
     def append(self, message: Any, delivery_tag: str) -> None:
-        self._writes.add(delivery_tag, partial(super().append, message, delivery_tag))  # type: ignore[misc]
+        self._writes.add(delivery_tag, partial(super().append, message, delivery_tag), message)  # type: ignore[misc]
 
     def ack(self, delivery_tag: str) -> None:
         """The message is forgotten at once, so that closing the channel does not put it back into its queue."""

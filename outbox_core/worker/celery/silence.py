@@ -11,6 +11,7 @@ import threading
 import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
 from outbox_core.worker.celery.internals import redis_error
 from outbox_core.worker.celery.unacked import UnackedWrites
@@ -58,6 +59,8 @@ class BrokerSilence:
         self._errors = (redis_error(errors, "ConnectionError"), self._timeout)
         self._ping: Callable[[], object] = lambda: None
         self._began_at = 0.0
+        self._writes: WeakSet[UnackedWrites] = WeakSet()
+        """Those of a closed channel stay here for as long as their thread repeats any."""
         self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
         self._prober = Loop("probing the broker", self._probe, on_demand=True)
         self._prober.start()
@@ -96,7 +99,13 @@ class BrokerSilence:
 
     def unacked_writes(self) -> UnackedWrites:
         """Return a new channel's writes to the record of unacknowledged messages."""
-        return UnackedWrites(self.call_or_skip)
+        writes = UnackedWrites(self.call_or_skip)
+        self._writes.add(writes)
+        return writes
+
+    def finish_writes(self) -> list[Any]:
+        """Try all channels' waiting writes for the last time, and return the messages that Redis has no copy of."""
+        return [message for writes in list(self._writes) for message in writes.finish()]
 
     def _begin(self, ping: Callable[[], object]) -> None:
         with self._lock:

@@ -47,6 +47,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         self._feeder = PoolFeeder(consumer, self._installation)
         self._mailbox = BrokerMailbox(consumer.app)
         self._service: WorkerService | None = None
+        self._guard: BrokerGuard | None = None
         self._trimmer = Loop("trimming the hint queues of earlier releases", self._trim, on_demand=True)
         keep_reconnecting(consumer.app)  # The consumer reads these settings before it starts any step.
         consumer.outbox_service = None
@@ -59,7 +60,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         consumer = self._feeder.consumer
         consumer.blueprint.on_start = None
         survive_outages(consumer, self._feeder.flush_pool)
-        BrokerGuard(self._feeder)
+        self._guard = BrokerGuard(self._feeder)
         ConsumerStart(self._feeder, self._start_without_broker)
         extend_panel()
 
@@ -121,6 +122,8 @@ class DispatcherStep(bootsteps.StartStopStep):
         self._feeder.closing = True
         self._trimmer.stop()
         self._feeder.close()
+        if self._guard is not None:
+            self._guard.close()
         if service is not None:
             service.stop()
         self._mailbox.close()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.worker.loop import IDLE, Loop
 
@@ -22,7 +22,8 @@ _RETRY_S = 0.5
 
 class _Write(NamedTuple):
     call: Callable[[], object]
-    adds_message: bool
+    message: Any = None
+    """The message that the call adds to the record, if it does."""
 
 
 class UnackedWrites:
@@ -38,6 +39,7 @@ class UnackedWrites:
         self._refused_tags: set[str] = set()
         self._has_warned = False
         self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
+        self._retrying = threading.Lock()
         self._retrier = Loop("repeating acknowledgements", self._retry, on_demand=True)
         self._retrier.start()
 
@@ -45,17 +47,29 @@ class UnackedWrites:
         """Return whether this worker has a message that Redis has refused to record. It must then take no more."""
         return bool(self._refused_tags)
 
-    def add(self, tag: str, call: Callable[[], object]) -> None:
+    def add(self, tag: str, call: Callable[[], object], message: object) -> None:
         """Record a message that has been received."""
-        self._write(tag, _Write(call, adds_message=True), replaces=False)
+        self._write(tag, _Write(call, message), replaces=False)
 
     def requeue(self, tag: str, call: Callable[[], object]) -> None:
         """Move a message from the record back to its queue."""
-        self._write(tag, _Write(call, adds_message=False), replaces=False)
+        self._write(tag, _Write(call), replaces=False)
 
     def remove(self, tag: str, call: Callable[[], object]) -> None:
         """Remove a message from the record. If that still lacks the message, it need not be added any more."""
-        self._write(tag, _Write(call, adds_message=False), replaces=True)
+        self._write(tag, _Write(call), replaces=True)
+
+    def finish(self) -> list[Any]:
+        """Try the waiting writes for the last time, and return the messages that Redis still has no copy of."""
+        self._retrier.stop()
+        with self._retrying:
+            for tag in list(self._waiting):
+                while tag in self._waiting and self._retry_first(tag):
+                    pass
+            with self._lock:
+                unwritten = [write for writes in self._waiting.values() for write in writes]
+                self._waiting.clear()
+        return [write.message for write in unwritten if write.message is not None]
 
     def _write(self, tag: str, write: _Write, *, replaces: bool) -> None:
         with self._lock:
@@ -68,31 +82,37 @@ class UnackedWrites:
         self._retrier.wake()
 
     def _retry(self) -> float:
-        """Make the waiting writes, up to the first that fails. Its message goes last, so that it delays no other."""
-        while self._waiting:
-            with self._lock:
-                tag, (write, *_) = next(iter(self._waiting.items()))
-            is_written = self._attempt(tag, write)
-            with self._lock:
-                rest = [one for one in self._waiting.pop(tag) if not (is_written and one is write)]
-                if rest:
-                    self._waiting[tag] = rest
-            if not is_written:
-                return _RETRY_S
+        """Make the waiting writes, up to the first that fails."""
+        with self._retrying:
+            while self._waiting:
+                with self._lock:
+                    tag = next(iter(self._waiting))
+                if not self._retry_first(tag):
+                    return _RETRY_S
         self._has_warned = False
         return IDLE
 
+    def _retry_first(self, tag: str) -> bool:
+        """Try a message's first waiting write. The message then goes last, so that it delays no other."""
+        write = self._waiting[tag][0]
+        is_written = self._attempt(tag, write)
+        with self._lock:
+            rest = [one for one in self._waiting.pop(tag) if not (is_written and one is write)]
+            if rest:
+                self._waiting[tag] = rest
+        return is_written
+
     def _attempt(self, tag: str, write: _Write) -> bool:
+        """Make a write, and return whether Redis has taken it. A refusal lasts until then, also through a silence."""
         try:
             is_written = self._call_or_skip(write.call)
         except Exception as error:  # noqa: BLE001 - any error is possible while another thread closes the channel
             self._warn(error)
-            if write.adds_message:
+            is_written = False
+            if write.message is not None:
                 self._refused_tags.add(tag)
-            else:
-                self._refused_tags.discard(tag)
-            return False
-        self._refused_tags.discard(tag)
+        if is_written or write.message is None:
+            self._refused_tags.discard(tag)
         return is_written
 
     def _warn(self, error: Exception) -> None:
