@@ -46,6 +46,12 @@ def bursting(self):
         app.send_task("unknown", queue="unused")
     shop.note(self, "sent")
 """
+FAIL = """
+from outbox_core.errors import TransientError
+
+def fail(*_):
+    raise TransientError("MongoDB is unavailable")
+"""
 
 
 @pytest.fixture
@@ -168,6 +174,37 @@ def test_a_follow_on_task_is_sent_at_most_twice_without_an_answer(site):
         relay.is_muting = True
         shop.add.apply_async((1, 2), link=ordinary(shop, 0).set(queue="unused"))
         wait_until(lambda: stored(shop, "outbox.publish", state="failed"), RETRIED_S, "the stored call fails")
+        assert queued(shop, "unused") == 2
+
+
+def test_a_call_that_cannot_be_stored_is_sent_at_most_twice_without_an_answer(site):
+    shop = site(broker_transport_options={"socket_timeout": 2})
+    with closing(MutingRelay(shop.redis.port)) as relay:
+        append(shop, f"app.conf.broker_url = {relay.url!r}\n{FAIL}")
+        append(shop, "from outbox_core.tasks.sending import send\nsend.store_postponed = fail\n")
+        shop.worker()
+        relay.is_muting = True
+        result = call(shop, 0, queue="unused")
+        wait_until(lambda: shop.row(result)["state"] == "failed", RETRIED_S, "the call raises")
+        assert queued(shop, "unused") == 2
+
+
+@pytest.mark.parametrize("is_stored", [True, False], ids=["stored", "without-mongodb"])
+def test_beat_sends_a_call_at_most_twice_without_an_answer(site, is_stored):
+    shop = site()
+    entry = {"task": "early", "schedule": 3600, "args": [0], "options": {"queue": "unused"}}
+    with closing(MutingRelay(shop.redis.port)) as relay:
+        append(shop, f"app.conf.update(broker_url={relay.url!r}, beat_schedule={{'ordinary': {entry!r}}})\n{FAIL}")
+        append(shop, "app.conf.beat_schedule['ordinary']['last_run_at'] = app.now().replace(year=2020)\n")
+        if not is_stored:
+            append(shop, "from outbox_core.tasks.canvas import collecting\ncollecting.store_calls = fail\n")
+        relay.is_muting = True
+        beat = shop.beat()
+        if is_stored:
+            shop.worker()
+            wait_until(lambda: stored(shop, "outbox.publish", state="failed"), RETRIED_S, "the stored call fails")
+        else:
+            wait_until(lambda: "Message Error" in beat.log.read_text(), 30, "beat gives up")
         assert queued(shop, "unused") == 2
 
 

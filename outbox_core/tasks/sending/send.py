@@ -158,6 +158,8 @@ def _publish(app: Any, message: Message, positional: Sequence[Any] = ()) -> Any:
         return publish(**with_producer(options, producer))
     except NotTakenError as error:
         stored_options = {**options, "producer": producer, "publisher": None, **producer.stored_options(error)}
+        if error.may_have_arrived:  # If it cannot be stored, Celery may send it only once more.
+            options["retry"] = False
     canvas = Canvas(app, own_queue(app))
     try:
         result = _defer(canvas, replace(message, options=stored_options))
