@@ -239,6 +239,12 @@ class Check(Enum):
         "The list of the task's calls is too large for its result, so `children` and `collect` do not find them.",
         "Declare the task with `trail=False`.",
     )
+    RESULT_NEEDS_BROKER = (
+        "result-needs-broker",
+        Stage.REPORT,
+        "Durable tasks also run while the broker is down, and `rpc://` loses each result that it cannot send at once.",
+        'Use another result backend, such as `"outbox"`, or declare the task with `ignore_result=True`.',
+    )
     RUN_ONCE_REPEATED = (
         "run-once-repeated",
         Stage.REPORT,

@@ -14,7 +14,9 @@ from celery.exceptions import ChordError, SoftTimeLimitExceeded
 from celery.result import task_join_will_block
 from kombu.exceptions import EncodeError
 
-from outbox_core.common.ids import as_id, require_event_id, require_id
+from outbox_core.common.check_catalogue import Check
+from outbox_core.common.checks import checks_of
+from outbox_core.common.ids import as_id, is_built_in, require_event_id, require_id
 from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.running import current_tenant
@@ -79,8 +81,12 @@ class DurableBackend(FailureHooks):
 
     def store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
         """Log a failure during a durable run. The tracer would fail the task, or skip its error links."""
-        if current_attempt.get() is None:
+        attempt = current_attempt.get()
+        if attempt is None:
             return super().store_result(task_id, *args, **options)
+        if replies_by_message(self) and not attempt.task.request.ignore_result and not is_built_in(attempt.task.name):
+            detail = f"task {attempt.task.name} sends its result through the broker"
+            checks_of(self.app).report(Check.RESULT_NEEDS_BROKER, attempt.task.name, detail)
         try:
             request = options.get("request")
             if request and self.app.conf.result_extended:  # The backend then stores the arguments too.

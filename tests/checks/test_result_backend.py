@@ -1,0 +1,27 @@
+"""A result backend that depends on the broker."""
+
+import pytest
+
+from tests.tasks.deployment import deployment
+from tests.tasks.test_silent_broker import append
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.promise("T29")]
+
+
+def log_of_a_run(folder, mongo_server, backend, **options):
+    with deployment(folder, mongo_server, backend=backend) as shop:
+        append(shop, "app.outbox_installation.tasks.checks.configure(strict=True, allow=[])\n")
+        worker = shop.worker()
+        result = shop.add.apply_async((1, 2), **options)
+        wait_until(lambda: shop.row(result)["state"] == "done", 20, "the task succeeds")
+        return worker.log.read_text()
+
+
+def test_result_needs_broker_fires_in_the_first_run_and_only_warns(tmp_path, mongo_server):
+    assert "[result-needs-broker:add]" in log_of_a_run(tmp_path, mongo_server, "rpc://")
+
+
+@pytest.mark.parametrize(("backend", "ignore_result"), [("rpc://", True), ("outbox", False)])
+def test_result_needs_broker_passes(tmp_path, mongo_server, backend, ignore_result):
+    assert "result-needs-broker" not in log_of_a_run(tmp_path, mongo_server, backend, ignore_result=ignore_result)
