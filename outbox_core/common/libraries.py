@@ -36,7 +36,7 @@ def library_problem() -> LibraryProblem | None:
         library = LIBRARIES.get(module.partition(".")[0], PYTHON)
         if uses.if_loaded and module not in sys.modules:
             continue
-        if uses.since and _release(_version(library)) < _release(uses.since):
+        if uses.since and release_numbers(_version(library)) < release_numbers(uses.since):
             continue
         for name in _missing_names(uses, names_by_module):
             missing[library].append(name)
@@ -105,5 +105,6 @@ def _version(library: Library) -> str:
         return "(unknown version)"
 
 
-def _release(version: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", version)[:3]]
+def release_numbers(version: str) -> tuple[int, ...]:
+    """Return the first three numbers of a version, for comparing it."""
+    return tuple(map(int, re.findall(r"\d+", version)[:3]))

@@ -108,7 +108,7 @@ class Broker:
         connection.outbox_answered_at = time.monotonic()
 
     def confirm(self, connection: Any) -> None:
-        """Wait until RabbitMQ has read the messages of a connection. It does not answer a message, as Redis does."""
+        """Wait until RabbitMQ has read the messages of a connection. Unlike Redis, it does not answer a message."""
         if self.driver == "amqp":
             self.ping(connection)
             connection.outbox_confirmed_at = time.monotonic()

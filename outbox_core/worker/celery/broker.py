@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 import ssl
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
+from outbox_core.common.libraries import release_numbers
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -66,15 +66,12 @@ def client_conflict(app: Any) -> tuple[str, str] | None:
     try:
         kombu = version("kombu")
         redis = version("redis")
-        is_refused = _release(kombu) >= (5, 7) and _release(redis) < (6, 1) and is_redis(app.connection_for_read())
+        is_bad_pair = release_numbers(kombu) >= (5, 7) and release_numbers(redis) < (6, 1)
+        is_refused = is_bad_pair and is_redis(app.connection_for_read())
     except (ImportError, KeyError, ValueError):  # Connecting reports a missing package or an invalid URL.
         return None
     fix = "run `pip install 'redis>=6.4'`, or `pip install 'celery<5.7' 'kombu<5.7'`"
     return (f"kombu {kombu} cannot use redis-py {redis}", fix) if is_refused else None
-
-
-def _release(text: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", text)[:2]))
 
 
 def check_writable(connection: Any) -> None:

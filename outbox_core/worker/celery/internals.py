@@ -317,34 +317,35 @@ def wrap_consumer_start(consumer: Any, start_step: Callable[..., None], run_loop
     """
     for step in consumer.steps:
         if isinstance(step, (Mingle, Gossip)):
-            step.start = partial(_reconnect_if_expired, step.start)
+            step.start = partial(_reconnect_if, _is_expired, step.start)
         if isinstance(step, _BROKER_STEPS) and not isinstance(step, Connection):
             step.start = partial(_start_or_reconnect, step.start)
         if isinstance(step, _BROKER_STEPS):
-            step.start = partial(start_step, partial(_reconnect_if_refused, step.start))
+            step.start = partial(start_step, partial(_reconnect_if, _is_refused, step.start))
     consumer.connect = lambda: consumer.connection_for_read(heartbeat=consumer.amqheartbeat)
-    consumer.loop = partial(run_loop, partial(_reconnect_if_refused, partial(_register_and_loop, consumer.loop)))
+    consumer.loop = partial(run_loop, partial(_reconnect_if, _is_refused, partial(_register_and_loop, consumer.loop)))
 
 
-def _reconnect_if_expired(start: Callable[[Any], None], consumer: Any) -> None:
-    """RabbitMQ deletes the step's temporary queue if a silence delays its consumer, and Celery would exit."""
-    try:
-        start(consumer)
-    except consumer.channel_errors as error:
-        if _has_code(error, _NOT_FOUND):
-            raise ConnectionAbortedError(str(error)) from error
-        raise
-
-
-def _reconnect_if_refused(call: Callable[..., None], consumer: Any, *args: Any) -> None:
-    """Report a lost connection if RabbitMQ refuses a permission, or a queue whose node is down. Celery would exit."""
+def _reconnect_if(
+    may_pass: Callable[[Exception, Any], bool], call: Callable[..., None], consumer: Any, *args: Any
+) -> None:
+    """Make a call, and report a channel error that `may_pass` as a lost connection. Celery would exit."""
     try:
         call(consumer, *args)
     except consumer.channel_errors as error:
-        may_pass = _has_code(error, _ACCESS_REFUSED) or _has_code(error, _NOT_FOUND)
-        if may_pass and retries_refusals(consumer):
+        if may_pass(error, consumer):
             raise ConnectionAbortedError(str(error)) from error
         raise
+
+
+def _is_expired(error: Exception, _consumer: Any) -> bool:
+    """Return whether RabbitMQ has deleted a step's temporary queue, as it does if a silence delays its consumer."""
+    return _has_code(error, _NOT_FOUND)
+
+
+def _is_refused(error: Exception, consumer: Any) -> bool:
+    """Return whether RabbitMQ refuses a permission or a queue whose node is down, and the worker retries that."""
+    return (_has_code(error, _ACCESS_REFUSED) or _has_code(error, _NOT_FOUND)) and retries_refusals(consumer)
 
 
 def _start_or_reconnect(start: Callable[[Any], None], consumer: Any) -> None:
