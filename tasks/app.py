@@ -16,7 +16,7 @@ from outbox_core.telemetry.logs import apply_format, configure_structlog
 from outbox_core.worker.celery.beat import ticks
 from outbox_core.worker.celery.broker import RETRY_SETTINGS
 from outbox_core.worker.celery.install import DutyQueues, install
-from outbox_core.worker.celery.internals import shorten_process_exit
+from outbox_core.worker.celery.internals.pool import shorten_process_exit
 from tasks import transport
 from tasks.broker import IsolatedSettings, broker_settings
 from tasks.host import Host

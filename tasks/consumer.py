@@ -18,7 +18,7 @@ from celery.worker.consumer import Consumer as UpstreamConsumer
 
 from outbox_core.common.ids import is_id
 from outbox_core.tasks.task import is_durable
-from outbox_core.worker.celery.internals import forget_decoded_body
+from outbox_core.worker.celery.internals.kombu import forget_decoded_body
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -12,7 +12,7 @@ from celery.fixups import django
 
 from outbox_core.errors import ConfigurationError
 from outbox_core.tasks.internals import all_apps, default_app, unproxied
-from outbox_core.worker.celery.internals import django_fixup
+from outbox_core.worker.celery.internals.app import django_fixup
 from outbox_core.worker.celery.scope import task_scope
 
 if TYPE_CHECKING:

@@ -15,7 +15,8 @@ import redis
 from kombu.transport import redis as upstream
 from kombu.transport.virtual import Message as UpstreamMessage
 
-from outbox_core.worker.celery.internals import RedisChannelHooks, replace_transports
+from outbox_core.worker.celery.internals.kombu import replace_transports
+from outbox_core.worker.celery.internals.kombu_redis import RedisChannelHooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable

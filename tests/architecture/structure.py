@@ -128,9 +128,14 @@ def _resolved(module, names):
     return value
 
 
+def is_internals(file):
+    """Return whether a path from the root is one of the `internals` modules, or is in such a package."""
+    return any(".".join(path.parts) in INTERNALS for path in (file.with_suffix(""), file.parent))
+
+
 def internals_faults():
     files = [file.relative_to(ROOT) for package in PACKAGES for file in sorted((ROOT / package).rglob("*.py"))]
-    others = [file for file in files if ".".join(file.with_suffix("").parts) not in INTERNALS]
+    others = [file for file in files if not is_internals(file)]
     trees = {file: ast.parse((ROOT / file).read_text("utf-8")) for file in others}
     own_names = set().union(*map(defined_names, trees.values()))
     for file, tree in trees.items():

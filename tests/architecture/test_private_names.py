@@ -137,7 +137,7 @@ def test_every_private_name_of_a_library_that_the_source_uses_is_listed():
         tree = ast.parse(text)
         own |= defined(tree)
         foreign |= looked_up(tree)
-        if file.name == "internals.py":
+        if "internals" in (file.stem, file.parent.name):
             in_internals |= used_in_internals(tree)
         else:
             elsewhere |= used(tree)

@@ -14,7 +14,7 @@ from outbox_core.errors import TransientError
 from outbox_core.tasks.canvas.collecting import collected
 from outbox_core.tasks.sending.producer import UNANSWERED, BoundedProducer
 from outbox_core.tasks.waits import NoAnswerError, NotTakenError
-from outbox_core.worker.celery.internals import wrap_sending
+from outbox_core.worker.celery.internals.beat import wrap_sending
 
 if TYPE_CHECKING:
     from collections.abc import Callable

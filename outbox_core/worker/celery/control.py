@@ -21,7 +21,7 @@ from outbox_core.tasks.display import read_message
 from outbox_core.tasks.running.stopping import revoke_tasks, valid_task_ids
 from outbox_core.tasks.sending.notices import STORED
 from outbox_core.tasks.task import is_durable
-from outbox_core.worker.celery.internals import wrap_command
+from outbox_core.worker.celery.internals.consumer import wrap_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

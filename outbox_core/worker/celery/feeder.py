@@ -19,7 +19,8 @@ from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
 from outbox_core.worker.celery.beat import TICKS_SUFFIX
 from outbox_core.worker.celery.failed_start import report_failed_start
-from outbox_core.worker.celery.internals import PreforkPool, flushing_events_with, semaphore_queue
+from outbox_core.worker.celery.internals.consumer import flushing_events_with
+from outbox_core.worker.celery.internals.pool import PreforkPool, semaphore_queue
 from outbox_core.worker.celery.pool_check import PoolCheck
 from outbox_core.worker.celery.receiving import Receiver
 from outbox_core.worker.celery.request import EffectRequest, OutboxRequest

@@ -9,14 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.tasks.internals import watch_connection
 from outbox_core.worker.celery.broker import is_pyamqp, is_redis, retries_refusals
-from outbox_core.worker.celery.internals import (
-    guard_amqp_connection,
-    guard_amqp_steps,
-    guard_redis_connection,
-    guard_redis_replies,
-    redis_error,
-    wrap_connecting,
-)
+from outbox_core.worker.celery.internals.amqp import guard_amqp_connection, guard_amqp_steps
+from outbox_core.worker.celery.internals.consumer import wrap_connecting
+from outbox_core.worker.celery.internals.kombu_redis import guard_redis_connection, guard_redis_replies
+from outbox_core.worker.celery.internals.redis_py import redis_error
 from outbox_core.worker.celery.publishing import Publisher
 from outbox_core.worker.celery.silence import BrokerSilence, may_wait
 from outbox_core.worker.celery.unrecorded import store_unrecorded

@@ -56,7 +56,7 @@ class HealthFile:
             self._latest_tick_at = max(self._latest_tick_at or 0, time.time())
             return min(tick(*args, **options) or 0, _INTERVAL_S)
 
-        from outbox_core.worker.celery.internals import wrap_tick  # noqa: PLC0415 - a sender needs none of these
+        from outbox_core.worker.celery.internals.beat import wrap_tick  # noqa: PLC0415 - a sender needs none of these
 
         wrap_tick(scheduler, noted)
         self._start(lambda _: self._beat_problem(), lambda: "")

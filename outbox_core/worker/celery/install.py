@@ -336,7 +336,7 @@ class Installation:
     def _on_worker_init(self, worker: Any) -> None:
         from outbox_core.worker.celery.forking import free_locks_after_fork
         from outbox_core.worker.celery.health import HealthFile
-        from outbox_core.worker.celery.internals import hide_own_tasks
+        from outbox_core.worker.celery.internals.app import hide_own_tasks
         from outbox_core.worker.celery.runs import PoolProcesses, pool_processes
         from outbox_core.worker.celery.start_checks import check_worker
 

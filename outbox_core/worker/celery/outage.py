@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from celery.worker import state
 
 from outbox_core.common.background import in_background
-from outbox_core.worker.celery.internals import recording_repeated, wrap_consumer_start
+from outbox_core.worker.celery.internals.consumer import recording_repeated, wrap_consumer_start
 
 if TYPE_CHECKING:
     from collections.abc import Callable

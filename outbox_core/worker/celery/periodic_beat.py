@@ -16,7 +16,7 @@ from outbox_core.tasks.periodic.firing import LEAVE_TO_BEAT, Entries, Firing
 from outbox_core.tasks.periodic.occurrences import stored_call
 from outbox_core.tasks.periodic.stored import HIDDEN, beat_key, digest
 from outbox_core.tasks.periodic.syncing import EntrySync
-from outbox_core.worker.celery.internals import wrap_sending, wrap_tick
+from outbox_core.worker.celery.internals.beat import wrap_sending, wrap_tick
 from outbox_core.worker.loop import POLL_S, Loop
 
 if TYPE_CHECKING:

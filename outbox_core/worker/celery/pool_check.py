@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import WorkerLostError
 
-from outbox_core.worker.celery.internals import semaphore_queue
+from outbox_core.worker.celery.internals.pool import semaphore_queue
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.worker.celery.host import RequestHost
-    from outbox_core.worker.celery.internals import PreforkPool
+    from outbox_core.worker.celery.internals.pool import PreforkPool
     from outbox_core.worker.celery.request import OutboxRequest
 
 _logger = logging.getLogger("outbox.dispatcher")

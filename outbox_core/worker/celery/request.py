@@ -32,7 +32,7 @@ from outbox_core.effects.states import DONE, DROP, SUSPEND, State
 from outbox_core.tasks.display import EMBEDDED
 from outbox_core.tasks.reprs import arguments_repr, exception_repr
 from outbox_core.tasks.serialization import without_object_ids
-from outbox_core.worker.celery.internals import RequestHooks, accepting_process, set_time_limits
+from outbox_core.worker.celery.internals.pool import RequestHooks, accepting_process, set_time_limits
 from outbox_core.worker.celery.pool_process import Reply, confirm_sigterm, run_call, run_job
 from outbox_core.worker.celery.stopping import CANCEL_GRACE_S, TERMINATE_GRACE_S, has_crashed
 

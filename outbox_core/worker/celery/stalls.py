@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.leases import Held, Lease
     from outbox_core.worker.celery.host import RequestHost
-    from outbox_core.worker.celery.internals import PreforkPool
+    from outbox_core.worker.celery.internals.pool import PreforkPool
     from outbox_core.worker.dispatcher import Dispatcher
 
 _logger = logging.getLogger("outbox.dispatcher")

@@ -19,7 +19,7 @@ from outbox_core.worker.celery.failed_start import exit_on_error
 from outbox_core.worker.celery.feeder import PoolFeeder, is_requested
 from outbox_core.worker.celery.guard import BrokerGuard
 from outbox_core.worker.celery.intake import Intake
-from outbox_core.worker.celery.internals import survive_outages
+from outbox_core.worker.celery.internals.consumer import survive_outages
 from outbox_core.worker.celery.mailbox import BrokerMailbox
 from outbox_core.worker.celery.outage import ConsumerStart
 from outbox_core.worker.loop import IDLE, Loop
