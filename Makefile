@@ -103,10 +103,10 @@ test-deploy: $(READY) servers
 test-containers: $(READY) servers
 	$(BIN)/pytest -v tests/containers/check_compose.py
 
-# Lists the simulated tests whose workers behave differently than at the commit BASE. STAGE=simulation has more seeds.
+# Lists the simulated tests whose workers behave differently than at the commit BASE. STAGE=quick runs only the fast ones.
 BASE ?= HEAD
 compare-histories: $(READY)
-	@$(BIN)/python -m tests.simulation.digests $(BASE) --stage=$(or $(STAGE),quick)
+	@$(BIN)/python -m tests.simulation.digests $(BASE) $(STAGE)
 
 # Applies each deliberate fault to a copy of the tree and reports those that no test detects.
 mutants: $(READY) servers postgres
