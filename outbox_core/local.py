@@ -25,6 +25,7 @@ from outbox_core.events.following.followers import EventFollowers
 from outbox_core.events.scheduling import fire_schedules
 from outbox_core.events.staged import relay_tenant
 from outbox_core.handlers import Registry, observers, projectors, registry
+from outbox_core.kinds import all_kinds
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import register_if_new
 from outbox_core.outbox import Outbox
@@ -179,6 +180,7 @@ class LocalOutbox(Outbox):
             clock=clock,
             entropy=self._entropy,
             hints=self._turns,
+            kinds=all_kinds,
             bots=self._bots,
             projectors=self._projectors,
             observers=observers,

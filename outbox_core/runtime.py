@@ -12,6 +12,7 @@ from outbox_core.common.limits import Limits
 from outbox_core.common.system import Clock, Entropy, Interrupt
 from outbox_core.effects.controls import KnownControls
 from outbox_core.effects.flow import NO_FLOW, Flow
+from outbox_core.effects.model import LAUNCH, TASK
 from outbox_core.effects.quotas import Quota
 from outbox_core.effects.stored_queues import named_queue
 from outbox_core.handlers import Registry
@@ -19,10 +20,13 @@ from outbox_core.telemetry.context import LogThrottle, Spans
 from outbox_core.telemetry.meters import Meters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from outbox_core.boards.projectors import Projector
+    from outbox_core.effects.extending import Kind
     from outbox_core.effects.hints import Hints
+    from outbox_core.effects.job import Finished
+    from outbox_core.effects.model import Effect
     from outbox_core.effects.workers import Service
     from outbox_core.events.bots import Bot
     from outbox_core.lifecycle.consumers import PollReport
@@ -88,6 +92,8 @@ class Runtime:
     writer: str = "local"
     stopping: Callable[[], bool] = _never
     scope: RunScope = no_scope
+    kinds: Callable[[], Mapping[str, Kind]] = dict
+    """Returns the kinds of work that this process can run, under TASK and LAUNCH."""
     tasks: Tasks = field(default_factory=dict[str, "TaskHandler"])
     controls: KnownControls = field(default_factory=KnownControls)
     checks_without_app: Checks = field(default_factory=Checks)
@@ -111,6 +117,14 @@ class Runtime:
     def default_queue(self) -> str:
         """The name of that app's default queue, or ""."""
         return getattr(self.tasks, "default_queue", "")
+
+    def kind(self, effect: Effect) -> Kind:
+        """Return the code that checks and runs an effect."""
+        return self.kinds()[LAUNCH if effect.call is None else TASK]
+
+    def needs_transaction(self, finished: Finished) -> bool:
+        """Return whether a kind of work stores something together with this outcome."""
+        return any(kind.needs_transaction(finished) for kind in self.kinds().values())
 
     def named_queue(self, queue: str) -> str:
         """Return a stored queue under the name of this process's default queue, if it has none."""

@@ -18,6 +18,7 @@ from outbox_core.common.user_code import require_callbacks
 from outbox_core.common.wait_budget import wait_budget
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import observers, projectors, registry
+from outbox_core.kinds import all_kinds
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.lifecycle.placement import ConsumerLocation
 from outbox_core.runtime import RunScope, Runtime, no_scope
@@ -472,6 +473,7 @@ class Wiring(OutboxBase):
             entropy=entropy,
             hints=self._hints,
             bots=registry,
+            kinds=all_kinds,
             projectors=projectors,
             observers=observers,
             listeners=self._listeners,

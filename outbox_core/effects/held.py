@@ -234,7 +234,7 @@ class HeldJobs:
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Keep a running job's outcome for `write_outcomes`, and return how it will be settled."""
         finished = self.take_result(job, result)
-        self.outcomes.add(list(map(outcome_write, finished)))
+        self.outcomes.add([outcome_write(self._runtime, one) for one in finished])
         return finished[0].settlement if finished else None
 
     def take_result(self, job: Job, result: Result) -> list[Finished]:

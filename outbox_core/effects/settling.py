@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import task_key
 from outbox_core.effects.chords import ChordState, ending_call, with_deferred_checks
 from outbox_core.effects.combined import CombinedCommit, Committed, StartReading
-from outbox_core.effects.drops import drop_of, record_drops
 from outbox_core.effects.ending import (
     follow_ons_of_revoked,
     storing_revoked,
@@ -92,7 +91,7 @@ class OutcomeWriter:
         if len({one.job.effect.effect_id for one in uncommitted}) < len(uncommitted):
             raise ClaimLostError("this worker lost an effect and claimed it again, so it has two outcomes")
         checks: Mapping[tuple[str, str], NewTask] = {}
-        if any(one.follow_ons or drop_of(one) for one in uncommitted):
+        if any(one.follow_ons or self._runtime.needs_transaction(one) for one in uncommitted):
             checks = self._write_in_transaction(uncommitted)
         elif uncommitted:
             self._write_plain(uncommitted, had_conflict=had_conflict)
@@ -138,13 +137,14 @@ class OutcomeWriter:
         begin = self._stores(finished[0].job.effect.tenant_id).transactions.begin
         combined = CombinedCommit(effects, finished)
         committed = None
-        if not any(map(drop_of, finished)) and combined.is_possible():
+        if not any(map(self._runtime.needs_transaction, finished)) and combined.is_possible():
             with begin() as transaction:
                 committed = combined.commit(transaction, _claims(finished), self.starting, self.start_reading)
         if committed is None:
             with begin() as transaction:
                 calls, checks = with_deferred_checks(settle_with(effects, self._runtime, transaction, finished))
-                record_drops(self._stores, transaction, finished)
+                for kind in self._runtime.kinds().values():
+                    kind.write_with(self._stores, transaction, finished)
                 # Last, because a replacement takes over the id of the task that it replaces.
                 committed = Committed(calls, checks, self._commit_calls(effects, calls, transaction))
         for one in finished:

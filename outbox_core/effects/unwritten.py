@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.effects.chords import ChordStarted, Part
-from outbox_core.effects.drops import drop_of
 from outbox_core.effects.write_queue import Write
 
 if TYPE_CHECKING:
@@ -18,6 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Finished
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.work_kind import WorkKind
+    from outbox_core.runtime import Runtime
 
 _MAX_PER_TRANSACTION = 100
 _DOCUMENT_BYTES = 1_000
@@ -40,11 +40,11 @@ class Slowdown:
     """Whether it claims nothing at all, which bounds its memory if very many kinds of work are affected."""
 
 
-def outcome_write(finished: Finished) -> Write[Finished]:
+def outcome_write(runtime: Runtime, finished: Finished) -> Write[Finished]:
     """Describe the write that stores an outcome."""
     calls = () if finished.committed else finished.follow_ons
     keys = {call.key.name for call in calls if call.key} | {call.unique.key for call in calls if call.unique}
-    needs_transaction = bool(calls or drop_of(finished))
+    needs_transaction = bool(calls) or runtime.needs_transaction(finished)
     return Write(
         item=finished,
         work=finished.job.work,

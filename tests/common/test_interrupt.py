@@ -22,12 +22,11 @@ from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.runtime import Runtime
 from outbox_core.stores.mongo.client import connect, may_interrupt
 from outbox_core.stores.mongo.store import MongoStore
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import new_event, subscription
-from tests.harness.surroundings import KnownBots
+from tests.harness.surroundings import KnownBots, new_runtime
 from tests.waiting import awake
 
 if TYPE_CHECKING:
@@ -35,6 +34,7 @@ if TYPE_CHECKING:
 
     from outbox_core.dev import EmbeddedMongo
     from outbox_core.events.bots import Run
+    from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
 
 LIMIT = timedelta(milliseconds=300)
@@ -171,7 +171,7 @@ class Deployment:
         }
 
     def runtime(self, *bots: Bot) -> Runtime:
-        return Runtime(
+        return new_runtime(
             **self.surroundings,
             bots=KnownBots({bot.bot_id: bot for bot in bots}),
             interrupt=SignalInterrupt(may_interrupt),

@@ -9,8 +9,14 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import Limits
-from outbox_core.runtime import Runtime
-from tests.harness.surroundings import CountingEntropy, KnownBots, KnownProjectors, RecordingHints, SkewedClock
+from tests.harness.surroundings import (
+    CountingEntropy,
+    KnownBots,
+    KnownProjectors,
+    RecordingHints,
+    SkewedClock,
+    new_runtime,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -18,6 +24,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.events.bots import Bot
+    from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
 ACME, OTHER = "acme", "other"
@@ -72,7 +79,7 @@ class Harness(ABC):
         if not adaptive:
             whole_slice = limits.get("slice_time", self.limits.slice_time)
             limits = {"claim_ahead": whole_slice, "settle_interval": timedelta(hours=1), **limits}
-        return Runtime(
+        return new_runtime(
             clock=clock or self.clock,
             entropy=self.entropy,
             hints=self.hints,

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.boards.projectors import Projector
 from outbox_core.events.bots import Bot
+from outbox_core.kinds import all_kinds
+from outbox_core.runtime import Runtime
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -135,3 +137,8 @@ class KnownBots:
 
     def ids(self):
         return tuple(self._bots)
+
+
+def new_runtime(**fields):
+    """Return a runtime that can run every kind of work."""
+    return Runtime(kinds=all_kinds, **fields)

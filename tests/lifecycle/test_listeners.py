@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -15,11 +16,13 @@ from outbox_core.lifecycle.events import CARD_DELETED, LifecycleEvent, PriorStat
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.lifecycle.observers import observing
 from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.runtime import Runtime
-from tests.harness.surroundings import CountingEntropy, KnownBots, RecordingHints
+from tests.harness.surroundings import CountingEntropy, KnownBots, RecordingHints, new_runtime
 from tests.harness.twin import TwinHarness
 from tests.simulation.observing import Cache, cursor, delete, observer, put_cards
 from tests.waiting import wait_until
+
+if TYPE_CHECKING:
+    from outbox_core.runtime import Runtime
 
 BOUND = timedelta(milliseconds=300)
 UNREACHED_BOUND = timedelta(minutes=1)
@@ -61,7 +64,7 @@ def outlet_threads() -> list[threading.Thread]:
 
 
 def surroundings(harness: TwinHarness, outlets: ProcessListeners) -> Runtime:
-    return Runtime(
+    return new_runtime(
         clock=harness.clock,
         entropy=CountingEntropy(),
         hints=RecordingHints(),

@@ -25,7 +25,7 @@ from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.base import ACME
 from tests.harness.lifecycle import tell_many
-from tests.harness.surroundings import KnownBots
+from tests.harness.surroundings import KnownBots, new_runtime
 from tests.leaks import kept_for_the_session
 from tests.simulation.observing import Cache, cursor, delete, observer, put_cards, restore
 
@@ -119,7 +119,7 @@ def _delete_each(url: str, name: str, cards: list[str], gate: Any, told: Any) ->
     limits, clock, notices = Limits(), SystemClock(), Notices()
     database = connect(url, name, limits)
     store = MongoStore(database, limits, clock, SystemEntropy()).tenant(ACME)
-    runtime = Runtime(clock=clock, entropy=SystemEntropy(), hints=NoHints(), bots=KnownBots({}), listeners=notices)
+    runtime = new_runtime(clock=clock, entropy=SystemEntropy(), hints=NoHints(), bots=KnownBots({}), listeners=notices)
     answers: list[datetime | None] = []
     for card_id in cards:
         gate.wait(PATIENCE_S)

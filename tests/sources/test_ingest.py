@@ -21,7 +21,6 @@ from outbox_core.events.drain import drain_tenant
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import Match, Subscription
 from outbox_core.handlers import Registry
-from outbox_core.runtime import Runtime
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.files import read_lines
 from outbox_core.sources.github import read_delivery
@@ -32,6 +31,7 @@ from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.stores.mongo.store import MongoStore
 from tests.deliveries import EXAMPLES, delivery_files, issue_payload, pull_payload
 from tests.harness.faults import FaultyStore, transient_at, with_calls
+from tests.harness.surroundings import new_runtime
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.runtime import Runtime
 
 TENANT = "acme"
 MONGO_ONLY = pytest.mark.parametrize("place", ["mongo"], indirect=True)
@@ -80,12 +81,12 @@ def place(request: pytest.FixtureRequest) -> Iterator[Place]:
     if request.param == "memory":
         clock = MemoryClock()
         memory = MemoryStore(limits, clock=clock, entropy=entropy)
-        yield Place(memory, Runtime(clock=clock, entropy=entropy, hints=NoHints(), bots=Registry(), limits=limits))
+        yield Place(memory, new_runtime(clock=clock, entropy=entropy, hints=NoHints(), bots=Registry(), limits=limits))
         return
     database: Database[dict[str, Any]] = request.getfixturevalue("named_database")
     local = SystemClock()
     store = MongoStore(database, limits, local, entropy)
-    runtime = Runtime(clock=local, entropy=entropy, hints=NoHints(), bots=Registry(), limits=limits)
+    runtime = new_runtime(clock=local, entropy=entropy, hints=NoHints(), bots=Registry(), limits=limits)
     yield Place(store, runtime, database)
 
 

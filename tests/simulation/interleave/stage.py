@@ -12,12 +12,11 @@ from outbox_core.effects.store import Settled
 from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
 from outbox_core.events.drain import drain_tenant
 from outbox_core.lifecycle.store import StreamPage
-from outbox_core.runtime import Runtime
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.faults import FaultyStore, When
-from tests.harness.surroundings import CountingEntropy, KnownBots
+from tests.harness.surroundings import CountingEntropy, KnownBots, new_runtime
 from tests.harness.twin import TwinHarness
 from tests.oracle import Evidence, Execution, Promise, Rule, judge, judge_progress
 from tests.simulation.play import WORK
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.events.bots import Bot, Run
     from outbox_core.events.model import Event
+    from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.stores.memory.clock import MemoryClock
     from tests.harness.base import Document
@@ -378,7 +378,7 @@ class Stage:
 
     def runtime(self) -> Runtime:
         """The surroundings of who prepares and who looks afterwards."""
-        return Runtime(
+        return new_runtime(
             clock=self.harness.clock,
             entropy=self.harness.entropy,
             hints=Messages(self),
@@ -432,7 +432,7 @@ class Stage:
             self.scheduler.note("stopping", told)
             return told
 
-        runtime = Runtime(
+        runtime = new_runtime(
             clock=clock,
             entropy=entropy,
             hints=Messages(self),

@@ -8,7 +8,6 @@ from outbox_core.effects.hints import NoHints
 from outbox_core.effects.job import Job, Result
 from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
 from outbox_core.outbox import Outbox
-from outbox_core.runtime import Runtime
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.driver import Client, Database
 from outbox_core.stores.memory.store import MemoryStore
@@ -20,6 +19,7 @@ from outbox_core.worker.celery.pool_process import run_call
 from outbox_core.worker.jobs import run_effect
 from outbox_core.worker.pool import Duties
 from outbox_core.worker.service import WorkerService
+from tests.harness.surroundings import new_runtime
 from tests.harness.workers import report
 from tests.simulation.workers.broker import SimulatedMailbox
 from tests.simulation.workers.threads import Process
@@ -44,7 +44,7 @@ class SimulatedOutbox(Outbox):
         limits = simulation.limits
         store = MemoryStore(limits, clock=clock, entropy=simulation.entropy, storage=simulation.storage)
         meters = StoredMeters(store.metrics, clock, every_s=None)
-        runtime = Runtime(
+        runtime = new_runtime(
             clock=clock,
             entropy=simulation.entropy,
             hints=self._hints,
