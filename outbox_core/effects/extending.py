@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Finished, Job, Stores
     from outbox_core.effects.model import Claim
-    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.effects.outcomes import Outcome, Rerouted
     from outbox_core.effects.pauses import Scope
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantGroup
+    from outbox_core.stores.mongo.polling import Polled
+    from outbox_core.worker.loop import Loop
 
 
 @dataclass(slots=True, kw_only=True)
@@ -71,3 +73,38 @@ class Kind(Protocol):
 
     def write_with(self, stores: Stores, transaction: Transaction, finished: Sequence[Finished]) -> None:
         """Store what must commit together with these outcomes, which may be of any kind."""
+
+
+Redirect: TypeAlias = "Callable[[Job], Rerouted | None]"
+"""Returns the outcome that moves a job to the stored queue of other workers, or None if this worker keeps the job."""
+
+
+class Gate:
+    """Keeps some work from starting in this worker. This base class lets everything start."""
+
+    def room(self, queue: str, wanted: int) -> int:  # noqa: ARG002 - for subclasses
+        """Return how many of the `wanted` effects of a stored queue may be claimed."""
+        return wanted
+
+    def redirect(self) -> Redirect | None:
+        """Return a function that decides about the jobs of one claim, and may keep what it reads for that claim."""
+        return None
+
+    def admit(self, jobs: list[Job]) -> list[Job]:
+        """Return those of a claim's checked jobs that may start, and finish the others."""
+        return jobs
+
+    def note_ended(self, job: Job, duration_s: float) -> str:  # noqa: ARG002 - for subclasses
+        """Note that a job has run. Return the stored queue that has room again as a result, or ""."""
+        return ""
+
+
+class Companion(Protocol):
+    """A feature's thread that stores effects as claimed. A worker that stops waits for it before the last write."""
+
+    @property
+    def loop(self) -> Loop:
+        """The thread, which starts and stops with those of the dispatcher."""
+
+    def note_polled(self, polled: Polled) -> None:
+        """Take the result of a poll. Never blocks."""

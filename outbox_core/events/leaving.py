@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.effects.extending import Gate
 from outbox_core.effects.flow import Placement
 from outbox_core.effects.model import Attributes, Effect, Snapshot
 from outbox_core.effects.outcomes import Rerouted
@@ -28,11 +29,24 @@ from outbox_core.tasks.ownership import queue_of_owner
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from outbox_core.effects.extending import Redirect
     from outbox_core.effects.job import Job
     from outbox_core.effects.workers import Worker
     from outbox_core.events.store import Declaration
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
+
+
+class LeavingGate(Gate):
+    """Moves the jobs that need other code to the workers that have it."""
+
+    def __init__(self, store: Store, runtime: Runtime) -> None:
+        self._store = store
+        self._runtime = runtime
+
+    def redirect(self) -> Redirect:
+        """Return the function that decides for one claim."""
+        return Leaving(self._store, self._runtime).outcome
 
 
 class Leaving:

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.effects.extending import Redirect
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Stores
     from outbox_core.effects.model import Claim, Effect
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
-    from outbox_core.events.leaving import Leaving
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantGroup
 
@@ -40,7 +40,7 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
     group: TenantGroup | None = None,
     known: Mapping[str, object] | None = None,
     *,
-    leaving: Leaving | None = None,
+    redirects: Sequence[Redirect] = (),
     last_revoked_at: datetime | None = None,
 ) -> list[Job]:
     """Add a claim's effects to `held`, finish those that must not run, and return the others in order.
@@ -58,7 +58,7 @@ def accept_claim(  # noqa: PLR0913 - the optional ones are what only a dispatche
         pauses = accepting.pauses
         if unchecked := jobs_to_check(jobs, last_revoked_at):
             apply_revocations((group or stores(unchecked[0].effect.tenant_id)).effects, unchecked)
-        outcomes = [outcome_without_run(runtime, job, pauses[job.effect.tenant_id], leaving) for job in jobs]
+        outcomes = [outcome_without_run(runtime, job, pauses[job.effect.tenant_id], redirects) for job in jobs]
     except BaseException:
         held.give_up(jobs)
         raise
@@ -89,14 +89,16 @@ def _join_batches(runtime: Runtime, held: HeldJobs, jobs: Sequence[Job]) -> list
 
 
 def outcome_without_run(
-    runtime: Runtime, job: Job, pauses: frozenset[Scope], leaving: Leaving | None
+    runtime: Runtime, job: Job, pauses: frozenset[Scope], redirects: Sequence[Redirect]
 ) -> Outcome | None:
     """Return the outcome of a job that this worker must not run, or None if it must."""
     runtime.kind(job.effect).set_policy(runtime, job)
     outcome = check_effect(runtime, job, pauses)
     returns_to_limit = isinstance(outcome, Rerouted) and job.effect.call is not None
-    if leaving is not None and (outcome is None or isinstance(outcome, PassedOver) or returns_to_limit):
-        return leaving.outcome(job) or outcome
+    if outcome is None or isinstance(outcome, PassedOver) or returns_to_limit:
+        for redirect in redirects:
+            if rerouted := redirect(job):
+                return rerouted
     return outcome
 
 

@@ -17,6 +17,7 @@ from outbox_core.operations.run_retention import REVIEW_INTERVAL, review_runs
 from outbox_core.operations.tasks.data import Retention
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
+from outbox_core.worker.attaching import Features
 from outbox_core.worker.dispatch.messages import PermitFreed
 from outbox_core.worker.dispatch.watcher import Watcher
 from outbox_core.worker.dispatcher import Dispatcher
@@ -73,18 +74,22 @@ class WorkerService:
         self._loops: list[Loop | Watcher[Any]] = [self.ticker.loop, self._polls.loop]
         self._stop_listening: Callable[[], None] = lambda: None
         self.dispatcher: Dispatcher | None = None
+        self.features: Features | None = None
         settings = outbox.settings
         finder = outbox.finder
         if finder is not None:
-            self.dispatcher = Dispatcher(
-                outbox.store, finder, outbox.runtime, pool, mailbox, watch=settings.hints, drain_in_pool=drain_in_pool
+            store = outbox.store
+            watch = settings.hints
+            self.dispatcher = Dispatcher(store, finder, outbox.runtime, pool, mailbox, watch=watch)
+            self.features = Features(
+                self.dispatcher, store, finder, outbox.runtime, pool, watch=watch, drain_in_pool=drain_in_pool
             )
             self.dispatcher.oversight.url_database = settings.url_database
-            self._loops += self.dispatcher.loops
+            self._loops += [*self.dispatcher.loops, *self.features.loops]
             self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
             self.dispatcher.poller.on_polled.append(self._note_overrides)
             if outbox.tasks.keys():
-                self.ticker.add("subscriptions", self.dispatcher.drainer.subscriptions.sync, RECORD_INTERVAL)
+                self.ticker.add("subscriptions", self.features.drainer.subscriptions.sync, RECORD_INTERVAL)
             self.dispatcher.poller.app = entries.app
             self.dispatcher.peers.offer(partial(list, entry_topics(entries)))
             schedulers = [Scheduler(outbox.store, outbox.runtime, entries)]
@@ -223,9 +228,9 @@ class WorkerService:
 
     def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the names in Hints
         """Wake the drainer, if this worker drains."""
-        if self.dispatcher is None or not self.dispatcher.drainer.is_on_duty():
+        if self.features is None or not self.features.drainer.is_on_duty():
             return False
-        self.dispatcher.drainer.announce(tenant_id)
+        self.features.drainer.announce(tenant_id)
         return True
 
     def slice(self, tenant_id: str, token: str | None) -> bool:
@@ -254,8 +259,8 @@ class WorkerService:
 
     def staged(self, key: StagedKey) -> None:
         """Complete staged work."""
-        if self.dispatcher is not None:
-            self.dispatcher.relay.note_found(key)
+        if self.features is not None:
+            self.features.relay.note_found(key)
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:
         """Submit a consumer's poll to the pool."""

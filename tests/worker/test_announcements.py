@@ -23,6 +23,7 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.mongo.announcing import Inserted, Watched
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.finding import WorkFinder
+from outbox_core.worker.attaching import Features
 from outbox_core.worker.dispatch.peers import EVENTS
 from outbox_core.worker.dispatcher import Dispatcher
 from outbox_core.worker.jobs import run_effect
@@ -61,8 +62,9 @@ class Worker:
         )
         self.finder = WorkFinder(harness.database, SECOND)
         self.mailbox = Mock()
-        self.parts = Dispatcher(
-            harness.store, self.finder, self.runtime, pool, self.mailbox, watch=True, drain_in_pool=False
+        self.parts = Dispatcher(harness.store, self.finder, self.runtime, pool, self.mailbox, watch=True)
+        self.features = Features(
+            self.parts, harness.store, self.finder, self.runtime, pool, watch=True, drain_in_pool=False
         )
         self.claimer = self.parts.claimer
         harness.store.workers.record(report(worker_id=self.runtime.worker))
@@ -81,7 +83,7 @@ class Worker:
             self.claimer.post(DueEffect(task.tenant_id, effect_id=f"{task.tenant_id}|#task|{task.task_id}"))
 
     def drain(self):
-        direct = partial(self.parts.direct.materialize, self.runtime.clock.monotonic())
+        direct = partial(self.features.launches.materialize, self.runtime.clock.monotonic())
         drain_group(self.harness.store, self.runtime, ["acme"], direct)
         self.claimer.read_messages()
 
@@ -144,7 +146,7 @@ def test_a_wrong_wakeup_claims_nothing_and_does_not_stop_the_next(mongo_harness,
     _worker_id, receive = worker.mailbox.open.call_args.args
     mongo_harness.acme.effects.enqueue([call("t")])
     receive(message)
-    worker.parts.drainer.step()
+    worker.features.drainer.step()
     assert worker.claimed() == []
     receive(b'{"effects": [{"tenant_id": "acme", "effect_id": "acme|#task|t"}], "of a later release": 1}')
     assert worker.claimed() == ["t"]
@@ -195,7 +197,7 @@ def test_a_poll_finds_what_a_dead_listener_leaves(mongo_harness):
     mongo_harness.advance(SECOND)
     worker.poll()
     assert worker.claimed() == ["t"]
-    worker.parts.drainer.step()
+    worker.features.drainer.step()
     assert len(mongo_harness.raw("trigger_effects", event_id="event")) == 1
 
 

@@ -73,7 +73,7 @@ class StallWatch:
         """It is longer, because a slow broker also delays the event loop."""
         self._settler_patience = self._patience + math.ceil(limits.op_timeout.total_seconds() / POLL_S)
         self._turns = Streak()
-        self._settler_positions = {loop: Streak() for loop in dispatcher.settler_loops} if dispatcher else {}
+        self._settler_positions = {loop: Streak() for loop in dispatcher.settler.loops} if dispatcher else {}
         self._watched: dict[EffectRequest, _Watched] = {}
         self._report: Future[object] | None = None
         self._announcement: Future[object] | None = None

@@ -15,13 +15,10 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.flow import BACKFILL_RANK
 from outbox_core.effects.model import Claim, DueEffect, Reservation
 from outbox_core.effects.pauses import Scope, holds_tenant
-from outbox_core.effects.stored_queues import endpoint_of
 from outbox_core.errors import OutboxError
-from outbox_core.events.leaving import Leaving
 from outbox_core.worker import timings
 from outbox_core.worker.dispatch.admitted import AdmittedClaims
 from outbox_core.worker.dispatch.backfills import BackfillTurns
-from outbox_core.worker.dispatch.endpoints import Endpoints
 from outbox_core.worker.dispatch.planner import NextClaim, Planner
 from outbox_core.worker.dispatch.slowed import SlowedSearches
 from outbox_core.worker.dispatch.unrunnable import UnrunnableTasks
@@ -31,10 +28,10 @@ from outbox_core.worker.loop import POLL_S, Loop
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.effects.extending import Gate
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.job import Job
     from outbox_core.effects.work_kind import WorkKind
-    from outbox_core.events.launching import ExecutionContext
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
@@ -75,7 +72,7 @@ class Claimer:
         self._poller = poller
         self._settler = settler
         self.planner = Planner(store, runtime, held, pool, peers, poller)
-        self.endpoints = Endpoints(runtime, held, pool)
+        self.gates: list[Gate] = []
         self._unrunnable = UnrunnableTasks(store, finder, runtime)
         self._slowed = SlowedSearches(runtime.clock, self.planner)
         self._backfills = BackfillTurns(store, self.planner, runtime.default_queue)
@@ -142,10 +139,10 @@ class Claimer:
         """Apply the messages that have arrived."""
         self._read_notices()
         while self._claimed:
-            room, claim, contexts = self._claimed.popleft()
+            room, claim, known = self._claimed.popleft()
             self.planner.return_room(room)
-            # A drain, which has contexts, has seen that its tenants and their own subscriptions are not paused.
-            self._accept(claim, dict.fromkeys(contexts, frozenset()), contexts)
+            # A feature passes what it knows of a tenant only if it has seen that the tenant is not paused.
+            self._accept(claim, dict.fromkeys(known, frozenset()), known)
 
     def finish(self, patience_s: float) -> None:
         """After the loop has stopped, wait for a claim in another thread, and hold what was last stored as claimed."""
@@ -184,8 +181,8 @@ class Claimer:
         _planned, wanted, admission, starts_first = decision
         turn = self._backfills.choose(decision)
         wanted = self._unrunnable.claim_size(turn.queue, wanted)
-        if endpoint_of(turn.queue):  # The end of one of its deliveries gives it another turn.
-            wanted = min(wanted, self.endpoints.room(turn.queue))
+        for gate in self.gates:
+            wanted = gate.room(turn.queue, wanted)
         if wanted <= 0:
             return
         if admission is not None and admission.across_tenants:
@@ -260,18 +257,17 @@ class Claimer:
         self,
         claim: Claim,
         pauses: Mapping[str, frozenset[Scope]],
-        contexts: Mapping[str, ExecutionContext] | None = None,
+        known: Mapping[str, object] | None = None,
         *,
         starts_first: bool = False,
     ) -> None:
-        """Hold a claim's effects and submit them to the pool. `pauses` and `contexts` are read unless given."""
+        """Hold a claim's effects and submit them to the pool. See `accept_claim` for `pauses` and `known`."""
         if not claim.effects:
             return
         tenant_ids = list(dict.fromkeys(effect.tenant_id for effect in claim.effects))
         with suppress(OutboxError):  # `accept_claim` then reads them, or releases the effects.
             pauses = pauses or self._poller.pauses(tenant_ids)
         group = self._store.group(tenant_ids)
-        leaving = Leaving(self._store, self._runtime)
         jobs = accept_claim(
             self._store.tenant,
             self._runtime,
@@ -279,11 +275,12 @@ class Claimer:
             claim,
             pauses,
             group,
-            contexts,
-            leaving=leaving,
+            known,
+            redirects=[redirect for gate in self.gates if (redirect := gate.redirect())],
             last_revoked_at=self._poller.last_revoked_at(),
         )
-        jobs = self.endpoints.admit(jobs)
+        for gate in self.gates:
+            jobs = gate.admit(jobs)
         self.planner.note_submitted(jobs)
         self._submit(jobs, starts_first=starts_first)
         if skipped := len(claim.effects) - sum(len(job.members) for job in jobs):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, cast
 
 from outbox_core.effects.controls import Hold
 from outbox_core.effects.endpoints import endpoint_key
+from outbox_core.effects.extending import Gate
 from outbox_core.effects.flow import Placement
 from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import Rerouted
@@ -75,8 +76,8 @@ class SlowEndpoints:
         self._asked_at.pop(queue, None)
 
 
-class Endpoints:
-    """It counts the held jobs each time, so a job that ends in any way frees its place."""
+class Endpoints(Gate):
+    """Limits the deliveries to each URL. It counts the held jobs each time, so a job that ends in any way frees its place."""
 
     def __init__(self, runtime: Runtime, held: HeldJobs, pool: Pool) -> None:
         self._runtime = runtime
@@ -92,9 +93,18 @@ class Endpoints:
         url = cast("EventJob", job).subscription.vars.get("url")
         return limited_queue(broker_queue(self._runtime.named_queue(job.effect.queue)), endpoint_key(url))
 
-    def room(self, queue: str) -> int:
-        """Return how many more deliveries of a stored queue may start."""
-        return self._room(self._deliveries(), queue)
+    def room(self, queue: str, wanted: int) -> int:
+        """Return how many more deliveries of a URL's stored queue may start. Other queues have no limit here."""
+        if not endpoint_of(queue):
+            return wanted
+        return min(wanted, self._room(self._deliveries(), queue))
+
+    def note_ended(self, job: Job, duration_s: float) -> str:
+        """Return the stored queue of a delivery's URL, so that its next delivery is claimed."""
+        queue = self.queue_of(job)
+        if queue:
+            self.slow.note_ended(queue, duration_s)
+        return queue
 
     def _room(self, deliveries: set[Job], queue: str) -> int:
         own = sum(self.queue_of(job) == queue for job in deliveries)

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.hints import Hints
+    from outbox_core.effects.staged import StagedKey
     from outbox_core.runtime import Runtime
     from outbox_core.stores.mongo.announcing import Announcing, Inserted
     from outbox_core.stores.mongo.polling import Polled, Waiting
     from outbox_core.worker.dispatch.claimer import Claimer
     from outbox_core.worker.dispatch.peers import Peers
     from outbox_core.worker.dispatch.poller import Poller
-    from outbox_core.worker.dispatch.staged import StagedRelay
     from outbox_core.worker.dispatch.unblocker import Unblocker
     from outbox_core.worker.dispatch.wakeups import Wakeup, Wakeups
     from outbox_core.worker.pool import Pool
@@ -82,7 +82,6 @@ class QueueListener:
         poller: Poller,
         claimer: Claimer,
         unblocker: Unblocker,
-        relay: StagedRelay,
         *,
         watch: bool,
     ) -> None:
@@ -93,7 +92,8 @@ class QueueListener:
         self._poller = poller
         self._claimer = claimer
         self._unblocker = unblocker
-        self._relay = relay
+        self.on_staged: Callable[[StagedKey], None] = lambda _key: None
+        """Called for each staged call or event that is announced to this worker."""
         self._watch = watch
         self._controls_version: int | None = None
         self.distributor = Distributor(runtime, held, peers, wakeups, claimer.room, self._take)
@@ -133,7 +133,7 @@ class QueueListener:
         effects = []
         for inserted in filter(self._owns, inserts):
             if inserted.staged:
-                self._relay.announce(inserted.staged)
+                self.on_staged(inserted.staged)
             elif not self._is_for_another_service(inserted):
                 effects.append(inserted)
         self.distributor.distribute(effects)

@@ -9,8 +9,6 @@ from outbox_core.effects.model import Claim, DueEffect
 if TYPE_CHECKING:
     from collections.abc import Container, Hashable, Mapping, Sequence
 
-    from outbox_core.events.launching import ExecutionContext
-
 
 class Expected(NamedTuple):
     """An effect comes due soon."""
@@ -53,7 +51,7 @@ class Claimed(NamedTuple):
 
     room: int
     claim: Claim
-    contexts: Mapping[str, ExecutionContext]
+    known: Mapping[str, object]
 
 
 Notice: TypeAlias = DueEffect | Expected | Found | OthersPolled | PermitFreed | RunEnded

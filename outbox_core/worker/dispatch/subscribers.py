@@ -37,7 +37,7 @@ def launch_in_drain(store: Store, runtime: Runtime, job: Job, context: Execution
     if task is None or task.needs_application_code or not isinstance(job, EventJob):
         return None
     job.context = read_context(store.tenant(effect.tenant_id), [effect], frozenset(), context)
-    if outcome_without_run(runtime, job, frozenset(), Leaving(store, runtime)) is not None:
+    if outcome_without_run(runtime, job, frozenset(), [Leaving(store, runtime).outcome]) is not None:
         return None
     if job.subscription.mode != DIRECT or job.subscription.consume_labels:
         return None

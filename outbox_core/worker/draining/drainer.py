@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
     from outbox_core.stores.mongo.announcing import Announcing
     from outbox_core.stores.mongo.polling import Polled
-    from outbox_core.worker.dispatch.direct import DirectClaims
     from outbox_core.worker.dispatch.peers import Peers
+    from outbox_core.worker.draining.direct import DirectLaunches
     from outbox_core.worker.pool import Pool
 
 
@@ -59,7 +59,7 @@ class Drainer:
         pool: Pool,
         peers: Peers,
         wakeups: Wakeups,
-        direct: DirectClaims,
+        direct: DirectLaunches,
         poll_now: Callable[[], None],
         *,
         watch: bool,

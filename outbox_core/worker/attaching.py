@@ -1,0 +1,53 @@
+"""Attach the features to a dispatcher: events, webhooks, staged work, and workers with other code."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from outbox_core.events.leaving import LeavingGate
+from outbox_core.worker.dispatch.endpoints import Endpoints
+from outbox_core.worker.dispatch.staged import StagedRelay
+from outbox_core.worker.draining.direct import DirectLaunches
+from outbox_core.worker.draining.drainer import Drainer
+
+if TYPE_CHECKING:
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.worker.dispatcher import Dispatcher
+    from outbox_core.worker.pool import Pool
+
+
+class Features:
+    """The features' gates and threads in one worker. `loops` are the threads that `Dispatcher.loops` lacks."""
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        store: Store,
+        finder: WorkFinder,
+        runtime: Runtime,
+        pool: Pool,
+        *,
+        watch: bool,
+        drain_in_pool: bool,
+    ) -> None:
+        dispatcher.claimer.gates += [LeavingGate(store, runtime), Endpoints(runtime, dispatcher.held, pool)]
+        self.relay = StagedRelay(store, runtime, pool, dispatcher.peers)
+        dispatcher.listener.on_staged = self.relay.announce
+        self.launches = DirectLaunches(store, runtime, pool, dispatcher)
+        self.drainer = Drainer(
+            store,
+            finder.announcing,
+            dispatcher.inserting_runtime,
+            dispatcher.held,
+            pool,
+            dispatcher.peers,
+            dispatcher.wakeups,
+            self.launches,
+            dispatcher.poller.poll_now,
+            watch=watch,
+            in_pool=drain_in_pool,
+        )
+        dispatcher.attach(self.drainer)
+        self.loops = (self.relay.loop, self.drainer.watcher)
